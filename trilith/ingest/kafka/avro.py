@@ -87,7 +87,9 @@ class AvroDecoder:
 class _AvroType(NamedTuple):
     """A schema for fastavro, with the conversion of its values, if any.
 
-    least_bytes, values: The encoded size of the shortest value, and how many values it decodes to.
+    shape: The member names that its values can have.
+    least_bytes: A lower bound of a value's encoded size. It is 0 only if a value can take no bytes.
+    values: The number of values in it, which counts a record and its fields, and any other type as one.
     """
 
     schema: Any
@@ -111,7 +113,7 @@ class _TypeRewriter:
 
     def to_safe_type(self, schema: Any, namespace: str, depth: int) -> _AvroType:
         """Rewrite an Avro type into a form that is safe to decode. `depth` is its nesting level in records."""
-        if not depth:
+        if depth == 0:
             self._register_types(schema, namespace)
         if isinstance(schema, list):
             return self._rewrite_union(
@@ -142,6 +144,7 @@ class _TypeRewriter:
             )
         if kind == "fixed":
             size = max(0, schema["size"])
+            # A duration is converted to an object.
             shape = SchemaShape(is_open=schema.get("logicalType") == "duration")
             return _AvroType(
                 self._unique_name(type=kind, size=size), _primitive_converter(schema), shape, size
@@ -149,7 +152,9 @@ class _TypeRewriter:
         if isinstance(kind, str) and kind in _PRIMITIVES:
             # A string may contain a JSON object.
             shape = SchemaShape(is_open=kind == "string")
-            return _AvroType(kind, _primitive_converter(schema), shape, int(kind != "null"))
+            least_bytes = 0 if kind == "null" else 1
+            return _AvroType(kind, _primitive_converter(schema), shape, least_bytes)
+        # The member "type" holds a nested definition, or the name of a type.
         return self.to_safe_type(kind, namespace, depth)
 
     def to_schema(self, schema: Any) -> Any:
@@ -180,10 +185,9 @@ class _TypeRewriter:
                 name = _full_name(schema, namespace)
                 self._named_types[name] = schema, namespace
                 namespace = name.rpartition(".")[0]
-            fields = [field["type"] for field in schema.get("fields", ())]
-            self._register_types(
-                [*fields, *map(schema.get, ("type", "items", "values"))], namespace
-            )
+            field_types = [field["type"] for field in schema.get("fields", ())]
+            inner_types = [schema.get(key) for key in ("type", "items", "values")]
+            self._register_types([*field_types, *inner_types], namespace)
 
     def _look_up_type(self, name: str, namespace: str) -> tuple[Any, str]:
         definition = self._named_types.get(f"{namespace}.{name}") or self._named_types.get(name)
@@ -192,10 +196,12 @@ class _TypeRewriter:
         return definition
 
     def _unique_name(self, **schema: Any) -> dict[str, Any]:
+        """Return a type with a new name, because unrolling defines the same type once for each depth."""
         self._count += 1
         return {**schema, "name": f"t{self._count}"}
 
     def _rewrite_record(self, schema: Any, namespace: str, depth: int) -> _AvroType:
+        """Rewrite a record. At MOST_DEPTH it becomes _NEVER, so that deeper messages fail to decode."""
         if depth == MOST_DEPTH:
             return _AvroType(_NEVER, convert=None, shape=SchemaShape())
         fields = {
@@ -211,22 +217,22 @@ class _TypeRewriter:
             )
 
         # `members` selects only among the fields of the top-level record.
-        wanted = fields if depth or self._members is None else self._members
-        steps = [
+        wanted = self._members if depth == 0 and self._members is not None else fields
+        converters = [
             (name, field.convert)
             for name, field in fields.items()
             if field.convert and name in wanted
         ]
 
         def convert(record: dict[str, Any]) -> dict[str, Any]:
-            for name, step in steps:
-                record[name] = step(record[name])
+            for name, convert_field in converters:
+                record[name] = convert_field(record[name])
             return record
 
         field_schemas = [{"name": name, "type": field.schema} for name, field in fields.items()]
         return _AvroType(
             self._unique_name(type="record", fields=field_schemas),
-            convert if steps else None,
+            convert if converters else None,
             SchemaShape({name: field.shape for name, field in fields.items()}),
             least_bytes,
             values,
@@ -235,24 +241,26 @@ class _TypeRewriter:
     def _rewrite_union(self, branches: list[_AvroType]) -> _AvroType:
         shape = SchemaShape(others=[branch.shape for branch in branches])
         schemas = [branch.schema for branch in branches]
-        present = [branch for branch in branches if branch.schema != "null"]
-        if not any(branch.convert for branch in present):
+        non_null = [branch for branch in branches if branch.schema != "null"]
+        if not any(branch.convert for branch in non_null):
             return _AvroType(schemas, convert=None, shape=shape)
-        if len(present) == 1:
-            only: Any = present[0].convert
-            return _AvroType(schemas, lambda value: None if value is None else only(value), shape)
+        if len(non_null) == 1:
+            convert_value: Any = non_null[0].convert
+            return _AvroType(
+                schemas, lambda value: None if value is None else convert_value(value), shape
+            )
 
         # A value does not reveal its union branch. A wrapper record does, and takes no bytes.
-        steps = {f"b{i}": branch.convert for i, branch in enumerate(branches)}
+        converters = {f"b{i}": branch.convert for i, branch in enumerate(branches)}
         boxes = [
             self._unique_name(type="record", fields=[{"name": name, "type": schema}])
-            for name, schema in zip(steps, schemas, strict=True)
+            for name, schema in zip(converters, schemas, strict=True)
         ]
 
         def convert(box: dict[str, Any]) -> Any:
             name, value = box.popitem()
-            step = steps[name]
-            return value if step is None else step(value)
+            convert_branch = converters[name]
+            return value if convert_branch is None else convert_branch(value)
 
         return _AvroType(boxes, convert, shape)
 
@@ -260,22 +268,26 @@ class _TypeRewriter:
 def _rewrite_array(item: _AvroType) -> _AvroType:
     # If the items take no bytes, _NEVER makes every non-empty array fail to decode.
     schema = {"type": "array", "items": item.schema if item.least_bytes else _NEVER}
-    step = item.convert
+    convert_item = item.convert
     # The items may be the key-value entries of a map.
     shape = SchemaShape(is_open="value" in item.shape.members, others=[item.shape])
-    if step is decoding.shorten_float32:
+    if convert_item is decoding.shorten_float32:
         return _AvroType(schema, decoding.shorten_float32_list, shape)
-    return _AvroType(schema, None if step is None else lambda items: list(map(step, items)), shape)
+    return _AvroType(
+        schema,
+        None if convert_item is None else lambda items: list(map(convert_item, items)),
+        shape,
+    )
 
 
 def _rewrite_map(value: _AvroType) -> _AvroType:
     schema = {"type": "map", "values": value.schema}
-    step = value.convert
-    if step is None:
+    convert_value = value.convert
+    if convert_value is None:
         return _AvroType(schema, convert=None, shape=SchemaShape(is_open=True))
     return _AvroType(
         schema,
-        lambda entries: {key: step(value) for key, value in entries.items()},
+        lambda entries: {key: convert_value(value) for key, value in entries.items()},
         SchemaShape(is_open=True),
     )
 

@@ -40,7 +40,7 @@ _OFFSET = struct.Struct(">?HIB")
 class Claim(NamedTuple):
     """A claim by one of `parts` joiners.
 
-    has_written: Whether the joiner may have written examples.
+    has_written: Whether the joiner may have written examples. At the start, its saved state shows this.
     place: A hash of the joiner's state folder, which identifies the joiner.
     beat: A heartbeat counter, which cycles from 1 to 255 and is 0 once the joiner stops.
     """
@@ -86,11 +86,13 @@ class JoinerClaim(CloseOnExit):
         group = joiners_group(topic.topic)
         self._group = make_client("Consumer", {**topic.consumer_settings(), "group.id": group})
 
+        # Both the renewing thread and confirm() renew the claim. The lock keeps their renewals apart.
         self._lock = threading.Lock()
         self._stop = threading.Event()
-        # Until when no other joiner can take over, or None if the group has never been available.
-        # Minus infinity makes confirm() renew the claim before the next append.
-        self._safe_until_s: float | None = None
+        # Whether a claim was ever written or rejected. Until then the group is unavailable, and confirm() checks nothing.
+        self._is_claimed = False
+        # Until when no other joiner can take over. Minus infinity makes confirm() renew the claim before an append.
+        self._safe_until_s = float("-inf")
         # The latest observed claim of each part.
         self._others: dict[int, _ObservedClaim] = {}
         self._renewals = 0
@@ -112,7 +114,7 @@ class JoinerClaim(CloseOnExit):
 
     def confirm(self) -> None:
         """Check that the claim still holds, before an append. Raises JoinStoreError, or SinkError if unknown."""
-        if self._safe_until_s is not None and self._clock.monotonic_s() > self._safe_until_s:
+        if self._is_claimed and self._clock.monotonic_s() > self._safe_until_s:
             self._renew()
         self._has_written = True
 
@@ -137,20 +139,21 @@ class JoinerClaim(CloseOnExit):
 
         expired = {part: rival._replace(beat=0) for part, rival in rivals.items()}
         self._write({**expired, self._part: self._claim})
-        self._safe_until_s = float("-inf")
+        self._is_claimed = True
         self._stop.wait(_SETTLE_S)
         self._renew()
 
     def _renew(self) -> None:
+        """Check for rivals, and write the next heartbeat. Raises JoinStoreError if there is one, or SinkError."""
         with self._lock:
             began_s = self._clock.monotonic_s()
             claims = self._read()
             rivals = self._rivals(claims)
             stored_claim = claims.get(self._part, self._claim)
-            if self._safe_until_s is not None and stored_claim.place != self._claim.place:
-                rivals[self._part] = (
-                    stored_claim  # it may have written examples, even if it has stopped
-                )
+            was_taken_over = self._is_claimed and stored_claim.place != self._claim.place
+            if was_taken_over:
+                # The other joiner may have written examples, even if it has stopped.
+                rivals[self._part] = stored_claim
             if rivals:
                 raise self._rejection(*rivals.popitem())
 
@@ -159,10 +162,13 @@ class JoinerClaim(CloseOnExit):
             self._write(
                 {self._part: self._claim._replace(has_written=self._has_written, beat=beat)}
             )
+            # A rival waits for all of _EXPIRY_S, so half of it remains for an append that starts in time.
             self._safe_until_s = began_s + _EXPIRY_S / 2
+            self._is_claimed = True
             self._report_missing_parts(claims)
 
     def _report_missing_parts(self, claims: Mapping[int, Claim]) -> None:
+        """Warn once about each part whose claim has not changed for _MISSING_RENEWALS of this joiner's renewals."""
         for part in range(self._claim.parts):
             observed = self._others.get(part)
             if observed is None or observed.claim != claims.get(part):
@@ -181,6 +187,7 @@ class JoinerClaim(CloseOnExit):
                     self._renew()
             except JoinStoreError:
                 self._safe_until_s = float("-inf")  # so that confirm() raises it
+                self._is_claimed = True
         self._release()
 
     def _release(self) -> None:
@@ -191,7 +198,13 @@ class JoinerClaim(CloseOnExit):
                 self._write({self._part: stored_claim._replace(has_written=has_written, beat=0)})
 
     def _rivals(self, claims: Mapping[int, Claim]) -> dict[int, Claim]:
-        """Return the conflicting claims of joiners that may be running. Raise if one has written examples."""
+        """Return the conflicting claims of joiners that may be running, by part. The first matching case applies:
+
+        1. A claim to another part, with the same number of joiners, is ignored.
+        2. A claim with `has_written` raises JoinStoreError, unless it is to this joiner's part of the same number of
+           joiners, and this joiner has written too.
+        3. A claim from another state folder is a rival, unless its joiner has stopped.
+        """
         rivals = {}
         for part, claim in claims.items():
             # With the same number of joiners, other parts have disjoint requests. Any other claim may overlap.

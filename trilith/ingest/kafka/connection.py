@@ -48,7 +48,7 @@ class KafkaTopic:
             "bootstrap.servers": self.servers,
             "client.id": "trilith",
             "error_cb": errors or ErrorLogger(),
-            "log_level": 2,
+            "log_level": 2,  # the syslog level "critical"
             **{name.replace("_", "."): value for name, value in defaults.items()},
             **self.settings,
         }
@@ -60,10 +60,11 @@ class KafkaTopic:
         texts = {name: str(self.settings.get(name)).strip() for name in names}
         timeouts_ms = {name: int(text) for name, text in texts.items() if text.isdecimal()}
 
-        longest = min(max([_TRANSACTION_MS, *timeouts_ms.values()]), _LONGEST_TRANSACTION_MS)
-        limit = timeouts_ms.setdefault(transaction_key, longest)
+        longest_ms = min(max([_TRANSACTION_MS, *timeouts_ms.values()]), _LONGEST_TRANSACTION_MS)
+        # Unless the user sets the transaction timeout, it is raised to cover the user's other timeouts.
+        limit_ms = timeouts_ms.setdefault(transaction_key, longest_ms)
         # A value of 0 means no timeout.
-        return {name: min(ms or limit, limit) for name, ms in timeouts_ms.items()}
+        return {name: min(ms or limit_ms, limit_ms) for name, ms in timeouts_ms.items()}
 
     def consumer_settings(self, errors: ErrorLogger | None = None) -> dict[str, Any]:
         """Return the settings for a consumer with manual assignment that commits no offsets."""

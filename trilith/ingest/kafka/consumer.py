@@ -39,11 +39,18 @@ _CUT_OFF = re.compile(r"log truncation .* broker end offset is ([0-9]+)", re.DOT
 class PartitionReadState:
     """The read state of one open Kafka partition.
 
-    next: The offset after the last queued message. heard_s: The stopwatch time of the last response.
-    is_at_end: All messages up to `end` were fetched. is_gone: The next message does not exist.
-    is_paused: The queue is full. is_replaced: The partition was closed or reopened.
-    fault: The broker's last response, if it was an error. thread: The thread that last took messages.
+    Any thread that fetches updates the state of every partition, under the lock of the TopicConsumer.
+
+    next: The offset after the last queued message.
+    heard_s: The stopwatch time at which the partition was opened, last gave messages, or reached its end.
+    messages, n_bytes: The queue of fetched messages that were not taken yet, and its size.
+    is_at_end: Whether all messages up to the offset `end` were fetched.
+    is_gone: Whether the broker reported that the next message does not exist.
+    is_paused: Whether the partition is unassigned, because its queue is full.
+    fault: The broker's last response, if it was an error.
     cut_off_at: The offset at which the log was truncated, if that is below the read position.
+    thread: The ID of the thread that last called take().
+    is_replaced: Whether the partition was closed or reopened, so that this state gets no more messages.
     """
 
     next: int
@@ -179,12 +186,16 @@ class TopicConsumer:
         return down_s > responded_s
 
     def wait(self, timeout_s: float) -> None:
-        """Wait up to timeout_s for a message. Unread messages of other threads' partitions do not end the wait."""
+        """Wait up to timeout_s for a message, unless one is queued for a partition that this thread reads.
+
+        If the thread reads no partition, a queued message of any partition counts.
+        """
         with self._lock:
             states = self._partition_reads.values()
             thread = threading.get_ident()
             of_thread = [state for state in states if state.thread == thread]
-            if not any(state.messages for state in of_thread or states):
+            awaited = of_thread or states
+            if not any(state.messages for state in awaited):
                 self._fetch(min(timeout_s, _FETCH_S))  # other threads need the lock
 
     def offset_range(self, partition: int, timeout_s: float) -> tuple[int, int]:
@@ -230,7 +241,8 @@ class TopicConsumer:
                 self._consumer.incremental_unassign([self._topic_partition(partition)])
 
     def _fetch(self, timeout_s: float) -> None:
-        # A report that arrives during this fetch may be newer than the fetched messages, so it stays valid.
+        """Wait up to `timeout_s` for a first message, and queue all that have arrived. The caller holds the lock."""
+        # A report of "all brokers down" during this fetch may be newer than the fetched messages, so it stays valid.
         earlier_down_s = self._errors.down_s
         try:
             if timeout_s > 0:
@@ -262,6 +274,7 @@ class TopicConsumer:
                 state.n_bytes += len(message)
                 state.is_at_end = False
 
+        # Messages show that a partition works again. Pause it if its queue is full.
         for partition, state in states.items():
             if state.messages and not state.is_paused:
                 state.fault = None

@@ -47,7 +47,7 @@ class TopicIdentity:
                 if self._pending_request.exception() is None:
                     self.responded_s = self._requested_s
                     if topic_id := self._pending_request.result().topic_id:
-                        self._id = self._id or str(topic_id)
+                        self._id = self._id or str(topic_id)  # keep the first ID
                         self.is_another |= str(topic_id) != self._id
                 self._pending_request = None
 

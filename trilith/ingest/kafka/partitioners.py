@@ -40,6 +40,7 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
     values, _ = as_strings(records[column])
     distinct, numbers = dictionary_encode(values)
     keys: list[Any] = distinct.cast(pa.binary()).to_pylist()
+    # Hash each distinct key once. A null value has the number -1, which selects the extra last element, NO_KEY.
     hashes = np.full(len(keys) + 1, NO_KEY, np.int64)
     if partitioner == "crc32":
         hashes[:-1] = [zlib.crc32(key) for key in keys]
@@ -48,14 +49,15 @@ def key_hashes(records: pa.RecordBatch, column: str, partitioner: Partitioner) -
         by_length: dict[int, list[int]] = {}
         for number, key in enumerate(keys):
             by_length.setdefault(len(key), []).append(number)
-        for alike in by_length.values():
-            hashes[alike] = _murmur2([keys[number] for number in alike]) & 0x7FFFFFFF
+        for same_length in by_length.values():
+            hashes[same_length] = _murmur2([keys[number] for number in same_length]) & 0x7FFFFFFF
     return np.where(empty_text_mask(values), NO_KEY, hashes[numbers])
 
 
 def _murmur2(keys: Sequence[bytes]) -> U32:
     """Compute Kafka's MurmurHash2 of keys that all have the same length."""
     length = len(keys[0])
+    # Each row of `words` is one key as 32-bit words. Zeros fill up a partial last word, which is mixed in separately.
     padding = bytes(-length % 4)
     words = np.frombuffer(padding.join(keys) + padding, "<u4").reshape(len(keys), (length + 3) // 4)
 

@@ -127,6 +127,7 @@ class _ObjectPayload:
             if self._meta:
                 kept = part
                 if len(chunk.offsets) < len(part):
+                    # Only the messages that became rows get metadata.
                     good = np.isin(offsets, chunk.offsets)
                     kept = [message for message, is_good in zip(part, good, strict=True) if is_good]
                 chunk = replace(chunk, columns=with_metadata(chunk.columns, self._meta, kept))
@@ -135,6 +136,7 @@ class _ObjectPayload:
             begin = end
 
     def _parse_values(self, span: Span, offsets: I64, values: Sequence[bytes]) -> EventChunk:
+        """Parse message values. JSON may follow a schema registry's prefix, which is removed."""
         if not self._is_json:
             return self._parser.parse(span, offsets, values)
         if values and _has_prefix(values[0]):
@@ -144,16 +146,16 @@ class _ObjectPayload:
             return chunk
 
         # Only some messages may have a prefix. One that keeps it is not JSON, and gets a more helpful reason.
-        bare = list(map(_strip_registry_prefix, values))
-        if bare != values:
-            chunk = self._parser.parse(span, offsets, bare)
-        binary = {
+        stripped = list(map(_strip_registry_prefix, values))
+        if stripped != values:
+            chunk = self._parser.parse(span, offsets, stripped)
+        binary_offsets = {
             offset
-            for offset, value in zip(offsets.tolist(), bare, strict=True)
+            for offset, value in zip(offsets.tolist(), stripped, strict=True)
             if _has_prefix(value)
         }
         rejected = [
-            replace(record, reason=_BINARY) if record.offset in binary else record
+            replace(record, reason=_BINARY) if record.offset in binary_offsets else record
             for record in chunk.rejected
         ]
         return replace(chunk, rejected=rejected)
@@ -172,7 +174,8 @@ class _ArrowPayload:
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
-        # The pending chunk covers the record numbers [start, begin), and these lists hold its contents.
+        # `begin` advances with each message. The pending chunk covers the record numbers [start, begin), and these
+        # lists hold its batches, their record numbers and its rejected messages.
         held: list[pa.RecordBatch] = []
         offsets: list[I64] = []
         rejected: list[RejectedRecord] = []
@@ -186,8 +189,8 @@ class _ArrowPayload:
 
         for message in messages:
             message_begin = (_OFFSET(message) - first) * self.stride
-            # Kafka offsets are missing before this message. End the pending chunk, and cover the gap.
             if message_begin > begin:
+                # Kafka offsets are missing before this message. End the pending chunk, and cover the gap.
                 if start < begin:
                     yield build_chunk()
                 yield from chunks_for_lost_range(partition, begin, message_begin, self.columns)
@@ -223,7 +226,7 @@ class _ArrowPayload:
             yield build_chunk()
 
     def _decode_records(self, value: bytes | None) -> pa.RecordBatch:
-        if value is None:
+        if value is None:  # a tombstone
             return _empty_batch(self.columns)
         opened: Any = (
             pa.ipc.open_file(value) if value.startswith(b"ARROW1") else pa.ipc.open_stream(value)
@@ -261,7 +264,7 @@ def with_metadata(
 def timestamp_ms(message: Message) -> int | None:
     """Return a message's timestamp in milliseconds since the Unix epoch, or None if it has none."""
     kind, at_ms = message.timestamp()
-    # A producer writes -1 if it has no timestamp.
+    # The kind is 0 if no timestamp is available. A producer writes -1 if it has no timestamp.
     return at_ms if kind and at_ms != -1 else None
 
 

@@ -147,15 +147,15 @@ class TopicProducer:
                 failures.append((message, error.args[0]))
 
         # Keep waiting while the broker is slow, but still accepts messages.
-        before = len(self._producer)
-        left = self._producer.flush(_CALL_TIMEOUT_S)
-        while 0 < left < before:
-            before = left
-            left = self._producer.flush(_CALL_TIMEOUT_S)
+        queued_before = len(self._producer)
+        queued = self._producer.flush(_CALL_TIMEOUT_S)
+        while 0 < queued < queued_before:
+            queued_before = queued
+            queued = self._producer.flush(_CALL_TIMEOUT_S)
 
-        others = [error.str() for _, error in failures if not is_bad_record(error)]
-        if left or others:
-            reason = others[0] if others else f"no response for {_CALL_TIMEOUT_S:g} s"
+        other_errors = [error.str() for _, error in failures if not is_bad_record(error)]
+        if queued or other_errors:
+            reason = other_errors[0] if other_errors else f"no response for {_CALL_TIMEOUT_S:g} s"
             raise SinkError(f"cannot write records to topic {self._topic.topic}: {reason}")
 
         for message, failure in failures:

@@ -57,6 +57,7 @@ _WELL_KNOWN: Mapping[str, Callable[[Any], Any]] = {
     "google.type.Decimal": lambda number: _strip_trailing_zeros(number.value),
     "confluent.type.Decimal": lambda number: decoding.decode_decimal(number.value, number.scale),
 }
+# A decimal whose nonzero fraction ends in zeros. The group is the number without them.
 _ZEROS = re.compile(r"(-?[0-9]{1,400}\.[0-9]{0,400}[1-9])0{1,400}")
 # Message indexes are varints with 7 bits per byte. Three bytes suffice for any schema.
 _MORE = 0x80
@@ -81,7 +82,9 @@ class ProtobufDecoder:
         self._file = self._defining_file(file)
 
         self._build_lock = threading.Lock()
+        # The parser and converter of each message index seen so far. `_roots` has the shapes of those types.
         self._readers: dict[tuple[int, ...], tuple[Callable[[bytes], Any], Convert]] = {}
+        # Both are keyed by the full name of a message type.
         self._converters: dict[str, Convert] = {}
         self._shapes: dict[str, SchemaShape] = {}
         self._roots: list[SchemaShape] = []
@@ -105,6 +108,7 @@ class ProtobufDecoder:
         return any(root.has_column(column) for root in self._roots)
 
     def _add_file(self, name: str, file: Any, references: Mapping[str, str]) -> None:
+        """Add a file to the pool, after the files that it imports."""
         self._files[name] = file
         for other in file.dependency:
             if other not in self._files:
@@ -148,23 +152,25 @@ class ProtobufDecoder:
         return self._readers[index]
 
     def _message_converter(self, kind: Any, members: Collection[str] | None) -> Convert:
-        steps = [
+        """Return a function that converts a message to a dict of the fields `members`, or of all if None."""
+        field_readers = [
             (field.name, _is_nullable(field), self._field_converter(field))
             for field in kind.fields
             if members is None or field.name in members
         ]
 
         def convert(message: Any, budget: ValueBudget, depth: int) -> dict[str, Any]:
-            if depth:
-                _check_depth_and_budget(budget, depth, len(steps) + 1)
+            # A nested message counts as its fields plus itself. The top-level message is not counted.
+            if depth > 0:
+                _check_depth_and_budget(budget, depth, len(field_readers) + 1)
             record: dict[str, Any] = {}
-            for name, may_lack, step in steps:
-                if may_lack and not message.HasField(name):
+            for name, is_nullable, convert_field in field_readers:
+                if is_nullable and not message.HasField(name):
                     record[name] = None
-                elif step is None:
+                elif convert_field is None:
                     record[name] = getattr(message, name)
                 else:
-                    record[name] = step(getattr(message, name), budget, depth + 1)
+                    record[name] = convert_field(getattr(message, name), budget, depth + 1)
             return record
 
         return convert
@@ -182,14 +188,14 @@ class ProtobufDecoder:
                 for key in sorted(entries, key=str)
             }
 
-        step = self._value_converter(field)
+        convert_item = self._value_converter(field)
         if not is_repeated(field):
-            return step
+            return convert_item
         if field.type == FieldDescriptor.TYPE_FLOAT:
             return _as_converter(decoding.shorten_float32_list)
-        if step is None:
+        if convert_item is None:
             return _as_converter(list)
-        return lambda items, budget, depth: [step(item, budget, depth) for item in items]
+        return lambda items, budget, depth: [convert_item(item, budget, depth) for item in items]
 
     def _value_converter(self, field: Any) -> Convert | None:
         """Return the converter of one element of a field, or None if it needs no conversion."""
@@ -213,8 +219,10 @@ class ProtobufDecoder:
         if name in _FREE_FORM:
             return _convert_struct_value
         if _WRAPPER.fullmatch(name):
-            step = self._value_converter(kind.fields_by_name["value"]) or _identity_converter
-            return lambda box, budget, depth: step(box.value, budget, depth)
+            convert_wrapped = (
+                self._value_converter(kind.fields_by_name["value"]) or _identity_converter
+            )
+            return lambda box, budget, depth: convert_wrapped(box.value, budget, depth)
 
         def convert(message: Any, budget: ValueBudget, depth: int) -> Any:
             # Build this lazily, because a type may be recursive.
@@ -225,6 +233,7 @@ class ProtobufDecoder:
         return convert
 
     def _message_shape(self, kind: Any) -> SchemaShape:
+        """Return the member names that the records of a message type can have."""
         if kind.full_name in self._shapes:
             return self._shapes[kind.full_name]
 
@@ -255,7 +264,8 @@ def _parse_message_index(message: bytes, at: int) -> tuple[tuple[int, ...], int]
     for _ in range(count):
         place, at = _parse_zigzag_varint(message, at)
         places.append(place)
-    return tuple(places) or (0,), at
+    index = tuple(places) or (0,)  # an empty path means the file's first type
+    return index, at
 
 
 def _parse_zigzag_varint(message: bytes, at: int) -> tuple[int, int]:
@@ -302,7 +312,8 @@ def _builtin_file(name: str) -> Any:
 
 
 def _convert_struct_value(message: Any, budget: ValueBudget, depth: int) -> Any:
-    _check_depth_and_budget(budget, depth, 1)
+    """Convert a Struct, ListValue or Value, which are Protobuf's form of JSON."""
+    _check_depth_and_budget(budget, depth, values=1)
     name = message.DESCRIPTOR.name
     if name == "Struct":
         fields = message.fields

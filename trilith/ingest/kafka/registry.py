@@ -28,6 +28,8 @@ NOT_INSTALLED = (
 _CALL_TIMEOUT_S = 10.0
 # The registry's error code for an unknown schema. Any other 404 may come from a wrong server.
 _NO_SUCH_SCHEMA = 40403
+# The error codes for an unknown subject and an unknown version.
+_NO_SUCH_REFERENCE = ("40401", "40402")
 _LATER = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 _NOT_ALLOWED = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 # The limit on a schema's references, including indirect ones.
@@ -107,6 +109,7 @@ class RegistryClient:
 
         References are fetched only if the schema has the expected format. Raises RegistryError.
         """
+        # `subject` ends up as the subject under which the schema was found, or None if it was found without one.
         if isinstance(schema_id, UUID):
             fetched = self._call_registry(
                 self._client.get_schema_by_guid, str(schema_id), fmt=self._schema_format
@@ -147,13 +150,13 @@ class RegistryClient:
         # Each reference is queued with the context of the schema that names it, which applies unless its subject
         # has a context of its own. The loop appends indirect references to this list.
         waiting = [(reference, context) for reference in schema.references]
-        for reference, parent in waiting:
+        for reference, parent_context in waiting:
             if reference.name in texts:
                 continue
             subject = (
                 reference.subject
                 if _subject_context(reference.subject)
-                else f"{parent}{reference.subject}"
+                else f"{parent_context}{reference.subject}"
             )
 
             # Old messages may still need a version that was deleted.
@@ -224,8 +227,8 @@ class RegistryClient:
                 "or token, and their permission to read schemas"
             )
             raise RegistryError(reason, is_transient=False, status=status)
-        if status == HTTPStatus.NOT_FOUND and str(code) in ("40401", "40402"):
-            return None  # no such subject, no such version
+        if status == HTTPStatus.NOT_FOUND and str(code) in _NO_SUCH_REFERENCE:
+            return None
         raise self._unexpected_response(f"HTTP {status}", status)
 
     def _unexpected_response(self, what: str, status: int | None = None) -> RegistryError:
@@ -236,9 +239,9 @@ class RegistryClient:
         settings = self._registry.settings
         secrets = [value for name, value in settings.items() if is_secret_name(name) and value]
         if login := settings.get("basic.auth.user.info"):
-            secrets += filter(
-                None, [login.partition(":")[2], base64.b64encode(login.encode()).decode()]
-            )
+            password = login.partition(":")[2]
+            encoded_login = base64.b64encode(login.encode()).decode()
+            secrets += filter(None, [password, encoded_login])
         return redact_text(str(error) or type(error).__name__, *secrets)[:_SHOWN_CHARS]
 
 

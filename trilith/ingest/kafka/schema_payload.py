@@ -81,6 +81,7 @@ class SchemaPayload:
     def chunks(
         self, partition: str, first: int, begin: int, messages: Sequence[Message]
     ) -> Iterator[EventChunk]:
+        """Yield chunks as PayloadDecoder.chunks() does, but stop before a message whose schema is pending."""
         start = 0
         while start < len(messages):
             part = messages[start : start + DEFAULT_CHUNK_ROWS]
@@ -104,7 +105,7 @@ class SchemaPayload:
         rejected = []
         budget = ValueBudget()
         weight = 0
-        count = 0
+        consumed = 0
 
         for message in messages:
             value = message.value()
@@ -118,7 +119,7 @@ class SchemaPayload:
                 except (_NotYetError, RegistryError) as error:
                     # Return the messages decoded so far. The next call starts at this message, and raises the
                     # registry's error if it persists.
-                    if count or isinstance(error, _NotYetError):
+                    if consumed or isinstance(error, _NotYetError):
                         break
                     raise
 
@@ -133,27 +134,27 @@ class SchemaPayload:
                     offsets.append(offset)
                     weight += len(value) + budget.taken
 
-            count += 1
+            consumed += 1
             if weight >= _CHUNK_WEIGHT:
                 break
-        if not count:
+        if not consumed:
             return None, 0
 
-        span = Span(
-            partition, messages[0].offset() - first, messages[count - 1].offset() - first + 1
-        )
-        name = self._counted_us
-        if name is not None:
+        begin = messages[0].offset() - first
+        end = messages[consumed - 1].offset() - first + 1
+        span = Span(partition, begin, end)
+        time_column = self._counted_us
+        if time_column is not None:
             for record in records:
-                if isinstance(record.get(name), datetime):
-                    record[name] = datetime_to_us(record[name])
+                if isinstance(record.get(time_column), datetime):
+                    record[time_column] = datetime_to_us(record[time_column])
 
         chunk = self._parser.from_objects(span, np.array(offsets, np.int64), records, rejected)
         if self._meta:
-            by_offset = {message.offset() - first: message for message in messages[:count]}
+            by_offset = {message.offset() - first: message for message in messages[:consumed]}
             kept = [by_offset[offset] for offset in chunk.offsets.tolist()]
             chunk = replace(chunk, columns=with_metadata(chunk.columns, self._meta, kept))
-        return chunk, count
+        return chunk, consumed
 
     def _decode_record(
         self, message: Any, value: bytes, budget: ValueBudget
@@ -163,6 +164,7 @@ class SchemaPayload:
 
         headers = message.headers()
         header = dict(headers).get(_HEADER) if headers else None
+        # The schema ID is head[:end], including the first byte, which tells its kind.
         head = value if header is None else header
         end = _ID_ENDS.get(head[:1], 0)
         # Without a complete schema ID (`end` is 0 for an unknown first byte), only plain JSON is accepted.
@@ -181,9 +183,11 @@ class SchemaPayload:
         return decoder.decode(head[end:] + value, 0, budget)
 
     def _get_decoder(self, head: bytes, message: Message) -> Decoder | UnusableMessage:
+        """Create and cache the decoder of a schema ID. Raises _NotYetError while it is pending, or RegistryError."""
         if head in self._unusable:
             return self._unusable[head]
-        schema_id = UUID(bytes=head[1:]) if head[0] else int.from_bytes(head[1:], "big")
+        is_uuid = head[0] == 1
+        schema_id = UUID(bytes=head[1:]) if is_uuid else int.from_bytes(head[1:], "big")
         at_ms = timestamp_ms(message)
         written_us = None if at_ms is None else at_ms * 1_000
         decoder = self._schemas.make_decoder(schema_id, self._parser.members, written_us)

@@ -74,6 +74,7 @@ class SchemaCache:
         self._client = RegistryClient(registry, kind, topic)
         self._make_decoder = _decoder_factory(kind)
 
+        # The lock guards changes to the three dicts. Single lookups need no lock.
         self._lock = threading.Lock()
         self._schemas: dict[SchemaId, Schema] = {}
         # For each ID that the registry did not know, the time at which it was requested.
@@ -101,6 +102,7 @@ class SchemaCache:
                 return UnusableMessage(_UNKNOWN, str(schema_id))
             self._fetch_schema(schema_id)
 
+        # The fetch may have found the schema, found that it is unknown, or not finished yet.
         if schema_id in self._schemas:
             return self._build_decoder(schema_id, members)
         if self._is_unknown_schema_id(schema_id, written_us):
@@ -115,7 +117,7 @@ class SchemaCache:
             logger.warning("%s. Reading is paused, and the request is being retried", self.fault)
 
     def _is_unknown_schema_id(self, schema_id: SchemaId, written_us: int | None) -> bool:
-        """Return whether the registry still did not know a message's schema ID long after it was written."""
+        """Return whether the registry did not know a schema ID at least _SETTLED_US after the message was written."""
         requested_us = self._unknown_us.get(schema_id)
         now_us = self._clock.now_us()
         if written_us is None or written_us > now_us + _SETTLED_US:

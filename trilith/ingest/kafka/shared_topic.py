@@ -60,8 +60,11 @@ class SharedTopic(KafkaTopicSource):
     def __init__(self, topic: KafkaTopic, view: KafkaSettings, share: JoinerShare) -> None:
         """Open the joiner's partitions. Raises SourceError, SourceSpecError."""
         self._share = share
+        # The base class calls _select_partitions() while it initializes, so these must be set first.
+        # The numbers of all the topic's partitions, including those of other joiners.
         self._partition_numbers: Sequence[int] = ()
         self._reads_all = False
+        # Whether the other joiners need no further report of a misrouted record from this one.
         self._has_reported = False
         self._has_new_partitions = False
         super().__init__(topic, view)
@@ -72,13 +75,15 @@ class SharedTopic(KafkaTopicSource):
     def match_partitions(self, known: Collection[str]) -> list[str]:
         """Decide which partitions to read, given the partitions (`known`) that were read before a restart."""
         prefix = f"{self._topic.topic}/"
-        numbers = [self._parse_partition_name(name)[0] for name in known if name.startswith(prefix)]
-        if not all(map(self._is_own_partition, numbers)):
+        read_before = [
+            self._parse_partition_name(name)[0] for name in known if name.startswith(prefix)
+        ]
+        if not all(map(self._is_own_partition, read_before)):
             self._switch_to_all_partitions("it read all partitions before its restart")
         if error := self._poll_misrouting_reports(_CALL_TIMEOUT_S):
             reason = f"consumer group {self._share.group} does not respond: {error}"
             raise SourceError(self._topic.topic, 0, f"{reason}; check the broker", is_outage=True)
-        if not numbers and not self._reads_all:
+        if not read_before and not self._reads_all:
             self._check_other_partitions()
         return super().match_partitions(known)
 
@@ -98,6 +103,7 @@ class SharedTopic(KafkaTopicSource):
         return chunk if is_own.all() else replace(chunk, columns=filter_rows(chunk.columns, is_own))
 
     def _select_partitions(self, numbers: Sequence[int]) -> Sequence[int]:
+        """Return the partitions to read, out of all that the broker lists."""
         self._partition_numbers = numbers or self._partition_numbers
         if len(numbers) % self._share.parts:
             self._record_fallback(
@@ -172,7 +178,7 @@ class SharedTopic(KafkaTopicSource):
     def _report_misrouted(self, number: int) -> None:
         """Tell the other joiners to read all partitions, as a record was misrouted. Raises SourceError."""
         kafka = import_kafka()
-        report = kafka.TopicPartition(self._topic.topic, number, 1)
+        report = kafka.TopicPartition(self._topic.topic, number, 1)  # any offset would do
         try:
             [result] = self._group.commit(offsets=[report], asynchronous=False)
             error = result.error

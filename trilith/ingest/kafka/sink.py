@@ -58,7 +58,7 @@ _FIXED = re.compile(r".*(\.idempotence|\backs|\bretries|\.gapless\.guarantee)|ma
 
 @dataclass
 class _Append:
-    """The records of one append that have reached the topic. `places` holds their indices within the append."""
+    """One append of `count` records. `places` holds the indices of those that have reached the topic."""
 
     sequence: int = 0
     count: int = 0
@@ -71,6 +71,7 @@ class KafkaSink:
 
     Producers that share a partition need distinct names. `topic_partitions` is the topic's partition count.
     `mark` is sent with the first record of an append, to distinguish appends with the same sequence number.
+    `too_large` counts the records that were dropped, whether they were oversized or invalid.
     """
 
     def __init__(
@@ -94,7 +95,7 @@ class KafkaSink:
         if overridden := ", ".join(filter(_FIXED.fullmatch, topic.settings)):
             logger.warning("transactions on %s override the settings %s", topic.topic, overridden)
 
-        # None between an error and the next append.
+        # The Kafka client. It is None before take_over(), and between an error and the next append.
         self._producer: Any = None
         self._has_transactions = False
         # A client whose init_transactions timed out. It keeps trying in the background.
@@ -118,7 +119,8 @@ class KafkaSink:
     def last_sequence(self) -> int:
         """The number of the last complete append. A partial append does not count, so it is sent again."""
         newest = self._newest
-        return newest.sequence if len(newest.places) == newest.count else newest.sequence - 1
+        is_complete = len(newest.places) == newest.count
+        return newest.sequence if is_complete else newest.sequence - 1
 
     def is_ahead_of(self, sequence: int, mark: bytes | None) -> bool:
         """Return whether the partition has a later append, or one with this number and another mark."""
@@ -145,12 +147,14 @@ class KafkaSink:
         values = dict(enumerate(map(msgspec.json.encode, unpack_columns(records).to_pylist())))
         count = len(values)
         while bad := self._write_missing_records(values, sequence, count):
-            # The broker rejects whole batches, so find the bad records by sending them one by one.
+            # The broker rejects whole batches, so first retry with one record per batch. Drop the bad records only
+            # once they are known exactly: they were sent alone, or the client itself rejected them.
             if self._rejected and not self._sends_singly:
                 self._sends_singly = True
             else:
                 values = {index: value for index, value in values.items() if index not in bad}
             self._producer.purge()
+            # A new client aborts the open transaction, and finds out which records the topic has.
             self.take_over()
 
         self._newest = _Append(sequence, count, range(count), self.mark)
@@ -182,6 +186,7 @@ class KafkaSink:
                         f"timed out after {self._timeout_s:g} s; check the broker, or raise transaction.timeout.ms"
                     )
 
+            # The first delivery error takes precedence over the error that stopped the enqueuing.
             failure = next(iter(self._rejected.values()), failure)
             if failure is not None and not is_bad_record(failure):
                 raise self._reset_after_failure(failure.str())
@@ -271,8 +276,8 @@ class KafkaSink:
         self._in_transaction = False
         self._pending_producer = None
         try:
-            named = {"transactional.id": self._transactional_id, **settings}
-            reason = self._init_transactions(named)
+            transactional_settings = {"transactional.id": self._transactional_id, **settings}
+            reason = self._init_transactions(transactional_settings)
             if reason is None:
                 self._has_transactions = True
             else:
@@ -302,10 +307,12 @@ class KafkaSink:
             }
             # Fall back to plain writes only if this sink has never used transactions, and they are unavailable or
             # the user has turned idempotence off.
-            if self._has_transactions or not (is_timeout or is_rejected or self._allows_duplicates):
+            may_fall_back = is_timeout or is_rejected or self._allows_duplicates
+            if self._has_transactions or not may_fall_back:
                 raise self._reset_after_failure(error.str()) from failure
 
             if is_timeout:
+                # This raises SinkError if no broker responds at all.
                 self._call_broker(self._producer.list_topics, self._topic.topic)
                 # The coordinator may be down temporarily, or permanently if its own topic cannot be created.
                 if self._has_open_transaction():
@@ -318,11 +325,12 @@ class KafkaSink:
 
     def _has_open_transaction(self) -> bool:
         """Return whether the partition has messages from a transaction that is neither committed nor aborted."""
-        written, decided = (
+        # For read_committed, the partition ends where its first open transaction begins.
+        written_end, committed_end = (
             self._call_broker(self._make_consumer(level).offset_range, self._partition)[1]
             for level in ("read_uncommitted", "read_committed")
         )
-        return bool(decided < written)
+        return bool(committed_end < written_end)
 
     def _disable_transactions(self, reason: str, settings: Mapping[str, Any]) -> None:
         idempotence = {"enable.idempotence": not self._allows_duplicates}
@@ -376,17 +384,19 @@ class KafkaSink:
             for headers in self._scan_headers(reader, self._partition, begin, end):
                 if headers[_PRODUCER] != self._name.encode():
                     continue
-                number, index, record_count = _Number.unpack(headers[_NUMBER])
+                message_sequence, index, record_count = _Number.unpack(headers[_NUMBER])
                 if _MARK in headers:
-                    marks[number] = headers[_MARK]
-                has_earlier |= sequence not in (0, number)
-                if number > sequence:
-                    sequence = number
+                    marks[message_sequence] = headers[_MARK]
+                # Of two different numbers, the lower one belongs to an earlier append.
+                has_earlier |= sequence != 0 and message_sequence != sequence
+                if message_sequence > sequence:
+                    sequence = message_sequence
                     count = record_count
                     places = set()
-                if number == sequence:
+                if message_sequence == sequence:
                     places.add(index)
-            if has_earlier or (sequence and len(places) == count):
+            is_complete = sequence != 0 and len(places) == count
+            if has_earlier or is_complete:
                 return _Append(sequence, count, places, marks.get(sequence))
             end = begin
             step = step * 2

@@ -68,7 +68,9 @@ _TOPIC_RECREATED = (
 class KafkaSettings:
     """The settings for reading a Kafka topic.
 
-    columns: The columns to read, or None for all. follow: Wait for new messages. begin: Where to start.
+    columns: The columns to read, or None for all.
+    follow: Wait for new messages.
+    begin: Where to start in the partitions that exist when the source is opened.
     skip_lost: Skip deleted messages instead of raising an error.
     vouch: Keep confirming that a partition is idle. Otherwise a broker outage can look like idleness.
     counted_us: An Avro or Protobuf timestamp field to return as microseconds since the Unix epoch.
@@ -105,11 +107,13 @@ class KafkaTopicSource(Source):
         # Partitions whose next message waits for its schema.
         self._held_partitions: set[str] = set()
         self._consumer = TopicConsumer(topic)
+        # The name of each Kafka partition (see _PARTITION), by number.
         self._names: dict[int, str] = {}
         self._names_lock = threading.Lock()
         self._identity = TopicIdentity(topic, self._clock) if view.follow else None
         # The truncated partitions, each with the offset up to which it had been read.
         self._truncated: set[tuple[str, int]] = set()
+        # The record number up to which the model has trained, by partition name.
         self._trained: dict[str, int] = {}
         self._discover_partitions(view.begin, _CALL_TIMEOUT_S)
 
@@ -122,6 +126,7 @@ class KafkaTopicSource(Source):
         return [name for _, name in sorted(self._names.items())]
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
+        """Adopt the saved names of this topic's partitions, because their first offsets define the record numbers."""
         for partition in known:
             match = _PARTITION.fullmatch(partition)
             if (
@@ -147,7 +152,8 @@ class KafkaTopicSource(Source):
     def count_records(self, partition: str) -> int:
         """Return the number of records ever written to a partition, including those that were deleted."""
         number, first = self._parse_partition_name(partition)
-        return max(0, self._offset_bounds(number)[1] - first) * self._payload.stride
+        _, end = self._offset_bounds(number)
+        return max(0, end - first) * self._payload.stride
 
     def wait(self, timeout_s: float) -> None:
         if self._held_partitions:
@@ -167,7 +173,8 @@ class KafkaTopicSource(Source):
     def preview(self, partition: str) -> Iterator[EventChunk]:
         """Yield the first chunks of a partition's oldest remaining messages."""
         number, first = self._parse_partition_name(partition)
-        begin = max(0, self._offset_bounds(number)[0] - first) * self._payload.stride
+        oldest, _ = self._offset_bounds(number)
+        begin = max(0, oldest - first) * self._payload.stride
         for chunk in self.read(partition, begin):
             if chunk.is_idle_marker:
                 return
@@ -240,11 +247,11 @@ class KafkaTopicSource(Source):
                         yield chunk
                         last_message_s = stopwatch.elapsed_s()
                 except RegistryError as error:
-                    is_over = (
+                    is_hopeless = (
                         not error.is_transient
                         or stopwatch.elapsed_s() > last_message_s + _MOST_SILENT_S
                     )
-                    if is_over and not self._view.follow:
+                    if is_hopeless and not self._view.follow:
                         raise SourceError(partition, begin, error.reason) from None
                     self._schemas.log_registry_wait()
 
@@ -252,7 +259,8 @@ class KafkaTopicSource(Source):
                 messages = messages[bisect_left(messages, first + begin, key=_OFFSET) :]
                 if not messages:
                     return
-                stopwatch.elapsed_s()  # the stopwatch takes a long gap between calls for a pause
+                # Read the stopwatch in every round, because it treats a long gap between readings as a pause.
+                stopwatch.elapsed_s()
                 self._held_partitions.add(partition)
                 if self._view.follow:
                     yield idle_marker_chunk(partition, begin, is_silent=True)
@@ -267,6 +275,8 @@ class KafkaTopicSource(Source):
         stride = self._payload.stride
         opened = self._consumer.open(number, first + begin // stride)
         stopwatch = Stopwatch(self._clock)
+        # These are stopwatch times: of the last message, of the next attempt to read a missing offset, and of the
+        # next request that confirms that the partition is idle.
         last_message_s = retry_at_s = confirm_at_s = 0.0
 
         try:
@@ -289,15 +299,15 @@ class KafkaTopicSource(Source):
                     if now_s >= retry_at_s:
                         retry_at_s = now_s + _AGAIN_S
                         offset = first + begin // stride
-                        oldest = self._resume_offset(
+                        next_offset = self._resume_offset(
                             partition, offset, now_s - last_message_s, opened.cut_off_at
                         )
-                        end = (oldest - first) * stride
+                        end = (next_offset - first) * stride
                         yield from chunks_for_lost_range(
                             partition, begin, end, self._payload.columns
                         )
                         begin = max(begin, end)
-                        opened = self._consumer.open(number, oldest)
+                        opened = self._consumer.open(number, next_offset)
                 elif (end := (opened.end - first) * stride) > begin and not opened.messages:
                     # Advance past transaction markers and aborted messages now. After retention deletes them, the gap
                     # in the offsets would look like lost messages.
@@ -310,9 +320,12 @@ class KafkaTopicSource(Source):
                     self._identity.check_topic_id()
                 if messages:
                     continue
+
+                # No message arrived. A live read yields an idle marker, and a finite one waits or times out.
                 if self._view.follow:
                     is_at_end = opened.is_drained
                     if self._view.vouch and is_at_end:
+                        # Only a marker that the broker has just confirmed counts as the end. The others are silent.
                         is_due = now_s >= confirm_at_s
                         is_at_end = is_due and self._consumer.is_still_at_end(number, _POLL_S)
                         if is_at_end:
@@ -341,7 +354,11 @@ class KafkaTopicSource(Source):
     ) -> int:
         """Return the Kafka offset to read next, after the broker reported `offset` as missing. Raises SourceError.
 
-        silent_s: Seconds since the last message. cut_off_at: The offset at which Kafka truncated the partition, if any.
+        If retention has deleted `offset`, the result is the oldest remaining offset. Otherwise it is `offset`, to be
+        tried again. Deleted messages and a truncated partition raise an error, unless skip_lost is set.
+
+        silent_s: Seconds since the last message.
+        cut_off_at: The offset at which Kafka truncated the partition, if any.
         """
         number, first = self._parse_partition_name(partition)
         oldest, end = self._offset_bounds(number)
@@ -362,7 +379,8 @@ class KafkaTopicSource(Source):
                 f"retention, or set {self._view.section}.{SKIP_DELETED} message",
             )
         # Do not warn about deleted messages that the model has already trained on.
-        lost = min(lost, oldest - first - self._trained.get(partition, 0) // self._payload.stride)
+        trained_offset = first + self._trained.get(partition, 0) // self._payload.stride
+        lost = min(lost, oldest - trained_offset)
         if lost > 0:
             logger.warning("%s: skipping %d messages that were deleted unread", partition, lost)
         return oldest
@@ -396,6 +414,7 @@ class KafkaTopicSource(Source):
             logger.warning("%s: %s and are skipped", partition, lost)
 
     def _discover_partitions(self, begin: Literal["beginning", "end"], timeout_s: float) -> None:
+        """Name the partitions that have no name yet, so that they start at their current beginning or end."""
         with self._names_lock:
             try:
                 numbers = self._consumer.partitions(timeout_s)
@@ -437,6 +456,7 @@ class KafkaTopicSource(Source):
             ) from error
 
     def _parse_partition_name(self, partition: str) -> tuple[int, int]:
+        """Return a partition's Kafka number, and the Kafka offset at which its record numbers start."""
         match = _PARTITION.fullmatch(partition)
         if match is None:
             raise SourceError(
