@@ -57,8 +57,10 @@ def _id_at_rank(seed: np.uint64, salt: int, slot: Whole, age: float, u: float) -
     slot: The rank. age: The elapsed time in lifetimes. u: A uniform draw that chooses between an ID and its
     successor.
     """
+    # Each rank has a random phase, so that the ranks do not all change their IDs at once.
     lifetimes = age + hash_uniform(salted_hash(salted_hash(seed, salt), slot))
     generation = np.int64(lifetimes)
+    # This share is negative until the last _FADE of a lifetime, during which it rises from 0 to 1.
     successor_share = (lifetimes - generation - (1.0 - _FADE)) / _FADE
     if u < successor_share:
         generation += 1
@@ -97,11 +99,20 @@ def make_clicks(
 ) -> None:
     """Generate the synthetic records first, first + stride, ... in place, n = len(clicks) in total.
 
-    population: float64[7]: users, user exponent, user lifetime (s), items, item exponent, item lifetime (s),
-        and growth of both per record. effects: float64[11], in the order of ClickEffects. levels: int64[4]:
-        segments, devices, categories, tags. integers: int64[7, n]: time, user, item, segment, device,
-        category, position. reals: float32[2, n]: age, price. tags, interests: int64[3 n]. *_offsets: int32[n
-        + 1]. noise: int64[k, n]. truth: float64[n]. malformed: bool[n].
+    The inputs are:
+
+    population: float64[7]. The number, Zipf exponent and lifetime in seconds of users, the same for items, and the
+        relative growth of both numbers per record.
+    effects: float64[11], in the order of the fields of ClickEffects.
+    levels: int64[4]. The numbers of segments, devices, categories and tags.
+
+    The outputs are:
+
+    integers: int64[7, n]. The rows are time, user, item, segment, device, category and position.
+    reals: float32[2, n]. The rows are age and price.
+    tags, interests: int64[MAX_LISTED * n]. The lists of all records, delimited by their offsets, int32[n + 1].
+    noise: int64[k, n]. Values that have no effect on clicks.
+    clicks, truth, malformed: For each record, the label, its true probability, and whether to reject the record.
     """
     n_tags = 0
     n_interests = 0
@@ -151,6 +162,7 @@ def make_clicks(
         age = _MEAN_AGE + 12.0 * hash_normal(salted_hash(user_key, _NUMBER))
         log_price = 2.0 + 0.8 * hash_normal(salted_hash(item_key, _NUMBER))
 
+        # Draw the item's tags and the user's interests. Element k of a list has the salt _LISTED + 100 * (k + 1).
         tag_effect = 0.0
         count_tags = 1 + np.int64(salted_hash(item_key, _COUNT) % np.uint64(MAX_LISTED))
         for k in range(count_tags):
@@ -172,6 +184,7 @@ def make_clicks(
                 matched = 1.0
         interest_offsets[j + 1] = n_interests
 
+        # Add up the effects. Position, hour, price and age are centered, so that the bias sets the typical logit.
         hour = (event_ts_us // _US_PER_HOUR) % 24
         phase = hash_uniform(salted_hash(item_key, _PHASE))
         pair = salted_hash(
@@ -232,8 +245,10 @@ def make_wide_clicks(
 ) -> None:
     """Generate n = len(clicks) synthetic click records with many fields, numbered first, first + stride, ...
 
-    cardinalities: float64[c], IDs per field. categories: int64[c, n]. numbers: float32[d, n], long-tailed
-        integers. truth: float64[n]. malformed: bool[n]. scale: The standard deviation of the logit.
+    cardinalities: float64[c], the number of IDs in each field, whose frequencies have the Zipf `exponent`.
+    bias, scale: The mean and the standard deviation of the logit, to which every field contributes equally.
+    categories, numbers: The output IDs, int64[c, n], and long-tailed integers, float32[d, n].
+    clicks, truth, malformed: For each record, the label, its true probability, and whether to reject the record.
     """
     n_categories = len(cardinalities)
     per_field = scale / math.sqrt(n_categories + len(numbers))

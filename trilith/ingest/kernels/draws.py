@@ -30,7 +30,7 @@ def salted_hash(key: np.uint64, salt: Whole) -> np.uint64:
 @inlined
 def hash_uniform(bits: np.uint64) -> float:
     """Convert the high 53 bits of a hash to a uniform float64 in [0, 1)."""
-    return np.float64(bits >> np.uint64(11)) * (1.0 / 9007199254740992.0)
+    return np.float64(bits >> np.uint64(11)) * (1.0 / 9007199254740992.0)  # 2 ** -53
 
 
 @inlined

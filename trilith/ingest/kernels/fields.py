@@ -29,6 +29,7 @@ def _match_byte_mask(typingctx: Any, text: Any, index: Any, byte: Any) -> Any:  
         first = ir.IntType(32)(0)
         pointer = address_of(context, builder, signature.args[0], args[0], args[1])
         block = builder.load(builder.bitcast(pointer, lanes.as_pointer()), align=1)
+        # Copy `byte` to every lane, compare all lanes, and pack the results into one integer.
         wanted = builder.insert_element(lanes(None), args[2], first)
         wanted = builder.shuffle_vector(wanted, wanted, ir.VectorType(first.type, LANES)(None))
         return builder.bitcast(builder.icmp_unsigned("==", block, wanted), ir.IntType(LANES))
@@ -50,7 +51,9 @@ def _find_byte(text: U8, begin: int, byte: np.uint8) -> Any:
 @with_signature(read_only="text")
 @kernel
 def find_field_ends(text: U8, delimiter: Int, quote: Int, out: I32) -> Int:
-    """Write the positions of delimiters and newlines to `out`. Return their number, or -1 without LANES to spare.
+    """Write the positions of delimiters and newlines to `out`, and return their number.
+
+    The result is -1 if `out` has fewer than LANES free elements at the start of a block.
 
     quote: Unless it is 0, quoted values are skipped, and a quote or carriage return that violates RFC 4180 gives -1.
 
@@ -62,7 +65,7 @@ def find_field_ends(text: U8, delimiter: Int, quote: Int, out: I32) -> Int:
     inside = np.int64(0)
     closing = np.int64(0)
     returns = np.int64(0)
-    may_open = np.int64(-1)
+    may_open = np.int64(-1)  # a quote may open at the start of the text
     count = np.int64(0)
     separator = np.uint8(delimiter)
     newline = np.uint8(_NEWLINE)
@@ -81,8 +84,8 @@ def find_field_ends(text: U8, delimiter: Int, quote: Int, out: I32) -> Int:
 
             # A byte is quoted if the number of quotes up to and including it is odd.
             quotes = _find_byte(text, begin, np.uint8(quote))
-            inside = quotes ^ (inside < 0)
-            for step in range(6):  # a prefix XOR, as in simdjson
+            inside = quotes ^ (inside < 0)  # flip bit 0 if the previous block ended inside quotes
+            for step in range(6):  # a prefix XOR over 2 ** 6 bits, as in simdjson
                 inside ^= inside << (1 << step)
             field_ends = field_ends & ~inside
             closing = quotes & ~inside
@@ -99,7 +102,7 @@ def find_field_ends(text: U8, delimiter: Int, quote: Int, out: I32) -> Int:
         while field_ends:
             store(out, count, np.int32(begin + lowest_bit(field_ends)))
             count = count + 1
-            field_ends = field_ends & (field_ends - 1)
+            field_ends = field_ends & (field_ends - 1)  # clear the lowest bit
     return count
 
 
@@ -123,7 +126,10 @@ def compute_field_ids(
 ) -> bool:
     """Write the identities of the fields at the positions `ids` to `out` (uint64[len(ids), n]).
 
-    before, ends: int32[n, fields], the bytes around each value. Returns False if texts_to_fids() would flag one.
+    Returns False if fid_of_text() flags a value, whose identity Python code must then compute.
+
+    before, ends: int32[n, fields]. Field f of record r is text[before[r, f] + 1 : ends[r, f]].
+    missing, aliases: These are passed to fid_of_text().
     """
     n, fields = ends.shape
     for first in range(0, n, _BLOCK):

@@ -10,7 +10,7 @@ import numpy as np
 from trilith.base.arrays import F64, I32, I64, U8, U64, Int
 from trilith.base.jit.decorators import inlined, kernel, with_signature
 
-# Entries that share one lower bound of their due times.
+# A block is 2 ** BLOCK_BITS consecutive entries, which share one lower bound of their due times.
 BLOCK_BITS = 12
 NEVER = np.int64(np.iinfo(np.int64).max)
 # Ways to choose among several actions for one label.
@@ -22,8 +22,11 @@ FIRST, LAST, LARGEST = 0, 1, 2
 def ensure_entries(slots: I32, low: U64, high: U64, used: Int, keys: U64, out: I32) -> np.int64:
     """Look up or add each join key, write its entry number to `out` (int32[n]), and return the entry count.
 
-    slots: int32[2^k], a hash table that never fills up; -1 means empty. low, high: The two halves of each
-        entry's key, with space for all new keys. keys: uint64[n, 2].
+    slots: int32[2^k], a hash table of entry numbers with linear probing, in which -1 means empty. The caller
+        makes sure that it never fills up.
+    low, high: The two halves of each entry's key, with space for all new keys.
+    used: The number of entries so far.
+    keys: uint64[n, 2], the low and high halves of the keys to look up.
     """
     mask = np.uint64(slots.shape[0] - 1)
     n_entries = np.int64(used)
@@ -59,7 +62,7 @@ def link_actions(heads: I32, following: I32, owners: I32, begin: Int, end: Int) 
 
 @kernel
 def set_due(due_us: I64, bounds_us: I64, entries: I32, times_us: I64) -> None:
-    """Set the deadlines of pending joins to `times_us`, and update the earliest deadline of each group."""
+    """Set the deadlines of entries to `times_us`, and lower the bound of each entry's block accordingly."""
     for i in range(entries.shape[0]):
         entry = np.int64(entries[i])
         due_us[entry] = times_us[i]
@@ -145,7 +148,8 @@ def choose_actions(
         out_delays_us[i, :] = -1
         out_values[i, :] = 0.0
         action = heads[entries[i]]
-        # The list runs from the newest action to the oldest.
+        # The list runs from the newest action to the oldest. Of equal times, FIRST thus takes the one that arrived
+        # first (<=), and LAST keeps the one that arrived last (>).
         while action >= 0:
             label = np.int64(labels[action])
             delay = times_us[action] - shown_us[i]
@@ -162,7 +166,7 @@ def choose_actions(
                     is_better = delay > chosen_delay and not _is_repeat(
                         action, following, labels, values, times_us
                     )
-                else:
+                else:  # LARGEST, and the earliest of equal values
                     is_better = value > chosen_value or (
                         value == chosen_value and delay < chosen_delay
                     )

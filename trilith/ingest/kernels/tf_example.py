@@ -21,10 +21,11 @@ from trilith.ps.kernels.intrinsics import load, load_bytes, store
 
 BYTES, FLOATS, INTS = 1, 2, 3  # the field numbers in a Feature
 CHECKSUM, INVALID, SEQUENCE = 1, 2, 3  # the faults of a record
-# The tags of the length-delimited fields 1 to 3, and of an unpacked value by its kind.
+# The tags of the length-delimited fields 1 to 3.
 _FIRST = 10
 _SECOND = 18
 _THIRD = 26
+# The tag of one unpacked value, indexed by kind: field 1 as a string (10), 4 bytes (13) or a varint (8).
 _UNPACKED = (0, 10, 13, 8)
 # The tables for computing CRC-32C eight bytes at a time (slicing-by-8). Entry 256 * k + b is the CRC of the
 # byte b followed by k zero bytes, so table k takes 8 * (k + 1) steps of division by the polynomial.
@@ -62,13 +63,18 @@ def _matches_checksum(data: U8, at: Int, end: Int) -> bool:
     crc ^= 0xFFFFFFFF
 
     # TFRecord masks a CRC by rotating it right by 15 bits and adding a constant.
+    # load_bytes() reads 8 bytes, so read the ones that end with the checksum, and keep their high half.
     stored = np.int64(load_bytes(data, end - 4)) >> 32
     return not (((crc >> 15 | crc << 17) + _CRC_MASK_DELTA) ^ stored) & 0xFFFFFFFF
 
 
 @kernel
 def find_records(data: U8, bounds: I64, faults: U8, count: Int) -> Int:
-    """Extend `bounds`, which has `count` records, up to an incomplete one or a bad length. Return the new count."""
+    """Find the records that follow the first `count`, and return the new count.
+
+    Record i is data[bounds[i] : bounds[i + 1]]. faults[i] becomes 0, or CHECKSUM if its message is corrupt. The search
+    stops at an incomplete record, at a length with a wrong checksum, or once `faults` is full.
+    """
     while count < len(faults) and bounds[count] + _FRAMING <= len(data):
         at = bounds[count]
         size = np.int64(load_bytes(data, at))
@@ -126,7 +132,9 @@ def find_features(data: U8, spans: I64, faults: U8, table: I64, cells: I64, size
     """Locate the features of the records in `spans`, and set their faults. Return False if `table` is half full.
 
     table: int64[2**k, 4], a hash table of names: hash, column + 1, begin, end. It gains names if `cells` is empty.
-    cells, sizes: For each column, the position of each record's list, and the total bytes by kind.
+        The last two are the range of the name in the data from which it was added.
+    cells: cells[column, record] receives the position of the Feature in `data`. It is 0 if the list is empty.
+    sizes: sizes[column, kind] is increased by the size of each list, in bytes.
     """
     added = 0
     mask = len(table) - 1
@@ -137,6 +145,7 @@ def find_features(data: U8, spans: I64, faults: U8, table: I64, cells: I64, size
         while at < end and not faults[row]:
             if at == map_end:  # concatenated examples have several maps
                 tag, at, map_end = _read_field(data, at, end)
+                # Only Features may follow, or the empty field 2 of a SequenceExample without lists.
                 if tag != _FIRST and (tag != _SECOND or at < map_end):
                     faults[row] = SEQUENCE if tag == _SECOND else INVALID
                 continue
@@ -159,6 +168,7 @@ def find_features(data: U8, spans: I64, faults: U8, table: I64, cells: I64, size
                 break
 
             # Hash the name, and find its slot by linear probing.
+            # xxh3_of_text() takes at most LONGEST bytes, so a longer name is hashed in parts.
             name_hash = np.int64(0)
             for part in range(name, name_end, LONGEST):
                 part_end = min(part + LONGEST, int(name_end))
@@ -184,7 +194,10 @@ def find_features(data: U8, spans: I64, faults: U8, table: I64, cells: I64, size
 def read_values(data: U8, cells: I64, kind: Int, faults: U8, ends: I64, words: I64, out: U8) -> Int:
     """Read a column's lists of one kind, with their offsets in `ends`, and return the bytes written to `out`.
 
-    Floats and strings go to `out`. Integers, or the ends of the strings, go to words[1:].
+    Floats and strings go to `out`. Integers, or the ends of the strings, go to words[1:]. ends[r + 1] is the number
+    of values up to and including record r. A record with a malformed list gets the fault INVALID.
+
+    cells: The column's row of the `cells` of find_features().
     """
     count = size = words[0] = ends[0] = np.int64(0)
     for row in range(len(faults)):
@@ -197,6 +210,7 @@ def read_values(data: U8, cells: I64, kind: Int, faults: U8, ends: I64, words: I
                     while kind == INTS and begin < at:
                         count += 1
                         words[count], begin = _read_varint(data, begin, at)
+                    # `& 3` and `>> 2` are the remainder and the quotient of a division by the size of a float.
                     if kind == BYTES or (kind == FLOATS and not (at - begin) & 3):
                         count += 1 if kind == BYTES else (at - begin) >> 2
                         while begin < at:
