@@ -52,6 +52,7 @@ class ActiveSegment:
         # The position of each schema. Comparing with the latest schema is faster than a lookup.
         self._schemas: dict[pa.Schema, int] = {}
         self._latest_schema: tuple[pa.Schema, int] | None = None
+        # Whether the file may have bytes beyond `position`, because truncating them failed.
         self._has_torn_tail = False
 
     @classmethod
@@ -74,12 +75,12 @@ class ActiveSegment:
         """
         segment = segment_at(folder, offset)
         draft = segment.path.with_suffix(NEW_SUFFIX)
-        start = encode_segment_header(identity, producers, offset, now_us)
+        header = encode_segment_header(identity, producers, offset, now_us)
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
 
         try:
             crash_point("segment.write")
-            _pwrite_all(fd, start, 0)
+            _pwrite_all(fd, header, 0)
             crash_point("segment.sync")
             sync_file(fd)
             segment.index.unlink(missing_ok=True)
@@ -87,7 +88,7 @@ class ActiveSegment:
             draft.rename(segment.path)
             crash_point("segment.sync_folder")
             sync_folder(folder)
-            return cls(segment, fd, len(start), 0)
+            return cls(segment, fd, position=len(header), indexed_at=0)
         except BaseException:
             os.close(fd)
             raise
@@ -110,7 +111,7 @@ class ActiveSegment:
         frames: list[bytes] = []
         position = self.position
         index_entry = b""
-        for records, notes in parts:
+        for records, sequences in parts:
             schema_at = self._schema_position(records.schema)
             if schema_at is None:
                 schema_at = position
@@ -120,6 +121,7 @@ class ActiveSegment:
                 position += len(frames[-1])
             self._latest_schema = (records.schema, schema_at)
 
+            # One write adds at most one index entry.
             if not index_entry and position - self._indexed_at >= INDEXED_BYTES:
                 index_entry = encode_index_entry(offset, position)
                 self._indexed_at = position
@@ -127,7 +129,7 @@ class ActiveSegment:
                 FrameKind.RECORDS,
                 offset,
                 now_us,
-                note=msgpack.packb(notes),
+                note=msgpack.packb(sequences),
                 records=records.num_rows,
                 schema_at=schema_at,
                 body=encode_records(records),

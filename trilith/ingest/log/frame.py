@@ -56,7 +56,9 @@ class FrameKind(IntEnum):
 class Frame:
     """One checksummed entry in a segment file of an event log. `note` is its msgpack metadata.
 
-    position, size: The entry's byte range in the file. schema_at: The byte position of its schema.
+    position, size: The entry's byte range in the file.
+    schema_at: The byte position of the entry that holds its schema.
+    stored: The body as it is in the file, which may be compressed and padded.
     offset: The log offset of its first record, or of the next record if it has none.
     durable: How many bytes of the file were synced to disk when the entry was written.
     """
@@ -133,13 +135,14 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
     """
     block = memoryview(b"")
     begin = position
-    ahead = _BLOCK_BYTES
+    read_ahead_bytes = _BLOCK_BYTES
     while position < limit:
-        # Make sure that `block`, which starts at `begin`, has the header, and then the whole frame.
+        # `block` holds the file's bytes from `begin` on. The first round makes sure that it has the frame's header,
+        # which gives the frame's size. The second round makes sure that it has the whole frame.
         wanted = HEADER_BYTES
         for _ in range(2):
             if position + wanted > begin + len(block):
-                size = max(wanted + HEADER_BYTES, ahead)
+                size = max(wanted + HEADER_BYTES, read_ahead_bytes)
                 block = _pread_exactly(fd, position, min(size, limit - position))
                 begin = position
             if position + wanted > begin + len(block):
@@ -147,13 +150,13 @@ def read_frames(fd: int, file: str, position: int, limit: int) -> Iterator[Frame
             wanted = _frame_size(block, position - begin, file, position)
 
         frame = _decode_frame(block[position - begin : position - begin + wanted], file, position)
-        ahead = _BLOCK_BYTES if frame.size < _SMALL_BYTES else HEADER_BYTES
+        read_ahead_bytes = _BLOCK_BYTES if frame.size < _SMALL_BYTES else HEADER_BYTES
         yield frame
         position += frame.size
 
 
 def next_valid_frame(fd: int, file: str, position: int, limit: int) -> Frame | None:
-    """Return the first valid frame after a corrupt one at `position`, or None."""
+    """Return the first valid frame that starts strictly after the byte at `position`, or None."""
     data = bytes(_pread_exactly(fd, position, limit - position))
     index = data.find(MAGIC, 1)
     while index >= 0:

@@ -31,7 +31,7 @@ class _QueuedWork(Generic[T]):
 class GroupCommitQueue(Generic[T]):
     """A queue that runs the work of several threads in arrival order, on one of them at a time.
 
-    gather: Returns how many of the waiting items to process together.
+    gather: Returns how many of the first waiting items to process together, which must be at least one.
     do: Processes a group. It must not raise, except when the thread is interrupted.
     """
 
@@ -58,7 +58,8 @@ class GroupCommitQueue(Generic[T]):
                 with self._lock:
                     entry.has_left = True
                     if self._waiting and self._waiting[0] is entry:
-                        self._wake_done_and_next(0)
+                        # This thread has just become the leader, so it passes that role on.
+                        self._wake_done_and_next(done=0)
                 raise
 
         if not entry.is_done:

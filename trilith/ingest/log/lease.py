@@ -27,7 +27,7 @@ class LogLease:
         attempts = 0
         while not _try_lock(self._fd, fcntl.LOCK_EX):
             if _try_lock(self._fd, fcntl.LOCK_SH):
-                # Only readers hold the lock, while they inspect the last writer's tail.
+                # Only readers hold the lock, while they inspect the last writer's tail. That counts as no attempt.
                 fcntl.flock(self._fd, fcntl.LOCK_UN)
             else:
                 attempts += 1

@@ -83,7 +83,7 @@ class LogReader:
             return mark
 
         with WriterExclusionLock(self.folder) as lock:
-            if not lock.is_held:
+            if not lock.is_held:  # a writer is running, and keeps the watermark current
                 return self.watermark()
             newest = self._require_segments()[-1]
             fd = os.open(newest.path, os.O_RDONLY | os.O_CLOEXEC)
@@ -124,13 +124,14 @@ class LogCursor:
     """A cursor that reads a growing log from an offset. Not thread-safe.
 
     `offset` is the next record's offset. If `is_timed`, the cursor adds each append's end offset and write
-    time to `written`, which the caller clears.
+    time to `written`, which the caller clears. Otherwise `written` is None.
     """
 
     def __init__(self, log: LogReader, offset: int, *, is_timed: bool = False) -> None:
         self.offset = offset
         self.written: list[tuple[int, int]] | None = [] if is_timed else None
         self._log = log
+        # The open segment, and the position of the next frame to read in it.
         self._file: _SegmentFile | None = None
         self._position = 0
 
@@ -164,6 +165,7 @@ class LogCursor:
         self, file: _SegmentFile, limit: int, most_rows: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         """Yield merged batches up to byte `limit`. An error is raised only after the records before it."""
+        # `held` has the unyielded records from offset `begin` to `self.offset`. Their schema is at `schema_at`.
         held: list[pa.RecordBatch] = []
         begin = self.offset
         schema_at = 0
@@ -173,11 +175,11 @@ class LogCursor:
         try:
             for frame in file.frames(self._position, limit):
                 if frame.kind == FrameKind.RECORDS and frame.end_offset > self.offset:
-                    is_other = frame.schema_at != schema_at
+                    has_other_schema = frame.schema_at != schema_at
                     is_full = (
                         frame.end_offset - begin > most_rows or held_bytes >= MOST_MERGED_BYTES
                     )
-                    if held and (is_other or is_full):
+                    if held and (has_other_schema or is_full):
                         yield begin, _combine_batches(held)
                         held = []
                         held_bytes = 0
@@ -199,6 +201,7 @@ class LogCursor:
             raise failure
 
     def _next_records(self, file: _SegmentFile, frame: Frame) -> pa.RecordBatch:
+        """Return a frame's records from the cursor's offset on."""
         skipped = self.offset - frame.offset
         if skipped < 0:
             raise CorruptSegmentError(
@@ -214,8 +217,10 @@ class LogCursor:
         before = self.offset
         first = self._log.first_offset
         if self.offset < first:
+            # Retention has deleted the records.
             self.offset = first
         elif self._file is not None:
+            # The segment is corrupt. Find its next frame with readable records, or else move to the next segment.
             file = self._file
             frame = next_valid_frame(file.fd, str(file.segment.path), self._position, file.size())
             while frame is not None and (
@@ -240,19 +245,21 @@ class LogCursor:
             self._file = None
 
     def _seek(self) -> _SegmentFile:
-        known = list_segments(self._log.folder)
-        holding = [segment for segment in known if segment.first <= self.offset]
-        if not holding:
-            first = known[0].first if known else self.offset
+        """Open the segment that holds the cursor's offset, at the nearest earlier frame that the index knows."""
+        segments = list_segments(self._log.folder)
+        not_later = [segment for segment in segments if segment.first <= self.offset]
+        if not not_later:
+            first = segments[0].first if segments else self.offset
             raise RecordsGoneError(str(self._log.folder), self.offset, first)
 
-        file = self._file = _open_segment(holding[-1])
-        offset, self._position = find_indexed_position(holding[-1], self.offset)
+        file = self._file = _open_segment(not_later[-1])
+        offset, self._position = find_indexed_position(not_later[-1], self.offset)
         if self._position and not file.has_record_at(offset, self._position):
             self._position = 0
         return file
 
     def _next_segment(self, segment: Segment) -> int | None:
+        """Return the first offset of the segment after this one, or None if there is none."""
         later = [
             other.first for other in list_segments(self._log.folder) if other.first > segment.first
         ]

@@ -50,6 +50,7 @@ def to_storage_format(records: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _needs_dictionary(kind: Any) -> bool:
+    """Return whether a type, or one nested in it, is a dictionary, run-end encoded or an extension type."""
     if (
         pt.is_dictionary(kind)
         or pt.is_run_end_encoded(kind)

@@ -31,6 +31,8 @@ class Tail:
 
     `position` is that end in bytes, and `end` is the log offset after the last record.
     is_damaged: Whether some synced records are corrupt, so that the segment must not be appended to.
+    identity, producers: The log's ID, and each producer's last append.
+    index, indexed_at: The rebuilt contents of the index file, and the position of the last frame in it.
     """
 
     end: int
@@ -52,7 +54,8 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
     """
     tail = Tail(segment.first)
     file = str(segment.path)
-    durable = mark.position if mark is not None and mark.segment == segment.first else 0
+    # The watermark shows that the bytes before this position were synced.
+    synced_end = mark.position if mark is not None and mark.segment == segment.first else 0
 
     position = 0
     while position < size:
@@ -63,14 +66,17 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
         except NewerSegmentError:
             raise
         except CorruptSegmentError as error:
-            if tail.position == 0:
+            is_header_corrupt = tail.position == 0  # no frame has been read
+            if is_header_corrupt:
                 raise
+
             position = error.position
-            if position >= durable and not _was_durable(fd, file, position, size):
+            was_synced = position < synced_end or _was_durable(fd, file, position, size)
+            if not was_synced:
                 break
 
             following = next_valid_frame(fd, file, position, size)
-            before = tail.end
+            first_lost = tail.end
             tail.is_damaged = True
             if following is None:
                 # With no later frame, only the watermark shows that it was durable.
@@ -82,8 +88,8 @@ def find_valid_tail(fd: int, segment: Segment, size: int, mark: Watermark | None
             logger.error(  # noqa: TRY400  # the error says it all
                 "%s; %d records from offset %d are lost unless you restore the file from a backup",
                 error,
-                tail.end - before,
-                before,
+                tail.end - first_lost,
+                first_lost,
             )
 
     if not tail.identity:
@@ -97,11 +103,14 @@ def _was_durable(fd: int, file: str, position: int, size: int) -> bool:
     while frame is not None:
         if frame.durable > position:
             return True
-        frame = next_valid_frame(fd, file, frame.position + frame.size - 1, size)
+        # The search starts strictly after the given byte, so pass this frame's last byte.
+        last_byte = frame.position + frame.size - 1
+        frame = next_valid_frame(fd, file, last_byte, size)
     return False
 
 
 def _apply_frame(tail: Tail, frame: Frame) -> None:
+    """Extend `tail` by a valid frame. A frame of records lists the producer and sequence of each append in its note."""
     if frame.kind == FrameKind.START:
         start = decode_segment_header(frame)
         tail.identity = start.identity

@@ -50,6 +50,7 @@ class LogSink:
     def append(self, records: pa.RecordBatch, sequence: int) -> None:
         """Append records exactly once. If they exceed the log's size limit, readers see them in several parts."""
         # All parts but the last have their own producer, whose sequence number counts the records written so far.
+        # A retry after a crash thus skips the parts that are already in the log.
         parts_producer = f"{self._producer}/{sequence}"
         written = self._log.last_sequence(parts_producer)
         rest = records.slice(written)

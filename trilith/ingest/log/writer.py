@@ -76,6 +76,8 @@ class LogSettings:
 
 @dataclass(slots=True, eq=False)
 class _Append:
+    """A queued append. The thread that writes its group sets `error`, and `is_new` unless it is a duplicate."""
+
     records: pa.RecordBatch
     n_bytes: int
     producer: str
@@ -86,6 +88,8 @@ class _Append:
 
 @dataclass(slots=True, eq=False)
 class _ExclusiveTask:
+    """Queued work other than an append, which runs in a group of its own."""
+
     do: Callable[[], None]
     error: SinkError | None = None
 
@@ -130,8 +134,10 @@ class LogWriter(CloseOnExit):
         )
         self._is_closed = False
         self._producers: dict[str, Producer] = {}
+        # The offset after the last written record. `_durable_end`, which _publish() sets, is the part that readers see.
         self._end = 0
         self._heartbeat_count = 0
+        # After a disk error, no heartbeat is written until this monotonic time, by which producers have retried.
         self._rejected_until_s = 0.0
 
         try:
@@ -163,6 +169,7 @@ class LogWriter(CloseOnExit):
             self._sync_thread.start()
 
     def _open_active_segment(self) -> ActiveSegment:
+        """Recover the writer's state from the newest segment, and return the segment to append to."""
         for draft in self.folder.glob(DRAFTS):
             draft.unlink()
         segments = list_segments(self.folder)
@@ -276,6 +283,7 @@ class LogWriter(CloseOnExit):
             self._roll_segment()
 
         now_us = self._clock.now_us()
+        # Find the duplicates, also within this group. `_producers` changes only after the write has succeeded.
         updated_producers: dict[str, Producer] = {}
         for request in group:
             last_append = updated_producers.get(request.producer) or self._producers.get(
@@ -316,6 +324,7 @@ class LogWriter(CloseOnExit):
         local_writers.wake_readers(self.identity)
 
     def _roll_segment(self) -> None:
+        """Sync and close the active segment, start the next one, and apply retention."""
         full = self._active
         now_us = self._clock.now_us()
         full.sync()
@@ -323,11 +332,10 @@ class LogWriter(CloseOnExit):
 
         # Keep the most recent producers. Single-use ones sort first, so they are the first to be dropped.
         oldest_us = now_us - int(self._settings.producers_s * 1e6)
-        latest = sorted(self._producers.items(), key=lambda entry: entry[1].seen_us)
-        latest.sort(key=lambda entry: not entry[0].startswith(SINGLE_USE))
+        ranked = sorted(self._producers.items(), key=_keep_priority)
         self._producers = {
             name: producer
-            for name, producer in latest[-_MOST_PRODUCERS:]
+            for name, producer in ranked[-_MOST_PRODUCERS:]
             if producer.seen_us >= oldest_us
         }
 
@@ -423,7 +431,14 @@ class LogWriter(CloseOnExit):
             self._lease.release()
 
 
+def _keep_priority(entry: tuple[str, Producer]) -> tuple[bool, int]:
+    """Return a sort key that puts single-use producers first, and otherwise the least recently seen."""
+    name, producer = entry
+    return not name.startswith(SINGLE_USE), producer.seen_us
+
+
 def _describe_full_segment(segment: Segment, after: Segment) -> FullSegment:
+    """Describe a closed segment. Its last write time is taken as the time at which the next one, `after`, began."""
     try:
         newest_us = read_header(after).written_us
     except CorruptSegmentError:  # readers report the corruption
@@ -448,6 +463,7 @@ def _merge_appends(appends: Sequence[_Append]) -> list[Merged]:
     groups: list[_MergeGroup] = []
     for request in appends:
         count = request.records.num_rows
+        # `records` stays None if the append cannot take the last group's schema.
         records = None
         if groups:
             records = cast_null_columns(request.records, groups[-1].batches[0].schema)
