@@ -92,6 +92,7 @@ class NegativeSampler(WrappedSource):
         super().__init__(source)
         self._updates = updates
         self._spec = spec
+        # The number of output offsets that each input record takes.
         self._record_offsets = 1 + spec.per_record
         self._warns = warns
 
@@ -147,13 +148,15 @@ class NegativeSampler(WrappedSource):
         # Each output record has an offset, and the input row that it copies.
         rows = np.repeat(np.arange(len(chunk.offsets)), stride)
         offsets = chunk.offsets[rows] * stride + np.tile(np.arange(stride), len(chunk.offsets))
-        rows = rows[offsets >= first]
-        offsets = offsets[offsets >= first]
+        is_in_span = offsets >= first
+        rows = rows[is_in_span]
+        offsets = offsets[is_in_span]
 
         # `chosen` has an index into the pool for each output record, or -1 if the draw failed. Originals ignore it.
-        chosen = pool.sample_negatives(
-            chunk.offsets[rows], salted_hash(np.full(len(rows), salt), offsets.view(np.uint64))
-        )
+        draw_keys = salted_hash(np.full(len(rows), salt), offsets.view(np.uint64))
+        chosen = pool.sample_negatives(chunk.offsets[rows], draw_keys)
+
+        # Drop the failed draws, and the negatives of catalog updates.
         is_original = offsets % stride == 0
         is_update = pool.is_update[pool.indices_at(chunk.offsets[rows])]
         kept = is_original | ((chosen >= 0) & ~is_update)
@@ -162,6 +165,7 @@ class NegativeSampler(WrappedSource):
         chosen = chosen[kept]
         is_original = is_original[kept]
 
+        # The item's columns come from the pool, and the others from the original record.
         items = np.where(is_original, pool.indices_at(chunk.offsets[rows]), chosen)
         columns = {
             name: (
@@ -176,8 +180,8 @@ class NegativeSampler(WrappedSource):
             pa.array(labels, mask=is_update[kept]) if is_update.any() else arrow_array(labels)
         )
         # A record and its negatives share a slate ID, which is the top 47 bits of a hash.
-        clicks = salted_hash(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
-        columns[DRAWN_SLATE] = arrow_array((clicks >> np.uint64(17)).view(np.int64))
+        record_hashes = salted_hash(np.full(len(rows), salt), chunk.offsets[rows].view(np.uint64))
+        columns[DRAWN_SLATE] = arrow_array((record_hashes >> np.uint64(17)).view(np.int64))
 
         rejected = [
             replace(record, offset=record.offset * stride)
@@ -198,7 +202,12 @@ class NegativeSampler(WrappedSource):
 
 
 class _RecentItemPool:
-    """The items of recent records, from which negatives are sampled, each with its record's offset."""
+    """The items of recent records, from which negatives are sampled.
+
+    `items`, `is_update`, `_offsets` and `_ids` have one element per record, in the order of the offsets: its item
+    columns, whether it is a catalog update, its input offset, and a hash of its item ID. They cover the latest
+    chunk and the `pool` offsets before it.
+    """
 
     def __init__(self, spec: DrawSection, updates: UpdateRule | None) -> None:
         self._spec = spec
@@ -221,17 +230,18 @@ class _RecentItemPool:
             )
 
         items = chunk.columns.select(list(self._spec.columns))
-        first = int(np.searchsorted(self._offsets, chunk.offsets[0] - self._spec.pool))
-        before = self.items.slice(first)
-        self.items = concat_batches([before, items]) if before.num_rows else items
-        self._offsets = np.concatenate([self._offsets[first:], chunk.offsets])
+        first_kept = int(np.searchsorted(self._offsets, chunk.offsets[0] - self._spec.pool))
+        kept_items = self.items.slice(first_kept)
+        self.items = concat_batches([kept_items, items]) if kept_items.num_rows else items
+        self._offsets = np.concatenate([self._offsets[first_kept:], chunk.offsets])
         ids = column_fids(np.uint64(0), to_identifiers(items[self._spec.columns[0]])[0])
-        self._ids = np.concatenate([self._ids[first:], ids])
+        self._ids = np.concatenate([self._ids[first_kept:], ids])
 
         rule = self._updates
         is_update = np.zeros(len(ids), np.bool_) if rule is None else rule.matches(chunk.columns)
-        self.has_unmarked_update |= bool((is_update & np.isnan(read_marks(chunk.columns))).any())
-        self.is_update = np.concatenate([self.is_update[first:], is_update])
+        is_unmarked = np.isnan(read_marks(chunk.columns))
+        self.has_unmarked_update |= bool((is_update & is_unmarked).any())
+        self.is_update = np.concatenate([self.is_update[first_kept:], is_update])
 
     def indices_at(self, offsets: I64) -> I64:
         """Return the index in `items` of the record at each offset."""
@@ -240,7 +250,7 @@ class _RecentItemPool:
     def sample_negatives(self, offsets: I64, keys: U64) -> I64:
         """For each offset, draw an earlier record with another item. Return its index in `items`, or else -1."""
         chosen = np.full(len(offsets), -1)
-        pending = np.flatnonzero(offsets > 0)
+        pending = np.flatnonzero(offsets > 0)  # the first record has no earlier one
         for draw in range(_DRAWS):
             if not len(pending):
                 break
@@ -253,9 +263,9 @@ class _RecentItemPool:
             rows = self.indices_at(wanted)
 
             # The pool lacks the offsets of rejected and skipped records, for which `rows` is the next record.
-            is_there = (self._offsets[rows] == wanted) & ~self.is_update[rows]
-            is_other = self._ids[rows] != self._ids[self.indices_at(pending_offsets)]
-            is_accepted = is_there & is_other
+            is_drawable = (self._offsets[rows] == wanted) & ~self.is_update[rows]
+            has_other_item = self._ids[rows] != self._ids[self.indices_at(pending_offsets)]
+            is_accepted = is_drawable & has_other_item
             chosen[pending[is_accepted]] = rows[is_accepted]
             pending = pending[~is_accepted]
         return chosen

@@ -75,16 +75,21 @@ class FileSource(Source):
         # has given out (`_assigned_names`).
         self._known_names: frozenset[str] = frozenset()
         self._assigned_names: frozenset[str] = frozenset()
+        # The offsets and the latest event time that training has reached, as given to resume().
         self._trained_offsets: Mapping[str, int] = {}
         self._until_us = 0
 
         # The files, keyed by the partition name of the whole file (FilePart.file). None until they are identified.
         self._files: Mapping[str, KnownFile] | None = None
+        # The partition names, in reading order.
         self._parts: Sequence[str] = ()
+        # The record counts of files, by path and fingerprint.
         self._counts: dict[tuple[str, Fingerprint], int] = {}
 
+        # The notices that match_partitions() has yet to return, and all that were ever queued.
         self._notes: list[str] = []
         self._noted: set[str] = set()
+        # The partitions whose truncation has been logged.
         self._truncated: set[str] = set()
         # Held while files are matched to partitions, so that an older scan cannot overwrite a newer one.
         self._names_lock = threading.RLock()
@@ -104,7 +109,7 @@ class FileSource(Source):
         with self._names_lock:
             self._trained_offsets = dict(learned)
             self._until_us = event_ts_us
-            self._files = None
+            self._files = None  # divide the files into partitions again, with these offsets
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
         """Match files by content to the `known` partition names from earlier reads. Return new notices for
@@ -141,7 +146,8 @@ class FileSource(Source):
     def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
         """Yield chunks from record `begin`. Warns once if the file was truncated below that record."""
         try:
-            if in_file_order(partition) == partition:
+            is_unshuffled = in_file_order(partition) == partition
+            if is_unshuffled:
                 yield from self._read_in_order(partition, begin, skim)
             else:
                 yield from self._shuffler.read(
@@ -160,6 +166,7 @@ class FileSource(Source):
         )
 
     def _read_unshuffled(self, partition: str) -> Iterator[EventChunk]:
+        """Read the records of a shuffled partition in their order before the shuffle."""
         order = FilePart.from_name(partition).order
         if self._sorting_reader is not None and order and not order.time:
             problem = "an earlier run began to shuffle this file; finish it without source.order_by"
@@ -186,6 +193,7 @@ class FileSource(Source):
             return function(self._resolve_file(partition, 0))
 
     def _resolve_file(self, partition: str, begin: int) -> KnownFile:
+        """Return a partition's file, identifying the files again if it is unknown. `begin` is only for the error."""
         name = FilePart.from_name(partition).file
         file = (self._files or {}).get(name)
         if file is None:
@@ -203,6 +211,7 @@ class FileSource(Source):
             self._assigned_names = frozenset()
         self._known_names |= frozenset(known)
 
+        # Match the files to the names of whole files.
         in_use = {FilePart.from_name(name).file for name in self._known_names}
         named, notes = self._identify_files(in_use | self._assigned_names)
         self._assigned_names |= named.keys()
@@ -210,6 +219,7 @@ class FileSource(Source):
         self._notes += [note for note in notes if note not in self._noted]
         self._noted.update(notes)
 
+        # Divide each file into parts, which continue after the parts that earlier runs used.
         known_parts: dict[str, list[FilePart]] = defaultdict(list)
         for part in map(FilePart.from_name, self._known_names):
             known_parts[part.file].append(part)
@@ -344,4 +354,5 @@ def _reread_head(file: DataFile, before: bytes) -> bytes:
 def natural_key(name: str) -> tuple[tuple[int, int | str], ...]:
     """Return a natural sort key, so that day-2 sorts before day-10."""
     parts = _DIGITS.split(name)
+    # The tags 0 and 1 keep a number from being compared with a string.
     return tuple((0, int(part)) if part.isdecimal() else (1, part) for part in parts)

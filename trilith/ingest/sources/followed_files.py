@@ -67,6 +67,7 @@ class FollowedFiles(FileSource):
         self._unchanged: frozenset[str] = frozenset()
         self.files = self._list_files()
         self._bookmarks: dict[str, Bookmarks] = {}
+        # Each file's metadata at the last listing, by path.
         self._stamp: dict[str, _FileStamp] = {}
 
     def partitions(self) -> Sequence[str]:
@@ -102,7 +103,7 @@ class FollowedFiles(FileSource):
                     # If a remote object was replaced, open the new one at the same offset.
                     if chunk.is_idle_marker and self._is_replaced(file, stamp):
                         break
-                else:
+                else:  # the reader has ended, so the file will not grow
                     return
             except MovedError as error:
                 retries += 1
@@ -172,14 +173,15 @@ class FollowedFiles(FileSource):
                 took_s = self._clock.monotonic_s() - began_s
                 self._listed_until_s = began_s + max(_LISTED_EVERY_S, _LISTED_SHARE * took_s)
 
-            stamp = {file.path: _read_stamp(file) for file in files}
-            known = {file.path for file in (self._files or {}).values()}
-            is_same = stamp.keys() == self._stamp.keys() and all(
-                now.is_continuation_of(self._stamp[path], is_known=path in known)
-                for path, now in stamp.items()
+            # Files that have only grown keep their partitions. Any other change needs a new identification.
+            stamps = {file.path: _read_stamp(file) for file in files}
+            identified_paths = {file.path for file in (self._files or {}).values()}
+            is_same = stamps.keys() == self._stamp.keys() and all(
+                current.is_continuation_of(self._stamp[path], is_known=path in identified_paths)
+                for path, current in stamps.items()
             )
-            before = self._stamp
-            self._stamp = stamp
+            earlier_stamps = self._stamp
+            self._stamp = stamps
 
             if not is_same:
                 self.files = files
@@ -187,9 +189,11 @@ class FollowedFiles(FileSource):
                     file.path
                     for file in files
                     if not is_local(file)
-                    and file.path in known
-                    and file.path in before
-                    and stamp[file.path].is_continuation_of(before[file.path], is_known=True)
+                    and file.path in identified_paths
+                    and file.path in earlier_stamps
+                    and stamps[file.path].is_continuation_of(
+                        earlier_stamps[file.path], is_known=True
+                    )
                 )
                 self._assign_partition_names(())
 

@@ -60,6 +60,7 @@ class LogPartition:
         self._log = log
         self._first = first
         self._view = view
+        # The log offset of the next record to yield. The cursor may have read further.
         self._next_offset = first + begin
         self._cursor = LogCursor(log, self._next_offset, is_timed=view.is_timed)
         self._select = None if view.columns is None else ColumnSelector(view.columns)
@@ -81,6 +82,7 @@ class LogPartition:
 
         while self._next_offset < end.end:
             failure = None
+            # The batches of the next chunk. `n_bytes` is their size before the columns were selected.
             held: list[pa.RecordBatch] = []
             rows = n_bytes = 0
             try:
@@ -96,8 +98,8 @@ class LogPartition:
                     held.append(columns)
                     rows += columns.num_rows
                     n_bytes += records.get_total_buffer_size()
-                    # Only this append is held, and it must be split.
                     if rows > self._view.chunk_rows:
+                        # Earlier batches were yielded above, so this batch alone is too long. Split it.
                         for begin in range(0, rows, self._view.chunk_rows):
                             yield self._build_chunk(columns.slice(begin, self._view.chunk_rows))
                         held = []
@@ -121,6 +123,7 @@ class LogPartition:
         return chunk if written_us is None else replace(chunk, written_us=written_us)
 
     def _write_times_us(self, rows: int) -> I64 | None:
+        """Return the write times of the last `rows` records before `_next_offset`, or None unless `is_timed`."""
         written = self._cursor.written
         if written is None:
             return None
@@ -133,6 +136,7 @@ class LogPartition:
         return times_us
 
     def _skip_lost_records(self, error: Exception) -> Iterator[EventChunk]:
+        """Yield empty chunks that cover the records lost to `error`. Raises SourceError if they cannot be skipped."""
         lost = 0
         is_lost = isinstance(error, CorruptSegmentError | RecordsGoneError)
         if self._view.skip_lost and is_lost and not isinstance(error, NewerSegmentError):

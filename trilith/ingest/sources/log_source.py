@@ -48,8 +48,9 @@ class WriterStallDetector:
     def is_stalled(self) -> bool:
         """Return whether the writer has stalled or recently exited. In both cases, more records may still arrive."""
         heartbeat = self._log.writer_heartbeat()
-        # A heartbeat is (process ID, count), and the count is 0 if the writer sends none.
-        if not heartbeat[1] or heartbeat != self._last_heartbeat:
+        _process_id, count = heartbeat
+        sends_heartbeats = count != 0
+        if not sends_heartbeats or heartbeat != self._last_heartbeat:
             self._last_heartbeat = heartbeat
             return False
 
@@ -62,8 +63,11 @@ class WriterStallDetector:
 
         # The writer has exited. It ran during monitoring if its heartbeat has changed since the first check.
         # Heartbeats are written to the watermark file, so the file's time shows when the writer was last active.
-        signed_us = (self._log.folder / WATERMARK).stat().st_mtime_ns // 1_000
-        return heartbeat != self._first_heartbeat and SystemClock().now_us() < signed_us + _HELD_US
+        last_active_us = (self._log.folder / WATERMARK).stat().st_mtime_ns // 1_000
+        return (
+            heartbeat != self._first_heartbeat
+            and SystemClock().now_us() < last_active_us + _HELD_US
+        )
 
 
 class LogSource(EventLogSource):
@@ -162,6 +166,7 @@ class LogSource(EventLogSource):
                 if any(self._logs[identity].watermark().end > end for identity, end in ends):
                     self._empty_polls = 0
                     return
+                # The event exists only if this process writes all the awaited logs. Otherwise they are polled.
                 if grown is not None:
                     grown.wait(timeout_s)
                     return
@@ -176,20 +181,20 @@ class LogSource(EventLogSource):
 
     def _read_chunks(self, partition: str, begin: int, *, follow: bool) -> Iterator[EventChunk]:
         log, first = self._locate_partition(partition, begin)
-        records = LogPartition(partition, log, first, begin, self._view)
+        reader = LogPartition(partition, log, first, begin, self._view)
         try:
-            yield from records.read_to(log.durable_end())
-            writer = WriterStallDetector(log)
+            yield from reader.read_to(log.durable_end())
+            stall_detector = WriterStallDetector(log)
             while follow:
-                self._read_to[log.identity] = (threading.get_ident(), first + records.next_offset)
+                self._read_to[log.identity] = (threading.get_ident(), first + reader.next_offset)
                 yield idle_marker_chunk(
-                    partition, records.next_offset, is_silent=writer.is_stalled()
+                    partition, reader.next_offset, is_silent=stall_detector.is_stalled()
                 )
-                yield from records.read_to(log.watermark())
+                yield from reader.read_to(log.watermark())
         except (CorruptSegmentError, OSError) as error:
-            raise SourceError(partition, records.next_offset, str(error)) from error
+            raise SourceError(partition, reader.next_offset, str(error)) from error
         finally:
-            records.close()
+            reader.close()
             if follow:
                 self._read_to.pop(log.identity, None)
 

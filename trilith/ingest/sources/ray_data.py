@@ -158,6 +158,7 @@ def _rebatch(
     tables: Iterator[pa.Table], groups: list[_RowGroup]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Split the rows at the same row group and batch boundaries as the local reader."""
+    # The rows that have arrived but were not yielded yet.
     buffered: list[pa.Table] = []
     n_buffered = 0
     for group in groups:

@@ -63,28 +63,29 @@ class KnownPartitions:
 
     def match_head(self, file: DataFile, head: bytes) -> FileHead:
         """Find the known partitions that match a file's first bytes, `head`."""
-        beginnings = Fingerprint.from_prefixes(head, self._lengths)
-        fitting = [
+        # A known fingerprint covers a prefix of `head` if the file has grown. Try every known length, longest first.
+        prefixes = Fingerprint.from_prefixes(head, self._lengths)
+        matches = [
             partition
-            for beginning in reversed(list(beginnings))
-            for partition in self._by_fingerprint.get(beginning, ())
+            for prefix in reversed(list(prefixes))
+            for partition in self._by_fingerprint.get(prefix, ())
         ]
         named_alike = self._by_file.get(file.partition, ())
         # Stores from earlier releases have names without a fingerprint.
-        fitting += [partition for partition, fingerprint in named_alike if fingerprint is None]
+        matches += [partition for partition, fingerprint in named_alike if fingerprint is None]
 
         same_name = self.partitions_for_file(file.partition)
-        fitting = [
-            name for name in fitting if not _values_differ(parse_partition_name(name)[0], file.path)
+        matches = [
+            name for name in matches if not _values_differ(parse_partition_name(name)[0], file.path)
         ]
         # Prefer partitions with this file's name. The sort is stable, so longer fingerprints still come first.
-        fitting.sort(key=lambda partition: partition not in same_name)
+        matches.sort(key=lambda partition: partition not in same_name)
 
         return FileHead(
             KnownFile(file.partition, file.path, file.filesystem, Fingerprint.from_head(head)),
-            head[:_START_BYTES],
-            fitting,
-            [
+            start=head[:_START_BYTES],
+            known=matches,
+            cut=[
                 name
                 for name, known in named_alike
                 if known is not None and known.may_be_truncated_to(head)
@@ -156,6 +157,7 @@ def _match_truncated(head: FileHead, known: KnownPartitions) -> Iterable[str]:
 
 def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterator[FileHead]:
     """Yield all files except duplicates and prefixes of others, such as copies in progress."""
+    # Sort by content, so that a file comes before those of which it is a prefix.
     # Of two equal files, the one that sorts first here counts as the copy, so -index keeps the first listed.
     order = sorted(
         range(len(heads)),
@@ -163,28 +165,29 @@ def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterat
     )
 
     copies = set()
-    # The files that may be prefixes of the current one, which sort directly before it.
-    beginnings: list[int] = []
+    # A stack of the files that may be prefixes of the current one. Each one's `start` is a prefix of the next one's.
+    prefix_stack: list[int] = []
     for index in order:
         start = heads[index].start
         if not start:
             continue  # unreadable, which is reported when the file is read
-        while beginnings and not start.startswith(heads[beginnings[-1]].start):
-            beginnings.pop()
-        for earlier in beginnings[-_MOST_COMPARED:]:
+        while prefix_stack and not start.startswith(heads[prefix_stack[-1]].start):
+            prefix_stack.pop()
+        for earlier in prefix_stack[-_MOST_COMPARED:]:
             if _values_differ(heads[index].file.path, heads[earlier].file.path):
                 continue
             shorter = _find_prefix_file(heads[earlier].file, heads[index].file)
-            if shorter is not None:
-                copy, original = (
-                    (earlier, index) if shorter is heads[earlier].file else (index, earlier)
+            if shorter is None:
+                continue
+
+            is_earlier_the_copy = shorter is heads[earlier].file
+            copy, original = (earlier, index) if is_earlier_the_copy else (index, earlier)
+            if copy not in copies:
+                notes.append(
+                    f"{heads[copy].file} is a copy of {heads[original].file} and is skipped"
                 )
-                if copy not in copies:
-                    notes.append(
-                        f"{heads[copy].file} is a copy of {heads[original].file} and is skipped"
-                    )
-                copies.add(copy)
-        beginnings.append(index)
+            copies.add(copy)
+        prefix_stack.append(index)
     return (head for index, head in enumerate(heads) if index not in copies)
 
 
@@ -196,7 +199,7 @@ def _values_differ(first: str, other: str) -> bool:
 
 
 def _find_prefix_file(first: KnownFile, other: KnownFile) -> KnownFile | None:
-    """Return the file that is a prefix of the other or equal to it, or None if they differ."""
+    """Return the file that is a prefix of the other, `first` if they are equal, or None if they differ."""
     if (
         first.fingerprint.length == other.fingerprint.length
         and first.fingerprint != other.fingerprint

@@ -104,7 +104,8 @@ class StagedSource(WrappedSource):
         for name in known:
             parsed = parse_stage_partition(name)
             if parsed is not None:
-                stage, self._until_us, inner_name = parsed
+                stage, until_us, inner_name = parsed
+                self._until_us = until_us
                 by_stage[stage].append(inner_name)
 
         self._has_switched_to_live |= bool(by_stage["live"])
@@ -155,6 +156,7 @@ class StageSource(WrappedSource):
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         """Yield a partition's first records, including those outside this stage's range of event times."""
+        # The base class's _convert() is called directly, to skip this class's filter.
         yield from super()._convert(partition, self._source.preview(self._locate(partition)[1]))
 
     def first_event_time_us(self) -> int | None:
@@ -226,6 +228,7 @@ def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: in
     newest = BEFORE_ALL
     for partition in source.partitions():
         for chunk in iter_timed_chunks(partial(source.read, partition), 0, event_time, max_jump_us):
+            # A timed chunk's keys are event times that never decrease, so the last is the latest.
             if len(chunk.keys):
                 newest = max(newest, int(chunk.keys[-1]))
     if newest == BEFORE_ALL:

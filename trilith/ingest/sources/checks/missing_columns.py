@@ -42,6 +42,7 @@ def find_missing_columns(
             break
         try:
             names = reader.columns(file)
+            # TFRecord is sparse too. Check for it once, and only if the first readable file lacks a column.
             is_first_with_names = bool(names) and not known
             if is_first_with_names and not is_sparse and not set(names).issuperset(missing):
                 is_sparse = is_tfrecord(read_head(file))
@@ -64,6 +65,7 @@ def _json_spellings(name: str) -> list[bytes]:
     member = name.rpartition(".")[2]
     escaped = json.dumps(member).encode()
     unescaped = json.dumps(member, ensure_ascii=False).encode()
+    # In JSON that is nested in a string, the closing quote is escaped.
     inside_string = escaped[:-1] + b'\\"'
     return [escaped, unescaped, inside_string]
 

@@ -38,6 +38,7 @@ _SIMILAR = 0.75
 _RENAMED_SHARE = 0.5
 # The suffixes of checksum files that accompany a data file, such as day-1.csv.md5.
 _CHECKSUMS = (".crc", ".md5", ".sha1", ".sha256", ".sha512", ".asc", ".sig")
+# The key of the schema metadata in which head() attaches a warning.
 _NOTE = b"trilith.note"
 # The notes that attached_rename_warning() has returned, so that they are not also logged.
 _reported: set[str] = set()
@@ -74,7 +75,10 @@ class RelatedFilesReader:
         return self._reader.columns(file)
 
     def head(self, file: DataFile) -> EventChunk | None:
-        """Return a file's first records, with any warning about renamed columns attached (see attached_rename_warning)."""
+        """Return a file's first records, with any warning about renamed columns attached (see attached_rename_warning).
+
+        An unrelated file gives an idle marker, and an empty file None. Selected columns that the file lacks are null.
+        """
         try:
             chunk = self._reader.head(file)
         except MovedError:
@@ -116,6 +120,7 @@ class RelatedFilesReader:
     def _first_chunk(
         self, file: DataFile, begin: int, chunks: Iterator[EventChunk]
     ) -> EventChunk | None:
+        """Return the first of `chunks`, or None if there is none or the file is skipped as unrelated."""
         try:
             first = next(chunks, None)
         except (CutShortError, MovedError):
@@ -142,6 +147,7 @@ class RelatedFilesReader:
         return first
 
     def _absent_columns(self, file: DataFile, chunk: EventChunk) -> tuple[str, ...]:
+        """Return the selected columns that a chunk lacks, or that have the null type because no record has them."""
         schema = file.complete(chunk.columns.slice(0, 0)).schema
         present = {
             name
@@ -154,7 +160,11 @@ class RelatedFilesReader:
         return self._keys.issubset(absent) or not chunk.columns.num_rows
 
     def _is_unrelated(self, file: DataFile) -> bool:
-        """Return whether a file is not part of the data set. Without a typical file to compare with, none is."""
+        """Return whether a file is not part of the data set. Without a typical file to compare with, none is.
+
+        A file belongs to the data set if it has a key column, seems to lack its header, or has similar names for
+        enough of the wanted columns. A file without readable columns belongs to it if it has the typical suffix.
+        """
         reference = self._reference_file()
         if reference is None:
             return False
@@ -166,16 +176,16 @@ class RelatedFilesReader:
         if lacks_time_or_label and self._has_any_column(file, wanted):
             return False  # labels may be sparse, and ruling them out in JSON takes a full read
 
-        missing, known = find_missing_columns([file], self._reader, wanted)
-        # The file has no readable columns. With the usual suffix, it counts as a data file.
-        if not known:
+        missing, file_columns = find_missing_columns([file], self._reader, wanted)
+        if not file_columns:
             return file.format_suffix != reference.format_suffix
         present = set(wanted).difference(missing)
-        if present & self._keys or (present and lacks_time_or_label):
+        has_key = bool(present) if lacks_time_or_label else bool(present & self._keys)
+        if has_key:
             return False
-        if len(known) >= len(wanted) and any(_looks_like_number(name) for name in known):
+        if len(file_columns) >= len(wanted) and any(map(_looks_like_number, file_columns)):
             return False  # a data file without its header
-        renamed = [name for name in missing if _find_similar_name(name, known)]
+        renamed = [name for name in missing if _find_similar_name(name, file_columns)]
         return len(renamed) < _RENAMED_SHARE * len(wanted)
 
     def _has_any_column(self, file: DataFile, wanted: Sequence[str]) -> bool:
@@ -211,12 +221,12 @@ class RelatedFilesReader:
 
     def _renamed_columns_warning(self, file: DataFile, absent: tuple[str, ...]) -> str:
         """Return a warning if the missing columns appear to have been renamed, or else an empty string."""
-        times, note = self._renamed.get(absent, (0, ""))
+        occurrences, note = self._renamed.get(absent, (0, ""))
         # Thousands of old files may lack a column, so reopen exponentially fewer of them.
-        is_power_of_two = times.bit_count() == 1
-        if not note and (times < _ALWAYS_CHECKED or is_power_of_two):
+        is_power_of_two = occurrences.bit_count() == 1
+        if not note and (occurrences < _ALWAYS_CHECKED or is_power_of_two):
             note = self._describe_renames(file, absent)
-        self._renamed[absent] = (times + 1, note)
+        self._renamed[absent] = (occurrences + 1, note)
         return note
 
     def _describe_renames(self, file: DataFile, absent: tuple[str, ...]) -> str:
@@ -251,6 +261,7 @@ class RelatedFilesReader:
         )
 
     def _reference_file(self) -> _ReferenceFile | None:
+        """Return the first file that has a key column, or None if no file has one yet."""
         if self._reference is None:
             for file in self._files():
                 try:
@@ -308,15 +319,16 @@ def _find_similar_name(name: str, others: Sequence[str]) -> str | None:
     """Return the name in `others` that probably means `name`, such as userId or user_id for user."""
     normalized = _normalize_name(name)
     by_letters = {_normalize_name(other): other for other in reversed(others)}
+    # Prefer an equal name, then the shortest that shares a start or end, and then the most similar one.
     if normalized in by_letters:
         return by_letters[normalized]
 
-    within = [
+    overlapping = [
         letters
         for letters in by_letters
         if _starts_or_ends_with(letters, normalized) or _starts_or_ends_with(normalized, letters)
     ]
-    nearest = within or difflib.get_close_matches(normalized, by_letters, 1, _SIMILAR)
+    nearest = overlapping or difflib.get_close_matches(normalized, by_letters, 1, _SIMILAR)
     return by_letters[min(nearest, key=len)] if nearest else None
 
 

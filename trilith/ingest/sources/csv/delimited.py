@@ -66,7 +66,7 @@ class DelimitedReader:
         self._numbers = numbers
         self._ids = ids
         self._last_lines = last_lines or LastLinePolicy()
-        # The parser for the last header, which most files share.
+        # The last parser, with the format, encoding and header that it is for. Most files share them.
         self._parser: tuple[object, RecordParser] | None = None
 
     def columns(self, file: DataFile) -> Sequence[str]:
@@ -126,9 +126,10 @@ class DelimitedReader:
         if file.skim is None or not self._select or file_format.is_spaced:
             return partial(parser.parse, file.partition)
 
+        # Register the parser that completes skimmed records. The result names the column that holds their lines.
         layout = (repr(file_format), *names)
-        lines = file.skim.add_parser(layout, partial(self._parse_lines, parser))
-        return partial(parser.parse, file.partition, needed=file.skim.needed, lines=lines)
+        line_column = file.skim.add_parser(layout, partial(self._parse_lines, parser))
+        return partial(parser.parse, file.partition, needed=file.skim.needed, lines=line_column)
 
     def _parse_lines(self, parser: RecordParser, lines: ArrowArray) -> pa.RecordBatch:
         rows = parser.parse_lines(lines)
@@ -141,9 +142,9 @@ class DelimitedReader:
         self, file: DataFile, file_format: DelimitedFormat, encoding: str, names: Sequence[str]
     ) -> RecordParser:
         key = (file_format, encoding, list(names))
-        known = self._parser
-        if known is not None and known[0] == key:
-            return known[1]
+        cached = self._parser
+        if cached is not None and cached[0] == key:
+            return cached[1]
         parser = RecordParser(
             file_format, encoding, names, self._selected_columns(file, names), self._ids
         )
@@ -177,7 +178,7 @@ class DelimitedReader:
         if not self._format.header:
             return columns or (), self._format
         lines = records.peek(MOST_LINES)
-        if columns is not None or not lines:
+        if columns is not None or not lines:  # configured names replace those of the header line
             records.drop(1)
             return columns or (), self._format
 
@@ -199,6 +200,7 @@ class DelimitedReader:
             )
 
         names = header_names(header, self._format)
+        # The first line is the header if it has all the known names. Otherwise, search further lines and formats.
         if self._known and self._known.issubset(names):
             records.drop(1)
             return names, self._format

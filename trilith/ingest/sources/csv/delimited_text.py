@@ -72,11 +72,13 @@ class RecordParser:
         self._encoding = encoding
         self._is_utf8 = codecs.lookup(encoding).name == "utf-8"
         self._all_names = list(names)
+        # The arguments (delimiter, quote, fields) of IdColumns.parse() and skim_fields().
         self._syntax = _char_delimiter(file_format.delimiter), file_format.quote, self._all_names
         # Arrow requires unique names, even for columns that are not read.
         self._names = [name if name in select else f"\0{i}" for i, name in enumerate(names)]
 
         self._quote = file_format.quote.encode() if file_format.quote is not None else None
+        # A valid record, such as "0,0,0\n", with which _try_arrow_parse() detects an unclosed quote.
         self._sentinel = (
             _char_delimiter(file_format.delimiter).join("0" * len(names)).encode() + b"\n"
         )
@@ -107,11 +109,14 @@ class RecordParser:
     ) -> EventChunk:
         """Parse records into a chunk. Invalid records are rejected instead of raising an error.
 
-        lines: If set, the chunk may have only the columns `needed`, and one of this name for parse_lines().
+        lines: If set, the chunk is skimmed if possible. It then has the columns `needed`, the last selected column
+            that the file has, and a column with this name, which holds the lines for parse_lines().
         """
         bad: list[_Bad] = []
         data, kept = self._filter_parsable(text.data, len(text.offsets), bad)
-        batch = None if lines is None or not data else self._skim(data, kept, bad, needed, lines)
+        batch = None
+        if lines is not None and data:
+            batch = self._skim(data, kept, bad, needed, lines)
         if batch is None:
             # A file's first chunk keeps its strings, which the checks before training inspect.
             parse = self._parse_columns if text.begin else self._parse_string_columns
@@ -138,6 +143,7 @@ class RecordParser:
         return self._parse_columns(_join_lines(lines), np.arange(len(lines)), [])
 
     def _parse_columns(self, data: bytes, indices: I64, bad: list[_Bad]) -> pa.RecordBatch:
+        """Parse records with their IDs as integers if that is possible and worthwhile, or else as strings."""
         if self._ids is not None and len(indices) >= _LEAST_FOR_IDS:
             columns = self._ids.parse(data, len(indices), *self._syntax, self._found_columns)
             if columns is not None:
@@ -167,9 +173,10 @@ class RecordParser:
         if not self._found_columns or not len(chunk.offsets):
             return chunk
 
+        # A header has the column's name as its value. Only such records are compared in full.
         name = self._found_columns[-1]
         column = chunk.columns[name]
-        # Fast path: no value can equal the name if none has its length.
+        # Fast path: no value can equal the name if none has its length. Buffer 1 holds the strings' offsets.
         bounds = np.frombuffer(cast("memoryview[int]", column.buffers()[1]), np.int32)
         lengths = np.diff(bounds[column.offset : column.offset + len(column) + 1])
         if not (lengths == len(name.encode())).any():
@@ -181,10 +188,10 @@ class RecordParser:
 
         # `rows` index the chunk, which lacks the rejected records. Their offsets locate them in the text.
         records = split_records(text.data, self._format.framing)
-        numbers = np.searchsorted(text.offsets, chunk.offsets[rows]).tolist()
+        record_indices = np.searchsorted(text.offsets, chunk.offsets[rows]).tolist()
         headers = [
             row
-            for row, number in zip(rows.tolist(), numbers, strict=True)
+            for row, number in zip(rows.tolist(), record_indices, strict=True)
             if self._is_header(records[number])
         ]
         kept = np.ones(len(chunk.offsets), np.bool_)
@@ -232,7 +239,6 @@ class RecordParser:
             pass
 
         # Some record is at fault, so check them one by one.
-
         lines: list[bytes] = []
         kept: list[int] = []
         for i, record in enumerate(split_records(data, self._format.framing)):
@@ -282,6 +288,7 @@ class RecordParser:
             bad += wrong
             return [table]
 
+        # Some record hides or adds a line end. Reject it if it is alone, and otherwise bisect.
         if n == 1:
             text = self._restore_delimiter(printable_text(data))
             bad.append(
@@ -303,10 +310,11 @@ class RecordParser:
         """Call Arrow's parser once. Return None if it fails or the data has a stray carriage return.
 
         If the data has quotes, a sentinel record is appended and must come out as the last row. Otherwise the
-        last record has an unclosed quote, which Arrow would silently close.
+        last record has an unclosed quote, which Arrow would silently close. Records with the wrong number of fields
+        are added to `wrong`.
         """
-        quoted = self._quote is not None and self._quote in data
-        if quoted:
+        has_quotes = self._quote is not None and self._quote in data
+        if has_quotes:
             data += self._sentinel
         if self._has_stray_return(data):
             # Line ends that were written in text mode on Windows have an extra carriage return.
@@ -315,10 +323,13 @@ class RecordParser:
                 return None
 
         def skip(row: pc.InvalidRow) -> Literal["skip", "error"]:
+            # Arrow numbers rows from 1. A row beyond the records shows that they were split differently.
             if row.number is None or row.number > len(indices):
                 return "error"
-            few = row.actual_columns < row.expected_columns
-            reason = f"{'fewer' if few else 'more'} than {row.expected_columns} {phrases.FIELDS}"
+            has_too_few = row.actual_columns < row.expected_columns
+            reason = (
+                f"{'fewer' if has_too_few else 'more'} than {row.expected_columns} {phrases.FIELDS}"
+            )
             text = self._restore_delimiter(printable_text((row.text or "").encode()))
             wrong.append(_Bad(int(indices[row.number - 1]), reason, text))
             return "skip"
@@ -336,10 +347,10 @@ class RecordParser:
             )
         except pa.ArrowInvalid:
             return None
-        if not quoted:
+        if not has_quotes:
             return table
-        complete = table.num_rows + len(wrong) == len(indices) + 1
-        return table.slice(0, table.num_rows - 1) if complete else None
+        has_sentinel = table.num_rows + len(wrong) == len(indices) + 1
+        return table.slice(0, table.num_rows - 1) if has_sentinel else None
 
     def _has_stray_return(self, data: bytes) -> bool:
         """Return whether a carriage return outside quotes lacks its newline."""

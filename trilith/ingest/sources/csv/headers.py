@@ -62,32 +62,35 @@ def find_header(
     if not known:
         return _guess_header(lines, first)
 
+    # Choose the delimiter that reveals the most known names, in the first line that convincingly has any.
     best = first
     best_count = _count_known_names(first.names, known)
-    for before, line in enumerate(lines):
-        if before > 0 and best_count > 0:  # an earlier line is the header
+    for line_number, line in enumerate(lines):
+        if line_number > 0 and best_count > 0:  # an earlier line is the header
             break
         for delimiter in dict.fromkeys((file_format.delimiter, *_DELIMITERS)):
             cells = _split_cells(line, file_format, delimiter)
             count = _count_known_names(cells, known)
             # One value in a line may equal a column name by chance, but hardly two.
-            is_convincing = count > 1 or before == 0 or len(known) == 1
+            is_convincing = count > 1 or line_number == 0 or len(known) == 1
             if is_convincing and count > best_count:
                 is_spaced = cells != _split_quoted(line, file_format, delimiter)
                 dialect = replace(file_format, delimiter=delimiter, is_spaced=is_spaced)
-                best = Header(header_names(line, dialect), before, dialect)
+                best = Header(header_names(line, dialect), line_number, dialect)
                 best_count = count
     return best._replace(names=_match_known_columns(best.names, known))
 
 
 def _guess_header(lines: Sequence[str], first: Header) -> Header:
     """Guess the delimiter and space padding from the first lines, when no column names are known."""
+    # The configured delimiter splits the line. It is padded if a space follows each one, as in "a, b, c".
     if len(first.names) > 1:
         if not all(name.startswith(" ") for name in first.names[1:]):
             return first
         dialect = replace(first.file_format, is_spaced=True)
         return Header(header_names(lines[0], dialect), 0, dialect)
 
+    # Otherwise, take the first delimiter that splits all lines into the same number of fields.
     for delimiter in _DELIMITERS:
         dialect = replace(first.file_format, delimiter=delimiter)
         widths = {len(split_fields(line, dialect)) for line in lines}
@@ -98,13 +101,13 @@ def _guess_header(lines: Sequence[str], first: Header) -> Header:
 
 def _match_known_columns(names: Sequence[str], known: Collection[str]) -> list[str]:
     """Map names to known columns that differ only in case, spaces, hyphens or underscores."""
-    plain = [_normalize_name(name) for name in names]
-    wanted = {_normalize_name(name): name for name in sorted(known) if name not in names}
+    normalized = [_normalize_name(name) for name in names]
+    absent_by_key = {_normalize_name(name): name for name in sorted(known) if name not in names}
 
     matched = []
-    for name, key in zip(names, plain, strict=True):
-        is_variant = key in wanted and name not in known and plain.count(key) == 1
-        matched.append(wanted[key] if is_variant else name)
+    for name, key in zip(names, normalized, strict=True):
+        is_variant = key in absent_by_key and name not in known and normalized.count(key) == 1
+        matched.append(absent_by_key[key] if is_variant else name)
     return matched
 
 
@@ -113,6 +116,7 @@ def _normalize_name(name: str) -> str:
 
 
 def _split_cells(line: str, file_format: DelimitedFormat, delimiter: str) -> list[str]:
+    """Split a line into fields, without the spaces and byte order marks around them."""
     return [
         cell.strip(" \ufeff") for cell in _split_quoted(line, file_format, delimiter, spaced=True)
     ]

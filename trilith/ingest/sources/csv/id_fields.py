@@ -40,6 +40,8 @@ class IdColumns(NamedTuple):
 
         An ID becomes its identity (model.fids), an integer with the same feature ID. One more column has the
         records' lines. The last selected column keeps its strings, by which repeated headers are found.
+
+        fields, select: The names of all fields of a record, and of those to return.
         """
         ids = {name: fields.index(name) for name in select[:-1] if name in self.names}
         data = data.replace(b"\r\n", b"\n") if b"\r" in data else data
@@ -48,15 +50,16 @@ class IdColumns(NamedTuple):
 
         # `cuts` has the position of each delimiter and newline, after a -1 for the start of the text.
         text = np.frombuffer(data, np.uint8)
-        size = n * len(fields)
-        cuts = np.empty(1 + size + LANES, np.int32)
-        if find_field_ends(text, ord(delimiter), 0, cuts[1:]) != size:
+        total_fields = n * len(fields)
+        cuts = np.empty(1 + total_fields + LANES, np.int32)
+        # The quote 0 makes the kernel ignore quotes, which are checked below. It needs LANES spare elements.
+        if find_field_ends(text, ord(delimiter), 0, cuts[1:]) != total_fields:
             return None
         cuts[0] = -1
-        cuts = cuts[: size + 1]
+        cuts = cuts[: total_fields + 1]
         # These are the starts of the lines. If every record has all fields, each start follows a newline.
-        lines = cuts[:: len(fields)] + 1
-        if (text[lines[1:] - 1] != ord("\n")).any():
+        line_starts = cuts[:: len(fields)] + 1
+        if (text[line_starts[1:] - 1] != ord("\n")).any():
             return None
 
         # Field f of record r is text[before[r, f] + 1 : ends[r, f]].
@@ -64,6 +67,7 @@ class IdColumns(NamedTuple):
         ends = cuts[1:].reshape(n, -1)
         if quote and ord(quote) in data:
             is_quote = text == ord(quote)
+            # A quoted field starts and ends with a quote, and has at least two bytes. No other quotes may occur.
             is_quoted = is_quote[before + 1] & is_quote[ends - 1] & (ends - before > 2)
             if np.count_nonzero(is_quote) != 2 * np.count_nonzero(is_quoted):
                 return None  # quotes enclose a delimiter, a newline or another quote
@@ -71,10 +75,12 @@ class IdColumns(NamedTuple):
             ends = ends - is_quoted
 
         identities = np.empty((len(ids), n), np.uint64)
-        known = aliases(self.missing)
+        missing_aliases = aliases(self.missing)
         id_fields = np.array([*ids.values()])
         missing = np.uint64(MISSING_IDENTITY)
-        if not compute_field_ids(text, before, ends, id_fields, missing, known, identities):
+        if not compute_field_ids(
+            text, before, ends, id_fields, missing, missing_aliases, identities
+        ):
             return None
 
         columns = dict(zip(ids, map(arrow_array, identities.view(np.int64)), strict=True))
@@ -82,7 +88,7 @@ class IdColumns(NamedTuple):
             if name not in ids:
                 field = fields.index(name)
                 columns[name] = _substrings(data, before[:, field] + 1, ends[:, field])
-        return columns | {line_column_name(delimiter, quote, ids): _string_array(lines, data)}
+        return columns | {line_column_name(delimiter, quote, ids): _string_array(line_starts, data)}
 
 
 def skim_fields(
@@ -92,7 +98,7 @@ def skim_fields(
 
     Returns the valid records' selected columns, all records' lines, and a mask of the valid ones, which have all fields.
     """
-    mark = quote or "\xff"  # a byte that UTF-8 never has
+    quote_char = quote or "\xff"  # a byte that UTF-8 never has
     # Arrow drops a byte order mark from the first record that it is given.
     if not (delimiter + (quote or "")).isascii() or (b"\xef" in data and codecs.BOM_UTF8 in data):
         return None
@@ -101,11 +107,12 @@ def skim_fields(
     text = np.frombuffer(data, np.uint8)
     width = len(fields)
     cuts = np.empty(n * (width + 1) + 2 * LANES, np.int32)
-    count = find_field_ends(text, ord(delimiter), ord(mark), cuts[1:])
+    count = find_field_ends(text, ord(delimiter), ord(quote_char), cuts[1:])
     cuts[0] = -1
     newlines = np.arange(n + 1) * width  # correct if every record has all fields
     if count != n * width or (text[cuts[newlines]] != ord("\n")).any():
         newlines = np.flatnonzero(text[cuts[: count + 1]] == ord("\n"))
+    # If the kernel has failed, `count` is -1 and no record is found.
     is_valid = np.diff(newlines) == width
     if len(is_valid) != n or not is_valid.any() or cuts[newlines[-1]] != len(text) - 1:
         return None
@@ -119,9 +126,11 @@ def skim_fields(
         ends = cuts[preceding_cuts + 1]
         # Exclude the carriage return of a CRLF line end, and then the quotes around a field.
         ends -= text.take(ends - 1) == ord("\r")
-        is_quoted = text.take(begins) == ord(mark)
+        is_quoted = text.take(begins) == ord(quote_char)
         values = _substrings(data, begins + is_quoted, ends - is_quoted)
-        columns[name] = pc.replace_substring(values, 2 * mark, mark) if is_quoted.any() else values
+        columns[name] = (
+            pc.replace_substring(values, 2 * quote_char, quote_char) if is_quoted.any() else values
+        )
     return columns, _string_array(cuts[newlines] + 1, data), is_valid
 
 

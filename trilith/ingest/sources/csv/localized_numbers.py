@@ -69,7 +69,7 @@ class NumberNormalizer:
         self._decimal = separators.decimal or ("," if separators.thousands == "." else ".")
         self._is_plain = separators.thousands is None and self._decimal == "."
 
-        # Regular expressions for the thousands separator and for a whole number in this format.
+        # Regular expressions for the thousands separator and for a complete number in this format.
         self._thousands = ""
         integer = r"\d*"
         if separators.thousands is not None:
@@ -95,7 +95,7 @@ class NumberNormalizer:
 
     def check(self, file: DataFile, columns: pa.RecordBatch) -> None:
         """Check a file's first records. Raises SourceError if its numbers would be misread."""
-        if self._marks != NumberSeparators():
+        if self._marks != NumberSeparators():  # the user has configured a separator
             return
         for name in columns.schema.names:
             if name in self._columns and pa.types.is_string(columns[name].type):
@@ -108,7 +108,10 @@ class NumberNormalizer:
         if not pa.types.is_string(column.type):
             return column
 
-        plain = bare = pc.replace_substring_regex(column, CURRENCY, "")
+        # Each value becomes `plain` if it fits the format, `spoiled` if it is a number in the default format
+        # instead, and otherwise stays as it is.
+        without_currency = pc.replace_substring_regex(column, CURRENCY, "")
+        plain = without_currency
         if self._thousands:
             plain = pc.replace_substring_regex(plain, self._thousands, "")
         plain = pc.replace_substring(plain, self._decimal, ".")
@@ -118,7 +121,7 @@ class NumberNormalizer:
         reported = rf"\0 (the decimal sign is {self._decimal})"
         spoiled = pc.replace_substring_regex(column, "^.*$", reported)
         normalized: ArrowArray = pc.if_else(
-            pc.match_substring_regex(bare, self._pattern),
+            pc.match_substring_regex(without_currency, self._pattern),
             plain,
             pc.if_else(looks_plain, spoiled, column),
         )
@@ -140,13 +143,15 @@ def _separator_advice(texts: list[str]) -> str | None:
 
     commas = kinds["comma"]
     groups = kinds["groups"]
-    if commas and (groups or 2 * commas >= len(texts)):
+    are_mostly_commas = 2 * commas >= len(texts)
+    if commas and (groups or are_mostly_commas):
         return (
             f"has decimal commas, such as {examples['comma']}: set source.decimal: ',' and, if dots "
             "separate thousands, source.thousands: '.'"
         )
 
-    # Numbers that are written without trailing zeros, such as 12, would not include a fraction such as 1.250.
+    # A program that writes 12 instead of 12.000 would not write the fraction 1.250. If a column has both, and no
+    # number such as 1234, the dot probably separates thousands.
     ends_in_zero = any(text.strip().endswith("0") for text in texts if "." in text)
     if groups >= _LEAST_GROUPS and kinds["small"] > 1 and not kinds["plain"] and ends_in_zero:
         return (

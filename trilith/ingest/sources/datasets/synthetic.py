@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 # 2023-11-14T22:13:20Z, an arbitrary fixed instant.
 _START_US = 1_700_000_000_000_000
+# The rows of the array `integers` that make_clicks() fills, in order.
 _INTEGER_COLUMNS = (
     "event_ts_us",
     "user_id",
@@ -43,6 +44,7 @@ _Effect = Annotated[float, bounded(ge=0, le=100)]
 class ClickEffects:
     """The effects that add up to the logit of a synthetic click."""
 
+    # make_clicks() receives these fields as an array, so their order must match the indices in kernels/clicks.py.
     schema_name = "SyntheticEffects"
 
     bias: float = key("A constant added to every logit.", -4.0, ge=-100, le=100, default=-2.3)
@@ -210,7 +212,8 @@ class SyntheticSource(Source, Generic[SpecT]):
         return len(range(number, self.spec.records, self.spec.partitions))
 
     @abstractmethod
-    def _generate_chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk: ...
+    def _generate_chunk(self, partition: str, number: int, begin: int, end: int) -> EventChunk:
+        """Return the records [begin, end) of a partition, given its name and its number."""
 
 
 class SyntheticClicks(SyntheticSource[ClickStreamSpec]):
@@ -242,13 +245,16 @@ class SyntheticClicks(SyntheticSource[ClickStreamSpec]):
 
         users = (spec.users, spec.user_exponent, spec.user_life_s)
         items = (spec.items, spec.item_exponent, spec.item_life_s)
+        population = np.array([*users, *items, spec.growth_per_million * 1e-6], np.float64)
+        first_index = begin * spec.partitions + number
+        us_per_record = 1e6 / spec.records_per_s
         make_clicks(
             np.uint64(spec.seed),
-            begin * spec.partitions + number,
+            first_index,
             spec.partitions,
             spec.start_us,
-            1e6 / spec.records_per_s,
-            np.array([*users, *items, spec.growth_per_million * 1e-6], np.float64),
+            us_per_record,
+            population,
             np.array(astuple(spec.effects), np.float64),
             np.array([spec.segments, spec.devices, spec.categories, spec.tags]),
             spec.malformed_share,

@@ -67,6 +67,7 @@ class WatchedFile:
         self._fd: int | None = None
         with suppress(OSError, AttributeError):
             self._fd = self._raw.fileno()
+        # The size and modification time at the last check, and the end of the furthest read.
         self._stamp = self._stat()
         self._end = 0
         # The first and the latest bytes read, with their positions.
@@ -195,19 +196,22 @@ class TextContent:
             if wide_decoder is not None:
                 block = _as_utf8(wide_decoder, block)
             if i == 0:
+                # A carriage return in the last byte proves nothing, because its newline may be in the next block.
                 has_cr_line_ends = b"\r" in block[:-1] and b"\n" not in block
             yield block.replace(b"\r", b"\n") if has_cr_line_ends else block
         if wide_decoder is not None:
-            _as_utf8(wide_decoder, b"", final=True)
+            _as_utf8(wide_decoder, b"", final=True)  # raises if the text ends within a character
 
     def _detect_encoding(self, block: bytes) -> tuple[bytes, codecs.IncrementalDecoder | None]:
         """Return the first block without a UTF-8 BOM, and any UTF-16/32 decoder. Raises SourceError."""
-        for signature, problem in _SIGNATURES:
+        for signature, description in _SIGNATURES:
             if block.startswith(signature):
-                raise SourceError(self._file.partition, 0, f"{self._file} {problem}")
+                raise SourceError(self._file.partition, 0, f"{self._file} {description}")
         if is_tfrecord(block):
             raise SourceError(self._file.partition, 0, f"{self._file} needs format: tfrecord")
 
+        # `encoding` becomes the encoding to transcode from, or None if the text needs no transcoding. A byte order
+        # mark overrides the configured encoding in this choice.
         encoding = None if is_ascii_compatible(self.encoding) else self.encoding
         for mark, marked_encoding in _BYTE_ORDER_MARKS:
             if block.startswith(mark):

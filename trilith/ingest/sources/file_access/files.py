@@ -67,6 +67,7 @@ class Bookmarks:
 
     def last_at_or_before(self, ordinal: int) -> tuple[int, int]:
         """Return the record number and byte position of the last bookmark at or before a record."""
+        # No byte position is as large, so the search ends after any bookmark of `ordinal` itself.
         place = bisect_right(self._marks, (ordinal, 1 << 62))
         return self._marks[place - 1] if place else (0, 0)
 
@@ -108,6 +109,7 @@ class DataFile:
     @property
     def format_suffix(self) -> str:
         """The format suffix, such as ".csv" for "a.csv.gz", "a.csv.1" or "a.csv-0-of-9". It may be empty."""
+        # Strip shard numbers and dates from each suffix, and ignore the suffixes of compression and log rotation.
         bare = [re.sub(r"(-of)?[-_]\d.*", "", suffix) for suffix in self.suffixes]
         formats = [end for end in bare if end not in _CODEC_OF_SUFFIX and not end[1:].isdecimal()]
         return formats[-1] if formats else ""
@@ -206,6 +208,7 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
     if not isinstance(filesystem, LocalFileSystem):
         filesystem.invalidate_cache()  # other processes write there
 
+    # Each branch finds the candidate `paths`, and the folder `base` to which partition names are relative.
     if filesystem.isdir(root):
         base = root
         paths = filesystem.find(root)
@@ -269,6 +272,7 @@ def resolve_filesystem(url: str) -> tuple[Any, str]:
 
 
 def _expand_glob(filesystem: Any, pattern: str) -> tuple[str, list[str]]:
+    """Return the folder in which a pattern's wildcards begin, and the paths of the matching files."""
     prefix = pattern[: min(pattern.index(sign) for sign in _GLOB_SIGNS if sign in pattern)]
     if not isinstance(filesystem, LocalFileSystem):
         paths = [path for path in filesystem.glob(pattern) if filesystem.isfile(path)]
@@ -297,13 +301,17 @@ def _escape_surrogates(name: str) -> str:
 
 
 def _is_finished(path: str, root: str) -> bool:
-    """Return whether a path has no temporary or marker name, except those that `root` spells out, as in _day*."""
+    """Return whether a path has no temporary or marker name below the part that it shares with `root`.
+
+    Such a name is allowed if it matches a part of `root` that itself looks like one. For example, logs/_day1/a.csv
+    is finished for the pattern logs/_day*/*.csv, but not for logs/*/*.csv.
+    """
     names = path.split("/")
     patterns = root.split("/")
-    shared = len(os.path.commonprefix([names, patterns]))  # noqa: RUF071  # compares whole names
+    n_shared = len(os.path.commonprefix([names, patterns]))  # noqa: RUF071  # compares whole names
 
-    for name in filter(_WORKING_NAME.fullmatch, names[shared:]):
-        explicit_patterns = filter(_WORKING_NAME.fullmatch, patterns[shared:])
+    for name in filter(_WORKING_NAME.fullmatch, names[n_shared:]):
+        explicit_patterns = filter(_WORKING_NAME.fullmatch, patterns[n_shared:])
         if not any(fnmatchcase(name, pattern) for pattern in explicit_patterns):
             return False
     return True

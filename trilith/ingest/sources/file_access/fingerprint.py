@@ -70,17 +70,20 @@ class Fingerprint:
     @classmethod
     def from_prefixes(cls, head: bytes, lengths: Iterable[int]) -> Iterator[Self]:
         """Yield the fingerprint of head[:n] for each n <= len(head) in the ascending `lengths`."""
-        hashed = xxhash.xxh3_64()
+        # The hash is extended from one prefix to the next. All prefixes with two whole lines share their digest.
+        hasher = xxhash.xxh3_64()
         hashed_bytes = 0
         lines_end = _second_line_end(head)
-        of_lines = _first_lines_digest(head)
+        head_lines_digest = _first_lines_digest(head)
         for length in lengths:
             if length > len(head):
                 return
-            hashed.update(memoryview(head)[hashed_bytes:length])
+            hasher.update(memoryview(head)[hashed_bytes:length])
             hashed_bytes = length
-            lines = of_lines if length >= lines_end else _first_lines_digest(head[:length])
-            yield cls(lines + hashed.hexdigest()[: 12 - _LINES_DIGITS], length)
+            lines_digest = (
+                head_lines_digest if length >= lines_end else _first_lines_digest(head[:length])
+            )
+            yield cls(lines_digest + hasher.hexdigest()[: 12 - _LINES_DIGITS], length)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,15 +145,19 @@ def read_blocks(file: DataFile) -> Iterator[bytes]:
 
 
 def detect_codec(raw: BinaryIO, named: Codec | None) -> Codec | None:
-    """Return the codec of a TFRecord file, whose name rarely shows it, or else `named`. Rewinds `raw`."""
+    """Return a file's codec, or None if it is not compressed. Rewinds `raw`.
+
+    The codec of a TFRecord file is detected from its content, because its name rarely shows it. So is an empty gzip
+    stream. For other files, the result is `named`, the codec that the name indicates.
+    """
     with suppress(*READ_ERRORS):
         start = raw.read(1_024)
         raw.seek(0)
-        if is_tfrecord(start):
+        if is_tfrecord(start):  # not compressed, whatever its name
             return None
 
         inflater = zlib.decompressobj(32 + zlib.MAX_WBITS)  # GZIP or ZLIB, like Arrow's gzip
-        header = inflater.decompress(start, 12)
+        header = inflater.decompress(start, 12)  # the size of a TFRecord header
         is_empty = inflater.eof and not header
         if is_tfrecord(header) or is_empty:
             return "gzip"

@@ -162,20 +162,22 @@ def sorted_file_parts(
     was_learned_in_place: Returns whether the first n records of an open part were trained on in file order.
     """
     closed, open_part = _split_bounded_and_open(known)
-    end = max((part.end or 0 for part in closed), default=0)
+    # The first record that no closed part covers, at which a new part would begin.
+    new_first = max((part.end or 0 for part in closed), default=0)
     unfinished = _unfinished_parts(closed, learned)
 
-    # If an earlier run read the rest of the file unsorted, only the records after its offset are sorted.
+    # An earlier run left an open part. If it trained on some of that part in file order, only the records after its
+    # offset are sorted, as a new part. Otherwise the open part stays as it is.
     if open_part is not None:
         trained = learned.get(open_part.name, 0)
         if not trained or not was_learned_in_place(open_part, trained):
             return [*unfinished, open_part]
-        end = open_part.first + trained
+        new_first = open_part.first + trained
 
-    records = count()
+    n_records = count()
     # Add a part for new records. Add it even if it is empty, if it is the first or must supersede the open part.
-    if records > end or not closed or open_part is not None:
-        return [*unfinished, FilePart(file, end, max(records, end))]
+    if n_records > new_first or not closed or open_part is not None:
+        return [*unfinished, FilePart(file, new_first, max(n_records, new_first))]
     return unfinished or closed[-1:]  # a finished file still has one partition
 
 
@@ -184,6 +186,7 @@ def _split_bounded_and_open(known: Iterable[FilePart]) -> tuple[list[FilePart], 
     parts = sorted(known, key=lambda part: part.first)
     closed = [part for part in parts if part.end is not None]
     open_part = next((part for part in reversed(parts) if part.end is None), None)
+    # A closed part supersedes the open one by starting within it.
     if open_part is not None and any(part.first >= open_part.first for part in closed):
         open_part = None
     return closed, open_part

@@ -99,8 +99,8 @@ class ColumnarReader(Reader):
                 raise _damaged_file_error(file, 0, error) from error
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
-        offset = begin
-        size = self._chunk_rows * (1 if file.skim is None else _SKIMMED_CHUNK_FACTOR)
+        offset = begin  # the next unread record, at which an error is reported
+        chunk_rows = self._chunk_rows * (1 if file.skim is None else _SKIMMED_CHUNK_FACTOR)
         with closing(WatchedFile(file, appends=False)) as raw:
             try:
                 stored = self._open_table(file, raw)
@@ -112,8 +112,9 @@ class ColumnarReader(Reader):
                 paths = self._column_paths(file, stored.schema)
                 present = None if paths is None else [path for path in paths if path is not None]
                 for first, batch in stored.batches(present, begin):
-                    for start in range(max(begin - first, 0), batch.num_rows, size):
-                        rows = batch.slice(start, size)
+                    # `first` counts rows in the file, and `start` in the batch, which may start before `begin`.
+                    for start in range(max(begin - first, 0), batch.num_rows, chunk_rows):
+                        rows = batch.slice(start, chunk_rows)
                         is_valid = isinstance(stored, ParquetTable) and stored.is_validated
                         undecodable = {} if is_valid else undecodable_rows(rows)
                         if paths is not None and self._select is not None:
@@ -144,13 +145,14 @@ class ColumnarReader(Reader):
             None if self._select is None else [find_column(schema, name) for name in self._select]
         )
         counts = Counter(schema.names)
-        read = counts if paths is None else {path[0] for path in paths if path is not None}
-        twice = sorted(name for name in read if counts[name] > 1)
-        if twice:
+        # A path starts with the name of its top-level column.
+        names_to_read = counts if paths is None else {path[0] for path in paths if path is not None}
+        duplicates = sorted(name for name in names_to_read if counts[name] > 1)
+        if duplicates:
             raise SourceError(
                 file.partition,
                 0,
-                f"{file} has duplicate column names: {', '.join(twice)}. Rename the duplicates",
+                f"{file} has duplicate column names: {', '.join(duplicates)}. Rename the duplicates",
             )
 
         if self._select is None or paths is None:
@@ -248,13 +250,16 @@ class ParquetTable:
             except OSError as error:  # shared decoding would mistake it for a TMPDIR failure
                 raise pa.ArrowInvalid(str(error)) from error
 
+        # Split the top-level columns into sets, each with a function that decodes it.
         fields = list(dict.fromkeys(name.partition(".")[0] for name in columns))
         step = math.ceil(len(fields) / _MOST_PARTS)
         parts = [
             partial(decode_fields, fields[offset : offset + step])
             for offset in range(0, len(fields), step)
         ]
-        return self._decoding.read((self._version, self.n_rows, group, columns), rows, parts)
+        # Workers that need the same data have the same key.
+        key = (self._version, self.n_rows, group, columns)
+        return self._decoding.read(key, rows, parts)
 
 
 def rows_per_batch(rows: int, size_bytes: int) -> int:
@@ -271,9 +276,9 @@ def parquet_columns(schema: pa.Schema, paths: Sequence[ColumnPath] | None) -> li
 
 
 def _open_arrow_table(file: DataFile, raw: IOBase) -> StoredTable:
-    begin = raw.read(len(_ARROW_FILE))
+    magic = raw.read(len(_ARROW_FILE))
     raw.seek(0)
-    return _ArrowTable(file, raw) if begin == _ARROW_FILE else _ArrowStream(file, raw)
+    return _ArrowTable(file, raw) if magic == _ARROW_FILE else _ArrowStream(file, raw)
 
 
 class _ArrowStream:
@@ -318,10 +323,12 @@ class _ArrowTable:
 
         for i in range(whole.num_record_batches):
             first = self.n_rows
-            batch = (narrow if first < begin else whole).get_batch(i)
+            starts_before = first < begin
+            batch = (narrow if starts_before else whole).get_batch(i)
             self.n_rows += batch.num_rows
             if self.n_rows > begin:
-                yield first, whole.get_batch(i) if first < begin else batch
+                # The batch that contains `begin` may have been read with one column, and is then read again.
+                yield first, whole.get_batch(i) if starts_before else batch
 
     def _open_reader(self, fields: list[int]) -> pa.RecordBatchFileReader:
         return pa.ipc.open_file(self._raw, options=pa.ipc.IpcReadOptions(included_fields=fields))

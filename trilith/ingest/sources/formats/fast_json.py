@@ -24,6 +24,7 @@ _PLAIN = frozenset([pa.int64(), pa.float64(), pa.string(), pa.bool_(), pa.null()
 # Parsers differ in how they treat lone surrogates.
 _SURROGATE = re.compile(rb"\\u[dD]")
 _NEWLINE, _RETURN, _OPENS, _CLOSES = b"\n\r{}"
+# Validates a sequence of JSON objects without keeping their members.
 _check_objects = msgspec.json.Decoder(msgspec.defstruct("Any", [], gc=False)).decode_lines
 # A float64 represents every smaller integer exactly.
 _EXACT = 2.0**53
@@ -55,6 +56,7 @@ def try_fast_parse(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
 
 
 def _has_one_object_per_line(data: bytes) -> bool:
+    """Return whether each line is exactly one valid JSON object, and no string may hold an escaped surrogate."""
     if b"\\" in data and _SURROGATE.search(data):
         return False
     try:
@@ -66,6 +68,7 @@ def _has_one_object_per_line(data: bytes) -> bool:
 
     raw = np.frombuffer(data, np.uint8)
     line_ends = np.flatnonzero(raw == _NEWLINE)
+    # The position of each line's last character, before "\n" or "\r\n".
     last_chars = line_ends - 1 - (raw[line_ends - 1] == _RETURN)
     # Inside an object, `{` never follows `}`, so no object continues on the next line.
     are_closed = (raw[last_chars] == _CLOSES).all() and (raw[line_ends[:-1] + 1] == _OPENS).all()

@@ -78,7 +78,7 @@ class ObjectParser:
             self.members = prefixes.union(ENVELOPE_MEMBERS)
 
         self._parse_object = parse_object_leniently if encoding == "json" else _parse_msgpack_object
-        # This is only a hint, so any thread may set it.
+        # The schema of the last chunk if the fast path supports it. This is only a hint, so any thread may set it.
         self._last_schema: pa.Schema | None = None
 
     def parse(
@@ -116,8 +116,8 @@ class ObjectParser:
                 return self._reject_wrong_types(EventChunk(span, offsets, columns, rejected))
 
         chunk = self.parse(span, offsets, data.split(b"\n")[:-1], rejected)
-        is_next_plain = self.members is not None and supports_fast_path(chunk.columns.schema)
-        self._last_schema = chunk.columns.schema if is_next_plain else None
+        may_use_fast_path = self.members is not None and supports_fast_path(chunk.columns.schema)
+        self._last_schema = chunk.columns.schema if may_use_fast_path else None
         return chunk
 
     def _has_cdc_records(self, data: bytes) -> bool:
@@ -152,6 +152,7 @@ class ObjectParser:
         objects: Sequence[bytes],
         rejected: Sequence[RejectedRecord],
     ) -> tuple[list[Any], I64, Sequence[RejectedRecord]]:
+        """Decode records one by one. Return the valid ones, their offsets, and all rejected records in order."""
         decoded = []
         all_rejected = list(rejected)
         is_row = np.ones(len(objects), np.bool_)
@@ -198,6 +199,7 @@ class _SelectedMembersDecoder:
     def __init__(self, select: Sequence[str], encoding: Encoding) -> None:
         # "a.b" is either a member with that name or member b of a.
         outer = dict.fromkeys(name[:i] for name in select for i in _dotted_prefix_ends(name))
+        # Member names need not be identifiers, so the struct's fields are called f0, f1 and so on.
         self._fields = {name: f"f{i}" for i, name in enumerate(outer)}
         self._struct = msgspec.defstruct(
             "Members",
@@ -218,11 +220,12 @@ class _SelectedMembersDecoder:
     def _member_values(self, decoded: list[Any], name: str) -> list[Any]:
         """Return each record's first non-null value among member "a.b.c", "c" in "a.b", and "b.c" in "a"."""
         values = list(map(attrgetter(self._fields[name]), decoded))
-        for i in _dotted_prefix_ends(name)[1:]:
-            inner = map(attrgetter(self._fields[name[:i]]), decoded)
+        for dot in _dotted_prefix_ends(name)[1:]:
+            parents = map(attrgetter(self._fields[name[:dot]]), decoded)
+            inner_name = name[dot + 1 :]
             values = [
-                get_member(outer, name[i + 1 :]) if value is None else value
-                for value, outer in zip(values, inner, strict=True)
+                get_member(parent, inner_name) if value is None else value
+                for value, parent in zip(values, parents, strict=True)
             ]
         return values
 

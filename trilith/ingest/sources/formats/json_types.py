@@ -41,7 +41,8 @@ def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> 
             lists = column
             column = lists.flatten()
             rows = np.asarray(pc.list_parent_indices(lists))
-            fits = _type_mask(column, scalar) if scalar != kind else np.zeros(len(column), np.bool_)
+            allows_lists = scalar != kind
+            fits = _type_mask(column, scalar) if allows_lists else np.zeros(len(column), np.bool_)
         else:
             fits = _type_mask(column, scalar)
         for row in np.unique(rows[~fits]):
@@ -51,18 +52,18 @@ def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> 
 
 def _type_mask(column: ArrowArray, kind: str) -> Bool:
     """Return a mask of the values that are valid for a scalar type. A null is always valid."""
-    found = column.type
+    stored_type = column.type
     fits: Any
-    if pt.is_null(found) or kind == "string":
+    if pt.is_null(stored_type) or kind == "string":
         return np.ones(len(column), np.bool_)
-    if pt.is_string(found):
+    if pt.is_string(stored_type):
         fits = pc.match_substring_regex(column, _SPELLINGS[kind])
     elif kind == "bool":
         numbers: Any = column.cast(pa.float64())
         fits = pc.is_in(numbers, pa.array([0.0, 1.0, None]))
-    elif pt.is_boolean(found):
-        fits = pc.is_null(column)
-    elif kind == "int" and pt.is_floating(found):
+    elif pt.is_boolean(stored_type):
+        fits = pc.is_null(column)  # true and false are not numbers
+    elif kind == "int" and pt.is_floating(stored_type):
         fits = pc.equal(column, pc.floor(column))
     else:
         return np.ones(len(column), np.bool_)

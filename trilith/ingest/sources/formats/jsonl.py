@@ -27,7 +27,10 @@ _MOST_FIXED_FIELDS = 8
 
 
 def _are_maps(values: Sequence[object]) -> bool:
-    """Return whether objects map IDs to numbers. Unlike field names, each object has few of the IDs."""
+    """Return whether a member's values are maps from IDs to numbers, rather than records with fixed fields.
+
+    Such maps have many distinct keys in all, and on average each has fewer than half of them.
+    """
     maps = [value for value in values if value and isinstance(value, dict)]
     types = {type(number) for value in maps for number in value.values() if number is not None}
     distinct_keys = len({name for value in maps for name in value})

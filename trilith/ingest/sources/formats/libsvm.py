@@ -68,16 +68,20 @@ class LibsvmReader(Reader):
                     yield chunk
 
     def _parse(self, partition: str, text: RecordText, names: list[str]) -> EventChunk:
-        written = text.data.split(b"\n")[:-1]
-        lines: Any = pa.array([line.partition(b"#")[0].strip() for line in written], pa.binary())
-        key, form = (r"\d{1,9}:\d+", "field:index") if self.has_fields else (r"\d+", "index")
-        grammar = rf"{_START}({key}:{_NUMBER}(\s+|$))*$"
+        raw_lines = text.data.split(b"\n")[:-1]
+        lines: Any = pa.array([line.partition(b"#")[0].strip() for line in raw_lines], pa.binary())
+        key_pattern, key_form = (
+            (r"\d{1,9}:\d+", "field:index") if self.has_fields else (r"\d+", "index")
+        )
+        grammar = rf"{_START}({key_pattern}:{_NUMBER}(\s+|$))*$"
         is_valid = np.asarray(pc.match_substring_regex(lines, grammar))
         is_comment = np.asarray(pc.binary_length(lines)) == 0
 
-        reason = f"not a line of the form `label {form}:value ...`"
+        reason = f"not a line of the form `label {key_form}:value ...`"
         rejected = text.rejected + [
-            RejectedRecord(partition, int(text.offsets[row]), reason, printable_text(written[row]))
+            RejectedRecord(
+                partition, int(text.offsets[row]), reason, printable_text(raw_lines[row])
+            )
             for row in np.flatnonzero(~is_valid)
         ]
         rejected.sort(key=lambda record: record.offset)
@@ -107,13 +111,14 @@ class _Entries:
         self._size = len(lines)
         self._has_fields = has_fields
 
-        # Split all tokens at colons. Counted from its end, an entry has its value, its index and its field.
+        # Split all tokens at colons. Counted from its end, an entry has its value, its index and its field. For the
+        # line "1 3:0.5 7:1", `texts` is [1, 3, 0.5, 7, 1], `edges` is [0, 1, 3, 5], and `ends` is [3, 5].
         tokens: Any = pc.ascii_split_whitespace(lines)
         parts: Any = pc.split_pattern(tokens.flatten(), ":")
         texts = parts.flatten()
         edges = parts.offsets.to_numpy()
         is_entry = (np.diff(edges) > 1) & ~np.asarray(pc.starts_with(tokens.flatten(), "qid"))
-        ends = edges[1:][is_entry]
+        ends = edges[1:][is_entry]  # the index in `texts` after each entry's last part
 
         # These arrays have one element per entry. `_rows` is the entry's line, and `_keys` is the N of its column
         # fN.
@@ -121,7 +126,8 @@ class _Entries:
         self._values = texts.take(ends - 1).cast(pa.float64()).to_numpy()
         self._indices = texts.take(ends - 2)
         self._keys = texts.take(ends - 3) if has_fields else self._indices
-        positions = np.arange(len(ends)) - self._offsets(self._rows)[self._rows]
+        first_of_line = self._offsets(self._rows)[self._rows]
+        positions = np.arange(len(ends)) - first_of_line
         self._fields = self._keys.cast(pa.int64()).to_numpy() if has_fields else positions
 
     def read_columns(self, names: Sequence[str]) -> dict[str, Any]:
@@ -149,8 +155,9 @@ class _Entries:
 
         # `codes` numbers the distinct indices. `is_quantity` and `is_dense` have one element per distinct index,
         # and `is_sparse` has one per entry. A dense index gets its own column.
-        is_quantity = np.bincount(codes, ~np.isin(self._values, (0, 1))) > 0
-        is_dense = is_quantity | ((~is_quantity).sum() <= _MOST_FLAGS)
+        is_quantity = np.bincount(codes, weights=~np.isin(self._values, (0, 1))) > 0
+        are_flags_few = (~is_quantity).sum() <= _MOST_FLAGS
+        is_dense = is_quantity | are_flags_few
         if is_quantity.sum() > _MOST_QUANTITIES:
             is_dense &= np.bincount(codes) >= _FREQUENT * self._size
         names = [f"f{key}" for key in sorted(encoded.dictionary.filter(is_dense).tolist(), key=int)]
@@ -158,11 +165,14 @@ class _Entries:
         is_sparse = ~is_dense[codes]
         if not is_sparse.any():
             return names
+
+        # A list includes the dense entries too, so all values decide whether its weights are compressed.
         if self._list_kind(is_sparse) != "ids":
             return [*names, self._list_kind(slice(None))]
         # If each index keeps its position, the lines are categorical columns in one-hot encoding.
-        positions = self._fields[np.unique(codes, return_index=True)[1]]
-        if (positions[codes] == self._fields).all():
+        _, first_entries = np.unique(codes, return_index=True)
+        first_positions = self._fields[first_entries]
+        if (first_positions[codes] == self._fields).all():
             names += [f"field{field}_ids" for field in np.unique(self._fields[is_sparse])]
         return [*names, "ids"]
 
@@ -184,6 +194,10 @@ class _Entries:
         return rows.searchsorted(np.arange(self._size + 1))
 
     def _read_list(self, field: str | None, kind: str) -> Any:
+        """Return a column of lists such as ["f3", "f7"], or ["f3:0.5", "f7:1.0"] unless `kind` is "ids".
+
+        field: The number of the only field to include, or None for all.
+        """
         entries = (
             np.flatnonzero(self._fields == int(field)) if field else np.arange(len(self._values))
         )
@@ -195,7 +209,8 @@ class _Entries:
             values = np.sign(values) * np.log2(1 + np.abs(values))
         weights: Any = () if kind == "ids" else (":", pa.array(values).cast(pa.string()))
         texts = pc.binary_join_element_wise("f", self._indices.take(entries), *weights, "")
-        texts = pc.replace_substring_regex(texts, r":-?\d+$", r"\0.0")  # f1:2 looks like one ID
+        # Write f1:2.0, because f1:2 looks like one ID.
+        texts = pc.replace_substring_regex(texts, r":-?\d+$", r"\0.0")
 
         # A field with at most one ID in each line is a plain categorical column.
         if field and kind == "ids" and (np.diff(offsets) <= 1).all():

@@ -41,7 +41,8 @@ class ExampleParser:
 
     def __init__(self, select: Sequence[str] | None) -> None:
         self._select = None if select is None else list(dict.fromkeys(select))
-        # A Struct has the wire format of Features, so these are examples with one name each.
+        # The kernel builds its table of names from messages, so make an example with each selected name. A Struct has
+        # the wire format of Features, and a BytesValue wraps it in field 1, as an Example does.
         maps = [Struct(fields={name: Value()}).SerializeToString() for name in select or ()]
         examples = [BytesValue(value=features).SerializeToString() for features in maps]
         self._table = _hash_names(*_join(examples))
@@ -57,8 +58,8 @@ class ExampleParser:
             return parser.parse_spans(span, offsets, data, spans, faults)
 
         # find_features() locates each feature in each message (`cells`), and adds up its size by type (`sizes`).
-
-        # The padding keeps the columns in different cache sets, and the array from being empty.
+        # The 8 extra cells keep the columns in different cache sets. The extra column keeps `cells` from being empty,
+        # which would make the kernel add names to the table.
         cells = np.zeros((len(names) + 1, len(spans) + 8), np.int64)
         sizes = np.zeros((len(names), 4), np.int64)
         find_features(data, spans, faults, self._table, cells, sizes)
@@ -81,7 +82,8 @@ class ExampleParser:
 
 def feature_names(data: U8, spans: I64, faults: U8) -> list[str]:
     """Return the sorted names in the valid messages, and set the faults of the others."""
-    _hash_names(data, spans, faults)  # this table also has the names in invalid messages
+    # The first pass sets the faults, but its table also has names from invalid messages. The second pass skips those.
+    _hash_names(data, spans, faults)
     table = _hash_names(data, spans, faults)
     is_used = table[:, 1] > 0
     name_spans = table[is_used, 2:]
@@ -100,7 +102,8 @@ def _hash_names(data: U8, spans: I64, faults: U8) -> I64:
     """Return a hash table of the messages' feature names. It is enlarged until they fit."""
     table = np.zeros((256, 4), np.int64)
     # With empty `cells` and `sizes`, the kernel adds names to the table. It returns False if that is half full.
-    while not find_features(data, spans, faults, table, table[:0], table[:0]):
+    empty = table[:0]
+    while not find_features(data, spans, faults, table, empty, empty):
         table = np.zeros((4 * len(table), 4), np.int64)
     return table
 
@@ -117,6 +120,7 @@ def _read_column(data: U8, cells: I64, sizes: I64, faults: U8) -> Any:
 
     values = parts[0] if parts else pa.nulls(0)
     if len(parts) > 1:  # the type differs between records, so restore the order of the records
+        # Find the record of each value in the concatenated parts.
         records = np.tile(np.arange(len(faults)), len(kinds)).repeat(np.diff(ends).ravel())
         values = take_rows(pa.concat_arrays(unify_types(parts)), np.argsort(records, kind="stable"))
 
@@ -124,6 +128,7 @@ def _read_column(data: U8, cells: I64, sizes: I64, faults: U8) -> Any:
     lengths = np.diff(offsets)
     if lengths.max(initial=0) > 1:
         return pa.ListArray.from_arrays(offsets, values, mask=pa.array(lengths == 0))
+    # Each record has one value or none. The index -1 gives null.
     return values if lengths.all() else take_rows(values, np.where(lengths, offsets[:-1], -1))
 
 
@@ -139,6 +144,7 @@ def _read_values(data: U8, cells: I64, faults: U8, kind: int, size: int, ends: I
     if kind == FLOATS:
         return pa.array(raw.view(np.float32))
 
+    # Assemble a binary array from the buffers of the offsets and the bytes.
     validity, offsets = pa.array(words[: count + 1], pa.int32()).buffers()
     _, content = pa.array(raw).buffers()
     buffers: Any = [validity, offsets, content]

@@ -77,6 +77,7 @@ def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[_Messages]
     failure = None
 
     with TextContent(file) as content:
+        # A followed file can resume at a bookmark, unless it is compressed.
         if file.bookmarks is not None and content.byte_position() is not None:
             offset, byte = file.bookmarks.last_at_or_before(begin)
             content.seek(byte)
@@ -87,7 +88,8 @@ def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[_Messages]
             end = int(bounds[count])
             is_full = count == rows or end >= _CHUNK_BYTES
 
-            # Read more bytes. The block is None at the end of the file, and empty if a followed file is idle.
+            # Unless the chunk is full, read more bytes. The block is then None at the end of the file or after a
+            # failure, and empty if a followed file is idle.
             block = None
             if not is_full:
                 try:
@@ -121,6 +123,7 @@ def _split_records(file: DataFile, begin: int, rows: int) -> Iterator[_Messages]
                 empty = np.empty(0, np.uint8)
                 yield _Messages(max(offset, begin), empty, np.empty((0, 2), np.int64), empty)
 
+        # Leftover bytes are an incomplete record, which is an error unless a process is still writing the file.
         if failure or (data and not content.is_being_written()):
             raise read_error(file, offset, failure or EOFError("the last record is incomplete"))
     if begin > offset:

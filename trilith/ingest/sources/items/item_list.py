@@ -39,6 +39,8 @@ _AFTER = "items-after-"
 class ItemListSource(WrappedSource):
     """A finite source of catalog updates (docs/design/sources.md#catalogs).
 
+    items: The source of the list's rows.
+    rows: Merges the rows that describe variants of one item.
     columns: The columns of each chunk, which are null if the list lacks them.
     at_us: The event time of the catalog updates.
     if_changed: The warning to log if the list has changed since the job first loaded it.
@@ -57,6 +59,7 @@ class ItemListSource(WrappedSource):
     weights: EventWeights | None = None
 
     def __post_init__(self) -> None:
+        # The first source becomes `self._source`: the events if there are any, and otherwise the list.
         super().__init__(*filter(None, (self.events, self.items)))
 
     def partitions(self) -> Sequence[str]:
@@ -90,6 +93,7 @@ class ItemListSource(WrappedSource):
         columns[self.event_time.column] = pa.repeat(self._time_of(partition), len(last_rows))
         records = pa.RecordBatch.from_pydict(columns)
 
+        # Yield the items in the spans of the original chunks, from `begin` on.
         for chunk in chunks:
             if chunk.span.end > begin:
                 items = EventChunk(chunk.span, offsets, records, chunk.rejected)
@@ -103,6 +107,7 @@ class ItemListSource(WrappedSource):
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         super().resume(learned, event_ts_us)
         loaded = {name for name in learned if self._locate(name)[0] is self.items}
+        # The list's partition names depend on its contents, so a changed list has none of the loaded names.
         if event_ts_us is not None and loaded:
             with suppress(SourceError):
                 if loaded.isdisjoint(self.partitions()):
