@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
 
-# The metrics shown for regression labels.
+# The title and the key in `results` of each metric that is shown for regression labels.
 _NUMBER_METRICS = (
     ("progressive RMSE", "rmse"),
     ("  mean baseline", "rmse_of_guessing"),
@@ -156,6 +156,7 @@ def _add_retrieval_rows(table: Table, results: dict[str, Any]) -> None:
 
 
 def _add_baseline_row(table: Table, results: dict[str, Any], name: str) -> None:
+    """Add the value of the metric `name` for the baseline that ranks by recent clicks, if the run has one."""
     value = results.get(f"{name}_by_recent_clicks")
     if value is not None:
         table.add_row(f"  by {results['recent_clicks']}", formatting.format_metric(value))

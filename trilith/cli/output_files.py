@@ -25,7 +25,10 @@ def write_output(file: Path, text: str) -> None:
 
 
 def is_foreign_file(file: Path, signature: str) -> bool:
-    """Return whether a file exists, and its start lacks the signature of a command's own output."""
+    """Return whether a file exists, and its start lacks the signature of a command's own output.
+
+    A file that this process has no permission to read counts as foreign.
+    """
     try:
         with file.open("rb") as opened:
             return signature.encode() not in opened.read(_HEAD_BYTES)

@@ -100,6 +100,7 @@ def predict(
 
 
 def parse_candidates(argument: str, columns: Mapping[str, Any]) -> list[dict[str, FeatureValue]]:
+    """Parse one value of --candidates: "-" for standard input, a JSON Lines file, or name=value pairs."""
     if argument == "-":
         return _parse_json_objects(typer.get_binary_stream("stdin").read(), "standard input")
     file = Path(argument)
@@ -118,6 +119,7 @@ def _parse_json_objects(data: bytes, source: str) -> list[dict[str, FeatureValue
 
     candidates: list[dict[str, FeatureValue]] = []
     data = data.removeprefix(codecs.BOM_UTF8)
+    # Convert other layouts of JSON objects to one object per line.
     text = b"".join(ObjectLines(len(data)).to_json_lines(iter([data])))
     # If the conversion changed the text, its line numbers no longer match the file's.
     unit = "line" if text == data else "object"
@@ -136,6 +138,10 @@ def _parse_json_objects(data: bytes, source: str) -> list[dict[str, FeatureValue
 
 
 def parse_features(arguments: Sequence[str], columns: Mapping[str, Any]) -> dict[str, FeatureValue]:
+    """Parse arguments such as "movie_id=1,genres=Drama|War". Raises BadParameter.
+
+    columns: The server's descriptions of the model's columns, by name. Only a multi-valued column is split at "|".
+    """
     values: dict[str, FeatureValue] = {}
     for text in arguments:
         for pair in text.split(","):
@@ -153,6 +159,7 @@ def parse_features(arguments: Sequence[str], columns: Mapping[str, Any]) -> dict
 def response_to_json(
     requested: Sequence[Mapping[str, FeatureValue]], response: Prediction
 ) -> dict[str, Any]:
+    """Return a response and its candidates as a JSON object. A model with several labels has a head for each."""
     result: dict[str, Any] = {"probabilities": [float(p) for p in response.probabilities]}
     if response.heads:
         result["labels"] = {name: scores.tolist() for name, scores in response.heads.items()}
@@ -182,7 +189,8 @@ def response_table(requested: Sequence[Mapping[str, FeatureValue]], response: Pr
     table = Table(*features)
     rows = [[format_value(candidate.get(name)) for name in features] for candidate in requested]
 
-    format_score = format_amount if response.heads or response.of_numbers else format_metric
+    has_only_probabilities = not (response.heads or response.of_numbers)
+    format_score = format_metric if has_only_probabilities else format_amount
     for heading, scores in _score_columns(response).items():
         table.add_column(heading, justify="right")
         for row, score in zip(rows, scores, strict=True):

@@ -86,10 +86,14 @@ def _quality_fields(progress: RunProgress) -> Iterator[str]:
 
 
 def format_run_state(progress: RunProgress) -> str:
+    """Describe a run's state, or its progress through the historical data while it catches up."""
     state = "end of stream" if progress.state == "finished" else progress.state
     if progress.history is not None:
         state = str(progress.history)
-    return state if progress.is_publishing or progress.held else f"{state}, publishing paused"
+
+    # A hold by the guard also stops publishing, but current_conditions() reports that.
+    is_publishing_paused = not progress.is_publishing and not progress.held
+    return f"{state}, publishing paused" if is_publishing_paused else state
 
 
 def format_nonzero_counts(progress: RunProgress) -> list[str]:
@@ -173,7 +177,10 @@ class _ReportedCount:
         self._elapsed_s = 0.0
 
     def take_if_due(self, count: int, elapsed_s: float) -> bool:
-        """Return whether a count should be reported now, and if so, record it as reported."""
+        """Return whether a count should be reported now, and if so, record it as reported.
+
+        A count that has grown is due the first time, whenever it gains a digit, and otherwise after _REPEAT_S.
+        """
         # A rollback lowers the counts, and a new coordinator restarts the timer.
         self._count = min(self._count, count)
         self._elapsed_s = min(self._elapsed_s, elapsed_s)

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from trilith.serving.recommend.messages import Where
 
+# A filter, such as "price<=20", has a name, an operator and a value. A cap, such as "author=2", has a name and a
+# positive integer of at most nine digits.
 _FILTER = re.compile(r"\s*([^=!<>]+?)\s*(!=|<=|>=|=)\s*(.+)")
 _CAP = re.compile(r"\s*([^=]+?)\s*=\s*([1-9][0-9]{0,8})\s*")
 
@@ -183,6 +185,11 @@ def _parse_caps(arguments: Sequence[str]) -> dict[str, int]:
 
 
 def _parse_filters(arguments: Sequence[str]) -> Where:
+    """Parse the values of --where into one filter per attribute. Raises BadParameter.
+
+    "brand=a|b" gives ["a", "b"], and "brand!=a" gives Not(["a"]). "price>=5" and "price<=20" together give
+    Between(at_least=5, at_most=20).
+    """
     from dataclasses import replace
 
     from trilith.serving.recommend.messages import Between, Not
@@ -195,22 +202,27 @@ def _parse_filters(arguments: Sequence[str]) -> Where:
                 f"invalid filter {text!r}; write it like brand=acme or price<=20"
             )
         name, operator, value = match.groups()
-        side = {">=": "at_least", "<=": "at_most"}.get(operator, "")
+        # The field of Between that the operator sets, or None for = and !=.
+        bound_field = {">=": "at_least", "<=": "at_most"}.get(operator)
 
         # A second filter on an attribute may only add the missing bound of a range.
         earlier = filters.get(name)
-        adds_bound = side and isinstance(earlier, Between) and getattr(earlier, side) is None
+        adds_bound = (
+            bound_field is not None
+            and isinstance(earlier, Between)
+            and getattr(earlier, bound_field) is None
+        )
         if earlier is not None and not adds_bound:
             raise typer.BadParameter(
                 f"{name} is filtered twice; write several values as {name}=a|b"
             )
 
-        if not side:
+        if bound_field is None:
             filters[name] = value.split("|") if operator == "=" else Not(value.split("|"))
             continue
         try:
             bound = int(value) if value.removeprefix("-").isdecimal() else float(value)
-            filters[name] = replace(filters.get(name, Between()), **{side: bound})
+            filters[name] = replace(filters.get(name, Between()), **{bound_field: bound})
         except ValueError:
             raise typer.BadParameter(f"{value!r} in the filter {text!r} is not a number") from None
     return filters

@@ -1,4 +1,8 @@
-"""The `trilith job reference` command: print the documentation of job file keys."""
+"""The `trilith job reference` command: print the documentation of job file keys.
+
+A section's `place` is its path, such as "features[NAME]", and is empty at the top level. Some sections come in
+several kinds, which the key named `tag` selects. `section.keys` groups the keys by the kinds that have them.
+"""
 
 from __future__ import annotations
 

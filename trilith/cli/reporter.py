@@ -48,6 +48,7 @@ _LINE_EVERY_S = 5.0
 _PANEL_COLUMNS = 80 - len("^C")
 _BAR_COLUMNS = 16
 _EVENT_MARKER = "==> "
+# The JSON fields that are left out if the job has no labels.
 _LABEL_FIELDS = (*LABEL_METRICS, "ranking")
 _STYLES = {TRAINING: "green", "finished": "green", "failed": "red"}
 
@@ -79,6 +80,7 @@ def open_reporter(name: str, *, plain: bool, quiet: bool) -> Iterator[Reporter]:
     due_s = 0.0
 
     def report_compiling(kernel: str) -> None:
+        """Show every kernel in a panel, but print at most one line per _LINE_EVERY_S elsewhere."""
         nonlocal due_s
         if isinstance(reporter, PanelReporter) or clock.monotonic_s() >= due_s:
             due_s = clock.monotonic_s() + _LINE_EVERY_S
@@ -93,7 +95,8 @@ def _task_bar() -> str:
     if (progress := task_progress()) is None:
         return ""
     done, total = progress
-    return f"{'█' * (_BAR_COLUMNS * done // total):░<{_BAR_COLUMNS}} {done}/{total}  "
+    filled = "█" * (_BAR_COLUMNS * done // total)
+    return f"{filled.ljust(_BAR_COLUMNS, '░')} {done}/{total}  "
 
 
 @contextmanager
@@ -136,8 +139,11 @@ def _print_message(console: Console, message: str) -> None:
 
 
 def _format_step(message: str, width: int) -> str:
+    """Return the message with a trailing ellipsis, in at most `width` characters."""
     # Without Unicode, the ellipsis becomes three dots.
-    return f"{formatting.shorten(message, width - len(' ...'))} …".replace("... …", "...")
+    shortened = formatting.shorten(message, width - len(" ..."))
+    # A message that was cut already ends with three dots, and needs no second ellipsis.
+    return f"{shortened} …".replace("... …", "...")
 
 
 class QuietReporter:
@@ -181,7 +187,8 @@ class LineReporter:
         previous_state = self._state
         # While the job catches up on its history, changes in the text of that progress do not count as new states.
         self._state = TRAINING if progress.history is not None else format_run_state(progress)
-        has_timer_restarted = progress.elapsed_s < self._next_report_s - _LINE_EVERY_S
+        last_report_s = self._next_report_s - _LINE_EVERY_S
+        has_timer_restarted = progress.elapsed_s < last_report_s
         is_due = has_timer_restarted or progress.elapsed_s >= self._next_report_s
         if self._state != previous_state or (is_due and progress.state == TRAINING):
             self._next_report_s = progress.elapsed_s + _LINE_EVERY_S
@@ -199,7 +206,7 @@ class PanelReporter:
         _print_message(self._live.console, message)
 
     def show_step(self, message: str) -> None:
-        width = line_width(self._live.console) - len("- ")
+        width = line_width(self._live.console) - len("- ")  # the spinner and its space
         self._live.update(Spinner("line", Text(_format_step(message, width))))
 
     def show_progress(self, progress: RunProgress) -> None:
@@ -257,7 +264,8 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
     }
 
     grid = Table.grid(padding=(0, 1))
-    # Wide enough for most values, so that the panel keeps its size.
+    # Each of the three columns has a label, a value and a gap. The widths fit most values, so that the panel keeps
+    # its size.
     for width in (len("2023-11-14 22:13:20"), len("0.7512"), len("123,456,789")):
         grid.add_column(style="dim", no_wrap=True)
         grid.add_column(style="bold", no_wrap=True, min_width=width)
@@ -307,6 +315,10 @@ def _stream_column(progress: RunProgress) -> dict[str, str]:
 
 
 def _quality_column(progress: RunProgress) -> dict[str, str]:
+    """Return the metrics of classification or regression, and then those of retrieval, if any.
+
+    A retrieval job without labels shows only metrics of retrieval, and two more of them.
+    """
     quality = {
         "AUC": formatting.format_metric(progress.auc),
         "log loss": formatting.format_metric(progress.log_loss),

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.tools.scoring.score import ScoreCounts
     from trilith.tools.scoring.scorers import Scorer
 
+# The members of version_json(), for a summary without any prediction.
 _NO_VERSION = {"model": None, "epochs": (), "staleness_s": None, "newest_event_ts_us": None}
 
 
@@ -139,6 +140,7 @@ def _check_options(
 
 @contextmanager
 def _input_as_path(file: str) -> Iterator[str]:
+    """Yield `file`, or for "-" the path of a temporary copy of standard input."""
     if file != "-":
         yield file
         return
@@ -160,6 +162,7 @@ def _score_file(
     kind: str | None,
     access: AccessOptions,
 ) -> tuple[ScoreCounts, Prediction | None]:
+    """Score the records at `path` into `out`. Return the counts, and the last prediction for its model version."""
     from trilith.base.clock import SystemClock
     from trilith.cli.terminal.console import make_console
     from trilith.job.opening.file import JobDataFile
@@ -201,8 +204,9 @@ def _score_file(
         if reader.lacks_time:
             typer.echo(f"{path} has no event time, so the current time is used", err=True)
         if reader.lacks_slates:
-            lists = () if examples.explode is None else examples.explode.lists.values()
-            column = [*examples.features.slate_columns, *lists][0]
+            # A slate is defined by a column that groups records, or else by the lists of an exploded record.
+            list_columns = () if examples.explode is None else examples.explode.lists.values()
+            column = [*examples.features.slate_columns, *list_columns][0]
             typer.echo(
                 f"{path} has no column {column}, so each record is scored as a slate of one item. This model compares the "
                 "items of a slate: add the column to get the predictions of whole slates",
@@ -229,6 +233,7 @@ def _open_scorer(
     clock: Clock,
     access: AccessOptions,
 ) -> Iterator[tuple[Scorer, ExampleSpec]]:
+    """Yield a scorer that calls the servers `target` or else reads a checkpoint, and the spec of its examples."""
     from trilith.tools.scoring.scorers import ServedScorer, StoredScorer
 
     if target:

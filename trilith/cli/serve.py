@@ -105,7 +105,7 @@ def serve(
       trilith serve my-job.yaml --frozen --parts 127.0.0.1:8601 --parts 127.0.0.1:8602
       trilith predict --target 127.0.0.1:8500 --context reader=anna --candidates recipe=r01
     """
-    options = FrozenOptions(epoch, listen, part, parts, http)
+    frozen_options = FrozenOptions(epoch, listen, part, parts, http)
     needs_frozen = any(value is not None for value in (epoch, part, parts))
     if needs_frozen and not frozen:
         raise typer.BadParameter("--epoch, --snapshot, --part and --parts require --frozen")
@@ -149,10 +149,11 @@ def serve(
         }
         _reject_with_frozen([name for name, value in training_options.items() if value])
 
+    # Messages name the job file, but a local run that has ended is named after its job.
     subject = str(job_file)
     with exit_on_error(subject):
         if frozen:
-            serve_frozen(job_file, store, options, plain=plain, quiet=quiet)
+            serve_frozen(job_file, store, frozen_options, plain=plain, quiet=quiet)
         elif cluster is not None:
             from trilith.cluster.fleet.ray.shipping import JobText
             from trilith.job.opening.runtime import ProcessCounts

@@ -56,6 +56,7 @@ def serve_locally(plan: Plan, resume: ResumeSpec, *, wait: bool, plain: bool, qu
             stack.enter_context(waiting)
             compile_kernels(plan, reporter, stop=signals.stop)
 
+            # wait() returns the run that take_over() has created, or None if a signal came first.
             take_over = partial(
                 create_local_run, plan, reporter, resume, serve=True, waiting=waiting
             )
@@ -94,7 +95,11 @@ def _warm_up_fork_server(plan: Plan) -> None:
 
 
 def _train(run: LocalRun, signals: StopOnSignal, reporter: Reporter) -> None:
-    """Train until a signal has arrived and the servers have finished their requests."""
+    """Train until a signal has arrived and the servers have finished their requests.
+
+    If the source fails, keep serving until then, and raise the error afterward. Unusable data is treated the same
+    way, unless the model is new.
+    """
     drained = threading.Event()
 
     def drain_on_stop() -> None:

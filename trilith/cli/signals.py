@@ -71,6 +71,7 @@ class StopOnSignal:
         self._reader.close()
 
     def _handle_signals(self) -> None:
+        # Each byte is the number of one signal. The loop ends when __exit__() closes the writer.
         while received := self._reader.recv(16):
             for number in received:
                 if number not in _SIGNALS:
@@ -87,7 +88,11 @@ class StopOnSignal:
                 self.stop.set()
 
     def _sighup_means_reload(self) -> bool:
-        return self._reloads and (not self._had_terminal or _has_terminal())
+        """Return whether SIGHUP requests a reload. If the terminal has gone, it is a real hangup instead."""
+        if not self._reloads:
+            return False
+        has_lost_terminal = self._had_terminal and not _has_terminal()
+        return not has_lost_terminal
 
 
 def _has_terminal() -> bool:

@@ -114,8 +114,10 @@ def train(
         if max_examples == 0:
             from trilith.job import load_job
 
-            start = load_job(job_file).settings.init_from
-            if init_from or start is None or start.url:
+            # The option --init-from and the key init_from.url both name a store instead of files.
+            section = load_job(job_file).settings.init_from
+            imports_files = not init_from and section is not None and not section.url
+            if not imports_files:
                 raise typer.BadParameter("--max-examples 0 needs files to import in init_from")
 
         if cluster is not None:
@@ -179,6 +181,10 @@ def _train(
     plain: bool,
     quiet: bool,
 ) -> int:
+    """Train in this process, write the results, and return the exit code.
+
+    An error of the data or the store is raised only after the results are written.
+    """
     from trilith.base.units import RoutineMessage
     from trilith.cli.outcome import show_run_results
     from trilith.cli.reporter import open_reporter
@@ -213,10 +219,10 @@ def _train(
             predictions.check_resumed(at_start)
             progress, failure = _run_to_end(run, signals.stop)
 
-            may_grow = plan.source.may_grow and not plan.source.is_live
+            could_follow = plan.source.may_grow and not plan.source.is_live
             if progress.stopped:
                 reporter.notify(RoutineMessage(f"stopped by {signals.signal_name}"))
-            elif failure is None and plan.train.max_examples is None and may_grow:
+            elif failure is None and plan.train.max_examples is None and could_follow:
                 reporter.notify(
                     RoutineMessage(
                         "there are no more records yet; set source.follow: true to wait for new ones"

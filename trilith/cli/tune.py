@@ -104,22 +104,27 @@ def tune(
 
         dimensions = [parse_dimension(option) for option in search]
         budget = Budget(trials, None if time is None else to_seconds(time), together)
+        # A key with a single choice is the same in all searched trials, so their names leave it out.
         fixed_keys = {searched.path for searched in dimensions if len(searched.choices) == 1}
         first_round: list[TrialConfig] = []
 
         def compare(tried: Sequence[Mapping[KeyPath, Any]]) -> Sequence[TrialResult] | None:
+            """Train one round of trials, each given as changes to the job file. Return None after a signal.
+
+            search_for() calls this inside the `with` blocks below, which bind `reporter` and `signals`.
+            """
             variants = [_make_job_variant(job_file, changes, fixed_keys) for changes in tried]
-            settings = trial_configs(variants, max_examples=max_examples, keep_going=keep_going)
+            configs = trial_configs(variants, max_examples=max_examples, keep_going=keep_going)
             # The first round chooses the loss, so that the trials of all rounds are comparable.
             if not first_round:
-                first_round.extend(settings)
-            settings = with_common_loss(settings, first_round)
+                first_round.extend(configs)
+            configs = with_common_loss(configs, first_round)
 
-            results = run_comparison(settings, reporter, signals.stop, server, keep_all=False)
+            results = run_comparison(configs, reporter, signals.stop, server, keep_all=False)
             if signals.stop.is_set():
                 return None
             if all(result.error is not None for result in results):
-                raise results[0].error or RuntimeError
+                raise results[0].error or RuntimeError  # the error is never None here
             return results
 
         with StopOnSignal() as signals:
@@ -199,7 +204,7 @@ def _write_tuned_job(job_file: Path, target: Path, ranked: Sequence[SearchTrial]
     heading = f"{job_file.name} as tuned by trilith tune: {loss_name} {best.loss:.4f}"
     text = apply_changes_to_text(job_file.read_text(encoding="utf-8"), best.changes, heading)
     write_output(target, text)
-    load_job(target)
+    load_job(target)  # raises if the edited file is invalid
     typer.echo(f"job file: {target}")
 
 

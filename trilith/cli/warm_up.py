@@ -70,7 +70,8 @@ def warm_up(
 
     clock = SystemClock()
     began_s = clock.monotonic_s()
-    # Otherwise kernels found in that folder would not be compiled.
+    # VARIABLE is TRILITH_KERNELS, which names a folder of compiled kernels. Kernels found there would not be
+    # compiled, so ignore that folder. An empty value stays, because it turns off the wheel's kernels.
     if os.environ.get(VARIABLE):
         del os.environ[VARIABLE]
 
@@ -114,6 +115,7 @@ def _prepare_kernel_folder(out: Path, stack: ExitStack, *, native: bool) -> Writ
 
 
 def _compile_kernels(job_file: Path | None, folder: WritableKernelFolder | None) -> None:
+    """Compile one job's kernels, or those for any job. A folder for AVX2 also gets AVX-512 kernels."""
     from trilith.base.jit.avx512 import add_avx512_kernels
     from trilith.base.jit.kernel_target import AVX2
     from trilith.job.ahead.compiling import precompile_kernels

@@ -37,12 +37,13 @@ def run_confirmed(
             "Give --dry-run to preview the change, or --yes to apply it"
         )
 
-    if dry_run or not yes:
+    if dry_run:
         planned = change(True)
-        if dry_run:
-            session.show(planned, lambda: format_report(planned))
-            return
+        session.show(planned, lambda: format_report(planned))
+        return
 
+    if not yes:
+        planned = change(True)
         session.notify(format_report(planned))
         try:
             confirmed = typer.confirm(question, err=True)

@@ -35,6 +35,7 @@ def forget(
       ps-admin forget user u-1042 --dry-run
       ps-admin forget user u-1042 u-2077 --yes --json
     """
+    # Python decodes invalid bytes in an argument to surrogates, which do not survive this round trip.
     if any(text.encode(errors="replace").decode() != text for text in (feature, *ids)):
         raise SpecError("an argument is not valid UTF-8; check the terminal's encoding")
     target = session.running_job_client() or session.store()

@@ -34,8 +34,10 @@ _LAST_IDENTITY = (1 << IDENTITY_BITS) - 1
 # A fid or slot number has at most 20 digits.
 _FID = re.compile(r"[0-9]{1,20}")
 _NUMBER = re.compile(r"[+-]?[0-9]+")
+# SLOT:VALUE, such as 3:Drama.
 _PAIR = re.compile(r"([0-9]{1,5}):(.*)", re.DOTALL)
-# An integer without leading zeros is its own identity if it fits. Other values are hashed.
+# An integer without leading zeros is its own identity if it fits into 48 bits, which hold at most 15 digits.
+# Other values are hashed.
 _INTEGER = re.compile(r"0|[1-9][0-9]{0,14}")
 _WEIGHTS_SHOWN = 8
 
@@ -90,13 +92,15 @@ def inspect_fid(
       ps-admin inspect fid 3:42 --at 1100 -t runs/clicks/store
     """
     feature, _, value = fid.partition(":")
-    if not value or not feature or feature.isdigit():
-        number = parse_fid(fid)
-        feature_name = None
-    else:
-        # Use a placeholder slot, in which an older job that ignores feature names finds nothing.
+    names_feature = bool(feature and value) and not feature.isdigit()
+    if names_feature:
+        # The job or store finds the feature's slot by its name. Send a placeholder slot, in which an older job that
+        # ignores feature names finds nothing.
         number = parse_fid(f"{_LAST_SLOT}:{value}")
         feature_name = feature
+    else:
+        number = parse_fid(fid)
+        feature_name = None
 
     job = session.running_job_client() if at is None else None
     with show_progress("reading"):
@@ -229,6 +233,7 @@ def _render_rows(rows: Sequence[InspectedRow]) -> RenderableType:
             _format_floats(row.state),
         )
 
+    # `counted` describes an ID's statistics. An ID may be listed for several tables, but gets one line.
     statistics = {
         row.fid: f"{screen.format_row_id(row)}: {row.counted}" for row in rows if row.counted
     }

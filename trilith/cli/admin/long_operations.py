@@ -34,7 +34,8 @@ def run_operation(job: AdminClient, name: str, progress_text: str, operation: Ca
     Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
     is the operation's name in the job's status.
     """
-    # The call runs in a thread, so that this one can receive Ctrl-C, even while that thread starts.
+    # The call runs in a thread, so that this one can receive Ctrl-C. The thread starts inside the `try`, because
+    # Ctrl-C may arrive during its start. Later rounds of the loop only resume waiting for the same call.
     call = Future[T]()
     has_begun = False
     while True:
@@ -52,6 +53,7 @@ def run_operation(job: AdminClient, name: str, progress_text: str, operation: Ca
 
 
 def _poll_progress(job: AdminClient, name: str, progress_text: str, step: ProgressText) -> None:
+    """Update the progress text with what the operation `name` is waiting for, according to the job's status."""
     try:
         matching = [
             operation

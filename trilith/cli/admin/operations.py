@@ -36,6 +36,7 @@ CheckpointArgument = Annotated[
 ]
 
 
+# Any number of at most 18 digits fits into an int64.
 _EPOCH = re.compile(r"[0-9]{1,18}")
 
 
@@ -140,11 +141,12 @@ def _roll_back(session: Session, which: str, skips: Skips, *, yes: bool, dry_run
 
 
 def _resolve_epoch(job: AdminClient, which: str) -> int:
+    """Return the epoch that `which` gives as a number or as a snapshot's name. Raises SpecError."""
     if _EPOCH.fullmatch(which):
         return int(which)
     with show_progress("looking for the snapshot"):
         checkpoints = job.checkpoints()
-    # A checkpoint may have several names.
+    # `pinned_by` lists the names of a checkpoint's snapshots, separated by commas.
     epochs = {
         name: checkpoint.epoch
         for checkpoint in checkpoints
@@ -293,6 +295,7 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
       ps-admin expire --dry-run
       ps-admin expire --yes --json | jq '.rows_expired.users'
     """
+    # `running` is None only with --dry-run, because job_client() raises an error if no job is running.
     running = session.running_job_client() if dry_run else session.job_client()
 
     def apply_expiry(is_dry_run: bool) -> dict[str, Any]:

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 _PANEL = "Target and output"
 
+# The options of every command, by parameter name. Those in OPTIONS are fields of AccessOptions, and the others are
+# fields of Session.
 _COMMON: dict[str, Any] = {
     "target": Annotated[
         str,
@@ -86,6 +88,7 @@ def session_command(
         with codes(as_json=common["as_json"]), Session(access=access, **common) as session:
             function(session, **arguments)
 
+    # On the command line, the common options take the place of the function's first parameter.
     _session, *declared = inspect.signature(function).parameters.values()
     return with_parameters(command, declared, _COMMON, _DEFAULTS)
 
@@ -101,13 +104,15 @@ def parse_size_option(text: str) -> int:
 def parse_seconds(text: str) -> float:
     """Parse a duration such as 1h30m or a plain number into seconds. Raises typer.BadParameter."""
     try:
-        return float(text) if _is_number(text.replace(".", "", 1)) else parse_duration(text)
+        is_plain_number = _is_number(text.replace(".", "", 1))  # it may have one decimal point
+        return float(text) if is_plain_number else parse_duration(text)
     except ValueError as error:
         raise typer.BadParameter(f"{error}, or a number of seconds") from None
 
 
 def parse_skip_ranges(texts: Sequence[str], times: Sequence[str] = ()) -> Skips:
     """Parse the values of --skip and --skip-time into sorted, merged ranges. Raises SpecError."""
+    # Skips maps each partition to its ranges of offsets, and the special key EVENT_TIME to ranges of microseconds.
     ranges: list[Skips] = [{EVENT_TIME: (_parse_time_range(text),)} for text in times]
     for text in texts:
         match = _SKIP.fullmatch(text)

@@ -29,7 +29,7 @@ class ProgressText:
         self.text = text
 
 
-# The text of the outermost show_progress() call. A process runs only one command.
+# Holds the text of the outermost show_progress() call, or is empty outside one. A process runs only one command.
 _current: list[ProgressText] = []
 
 
@@ -66,6 +66,7 @@ def show_progress(text: str) -> Iterator[ProgressText]:
 
 
 def _print_progress(step: ProgressText, done: threading.Event) -> None:
+    """Print the text until `done` is set. This thread only reads `step`, which the command updates."""
     clock = SystemClock()
     is_terminal = sys.stderr.isatty()
     began_s = clock.monotonic_s()

@@ -59,8 +59,13 @@ def format_positions(positions: Mapping[str, int]) -> str:
     if len(positions) > _PARTITIONS_SHOWN:
         return f"{sum(positions.values()):,} records of {len(positions):,} partitions"
     titles = display_names(positions)
-    # Partition "1" of a log is stored before the log's first partition, but is shown after it.
-    names = sorted(positions, key=lambda name: titles[name] != display_name(name))
+
+    def has_longer_title(name: str) -> bool:
+        """Return whether a partition's usual title had to be extended, to tell it from another partition."""
+        return titles[name] != display_name(name)
+
+    # Partition "1" of a log is stored before the log's first partition, but is shown after it. The sort is stable.
+    names = sorted(positions, key=has_longer_title)
     return ", ".join(f"{titles[name]} at {positions[name]:,}" for name in names) or UNKNOWN
 
 
@@ -70,6 +75,7 @@ def format_skips(skips: Skips, partitions: Collection[str]) -> str:
 
 
 def format_percentage(share: float) -> str:
+    """Format a share as a percentage, such as "12.5 %". A tiny share stays a fraction, such as "5e-05"."""
     return f"{share:.4g}" if 0 < share < 0.0001 else f"{100 * share:.4g} %"
 
 

@@ -49,6 +49,7 @@ class Session:
     _stack: ExitStack = field(default_factory=ExitStack, repr=False)
     _client: AdminClient | None = field(default=None, repr=False)
     _store: OfflineStore | None = field(default=None, repr=False)
+    # Whether the job was looked for. After that, a `_client` of None means that no job is running.
     _is_job_known: bool = field(default=False, repr=False)
 
     def __enter__(self) -> Self:

@@ -75,6 +75,7 @@ def create(
       ps-admin snapshot create before-launch
       ps-admin snapshot create -t runs/clicks/store --json
     """
+    # Only a new checkpoint needs the job. An existing one gets its name directly in the store.
     job = session.running_job_client() if which is None else None
     now = datetime.fromtimestamp(SystemClock().now_us() / 1e6, UTC)
     snapshot = name if name is not None else now.strftime("at-%Y%m%dT%H%M%SZ")
@@ -344,9 +345,12 @@ def _format_verify_result(report: VerifyReport) -> str:
 def _format_prune_result(report: PruneReport) -> str:
     verb = "would delete" if report.dry_run else "deleted"
     epochs = report.checkpoints
-    epoch_range = f" (epochs {epochs[0]} to {epochs[-1]})" if epochs else ""
-    if len(epochs) == 1:
+    if not epochs:
+        epoch_range = ""
+    elif len(epochs) == 1:
         epoch_range = f" (epoch {epochs[0]})"
+    else:
+        epoch_range = f" (epochs {epochs[0]} to {epochs[-1]})"
     text = (
         f"{verb} {formatting.format_count(len(epochs), 'checkpoint')}{epoch_range} and "
         f"{formatting.format_count(report.files, 'file')}, {formatting.format_bytes(report.bytes)}"

@@ -110,12 +110,17 @@ def _render_tables(tables: Sequence[TableStatus]) -> RenderableType:
         )
 
         slots = screen.make_table("slot", "settings", text=("settings",))
-        # A slot is described as "FEATURE: SETTINGS". Only a few slots with equal settings are listed.
-        for (slot, settings), omitted in formatting.limit_similar(
-            sorted(table.slots.items()), lambda entry: entry[1].rpartition(": ")[2]
-        ):
-            slots.add_row(str(slot), settings)
+        # Only a few slots with equal settings are listed. The last of them comes with those that are omitted.
+        listed = formatting.limit_similar(sorted(table.slots.items()), _slot_settings)
+        for (slot, description), omitted in listed:
+            slots.add_row(str(slot), description)
             if omitted:
                 slots.add_row("", f"and {len(omitted):,} more with these settings (see --json)")
         parts += [heading, Padding(Text(counts), (0, 2)), Padding(slots, (0, 2))]
     return Group(*parts)
+
+
+def _slot_settings(entry: tuple[int, str]) -> str:
+    """Return the settings of a slot, given its number and its description, which is "FEATURE: SETTINGS"."""
+    _, description = entry
+    return description.rpartition(": ")[2]

@@ -158,6 +158,7 @@ def _render_metrics(status: JobStatus) -> RenderableType:
         ("generation", formatting.format_number(status.generation)),
     ]
     cells += WorkerSkew.from_shards(status.shards).display_rows()
+    # render_reward_lines() shows the metrics of a closed loop.
     cells += [
         (name.replace("_", " "), formatting.format_number(value, 4))
         for name, value in status.metrics.items()
@@ -220,9 +221,9 @@ def _serving_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
     if pids := [str(replica.serving_pid) for replica in replicas if replica.serving_pid]:
         return [Text(f"serving: from child process {', '.join(pids)}")]
     reason = next((replica.why_in_threads for replica in replicas if replica.why_in_threads), None)
-    return (
-        [Text(f"serving: from threads of the training process, because {reason}")] if reason else []
-    )
+    if reason:
+        return [Text(f"serving: from threads of the training process, because {reason}")]
+    return []
 
 
 def _models_table(models: Sequence[ServedModel]) -> Table:
@@ -273,6 +274,10 @@ def _operation_note(operation: Operation, now_us: int) -> Text:
 
 
 def _render_guard_status(guard: GuardStatus, now_us: int, *, is_own_live: bool) -> Text:
+    """Render the data guard, which is "learning" a baseline, "watching" the data, or "holding" back publishing.
+
+    is_own_live: Whether the live model is the one that this job trains.
+    """
     note = Text("guard: ")
     if guard.state != "holding":
         summary = (
@@ -290,7 +295,10 @@ def _render_guard_status(guard: GuardStatus, now_us: int, *, is_own_live: bool) 
 
 @contextmanager
 def _listen_for_quit_key() -> Iterator[Callable[[float], bool | None]]:
-    """Yield a function that waits some seconds for the quit key, q. Without a terminal, it only sleeps."""
+    """Yield a function that waits up to some seconds for a key, and returns whether that was the quit key, q.
+
+    Without a terminal, the function only sleeps, and returns None.
+    """
     if not sys.stdin.isatty():
         yield time.sleep
         return

@@ -55,6 +55,7 @@ def render_verdict(status: JobStatus) -> RenderableType:
     grid.add_column(overflow="fold")
     for problem in status.problems:
         color = "red" if problem.level == "bad" else "yellow"
+        # A problem with a cause is an effect of another problem, so it gets no advice of its own.
         if problem.cause:
             grid.add_row(Text("  effect:", "dim"), Text(problem.text, color))
             continue

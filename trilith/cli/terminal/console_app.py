@@ -95,7 +95,6 @@ def _reflow_text(text: str | None) -> str:
             paragraphs.append(" ".join(paragraph.split()))
             continue
         # After the first paragraph, typer strips the indentation of every line but the first.
-        paragraphs.append(
-            paragraph if len(paragraphs) == 1 else paragraph.removeprefix(_AS_WRITTEN)
-        )
+        is_second_paragraph = len(paragraphs) == 1
+        paragraphs.append(paragraph if is_second_paragraph else paragraph.removeprefix(_AS_WRITTEN))
     return "\n\n".join(paragraphs)
