@@ -67,35 +67,39 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
         return None
 
     [shard] = restore_shards(location, manifest, plan.shards, shards=1)
-    named = {feature.name: feature for feature in features.fid_features}
+    by_name = {feature.name: feature for feature in features.fid_features}
     past_users, past_items = _read_history(folder, stage_records(manifest.positions, "history"))
     live = _read_live(folder, stage_offsets(manifest.positions, "live"))
     # The joiner logs an impression twice: as a VIEW at once, and as a JOINED example when its label is known. The
     # counters count the views, and each event of the history.
-    live_users, shown, clicks = live[Kind.JOINED].T
-    _, viewed, _ = live[Kind.VIEW].T
+    live_users, labeled_items, clicks = live[Kind.JOINED].T
+    _, viewed_items, _ = live[Kind.VIEW].T
     users = np.concatenate([past_users, live_users])
-    items, views = np.unique(np.concatenate([past_items, viewed]), return_counts=True)
+    items, views = np.unique(np.concatenate([past_items, viewed_items]), return_counts=True)
 
-    slot = named["item"].slot
+    slot = by_name["item"].slot
     rows = shard.table(features.statistics.table).export()
-    of_items = rows.fids >> np.uint64(IDENTITY_BITS) == slot
-    # Take each item's views in the longest window, which covers the whole demo.
-    counted = total_counts(features.statistics.rule, rows.weights[of_items])[:, -1, 0]
-    differences = Counter(dict(zip(rows.fids[of_items].tolist(), counted.tolist(), strict=True)))
-    differences.subtract(
-        {make_fid(slot, item): n for item, n in zip(items.tolist(), views.tolist(), strict=True)}
-    )
+    is_item_row = rows.fids >> np.uint64(IDENTITY_BITS) == slot
+    # The counts have the shape [items, windows, kinds of count]. The demo counts only views, and its last window
+    # covers the whole run.
+    counted = total_counts(features.statistics.rule, rows.weights[is_item_row])[:, -1, 0]
+    counted_by_fid = dict(zip(rows.fids[is_item_row].tolist(), counted.tolist(), strict=True))
+    logged_by_fid = {
+        make_fid(slot, item): n for item, n in zip(items.tolist(), views.tolist(), strict=True)
+    }
+    differences = Counter(counted_by_fid)
+    differences.subtract(logged_by_fid)
 
-    waiting = len(viewed) - len(shown)
-    is_new = ~np.isin(shown, past_items)
+    unlabeled_views = len(viewed_items) - len(labeled_items)
+    is_new = ~np.isin(labeled_items, past_items)
+    _, first_example_of_user = np.unique(users, return_index=True)
     return Audit(
         examples_logged=len(users),
-        examples_applied=int(counted.sum()) - waiting,
+        examples_applied=int(counted.sum()) - unlabeled_views,
         views_miscounted=sum(map(abs, differences.values())),
-        user_arrivals=np.sort(np.unique(users, return_index=True)[1]),
-        users_admitted=shard.table(named["user"].table).counter().rows_admitted,
-        new_items=len(np.unique(shown[is_new])),
+        user_arrivals=np.sort(first_example_of_user),
+        users_admitted=shard.table(by_name["user"].table).counter().rows_admitted,
+        new_items=len(np.unique(labeled_items[is_new])),
         new_item_clicks=float(clicks[is_new].sum() / clicks.sum()) if clicks.any() else None,
     )
 

@@ -46,6 +46,7 @@ class ClusterLoop(Client):
         """Wait until the job has started, and then follow its progress in the background."""
         self._run = run
         self._on_progress = on_progress
+        # monitor() polls the job until the event is set, so the first report of progress ends this call.
         started = threading.Event()
         poll = run.monitor(started, lambda _: started.set(), hold=True)
         if poll is None or poll.progress is None:

@@ -51,14 +51,15 @@ class Comparison:
 
     def observe(self, records: MicroBatch, batch: Batch, probabilities: F32) -> None:
         """Score a live batch. Row i of `records` and of `batch` is the same example."""
+        # The stage follows from the names of the partitions, so any offsets will do.
         stage = current_stream_stage(dict.fromkeys(records.partitions, 0))
         if batch.labels is None or stage == "history":
             return
 
-        number = int(self._clock.monotonic_s() - self._started_s)
-        if not self.seconds or self.seconds[-1].at_s < number + 1:
+        second_end_s = int(self._clock.monotonic_s() - self._started_s) + 1.0
+        if not self.seconds or self.seconds[-1].at_s < second_end_s:
             self.seconds.append(
-                SecondMetrics(number + 1.0, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC))
+                SecondMetrics(second_end_s, ProgressiveMetrics(_SPEC), ProgressiveMetrics(_SPEC))
             )
 
         users, items, positions = (

@@ -19,7 +19,7 @@ RANKINGS = ("live", "frozen", "random", "oracle")
 
 @dataclass(frozen=True, slots=True)
 class Earnings:
-    """The expected clicks of some visits under each of RANKINGS."""
+    """The time of each visit, and its expected clicks under each of RANKINGS. All arrays are [visits]."""
 
     at_s: F64
     clicks: dict[str, F64]
@@ -32,9 +32,11 @@ def compute_earnings(
     if frozen is None or not visits:
         return None
 
-    # `items`, `scores` and `truth` have one value per visit and candidate. A slate holds indexes of candidates.
+    # Make an array of each field of Visit. `items` and `truth` are [visits, candidates], and `scores` is the same
+    # but flat. `shown` and the other slates are [visits, slate_size], and hold indexes of candidates.
     at_s, times_us, users, items, shown = map(np.array, zip(*visits, strict=True))
-    attention = taste.notice_probability(np.arange(shown.shape[1]))
+    slate_size = shown.shape[1]
+    attention = taste.notice_probability(np.arange(slate_size))
 
     requests = np.repeat(np.arange(len(users)), items.shape[1])
     # Freeze the copy's event time too, or its statistics would decay to values that it never trained on.
@@ -46,9 +48,11 @@ def compute_earnings(
     truth = taste.probability(users[:, None], items, times_us[:, None])
     slates = {
         "live": shown,
-        "frozen": np.argsort(-scores.reshape(items.shape))[:, : len(attention)],
-        "oracle": np.argsort(-truth)[:, : len(attention)],
+        "frozen": np.argsort(-scores.reshape(items.shape))[:, :slate_size],
+        "oracle": np.argsort(-truth)[:, :slate_size],
     }
+    # A slate earns the sum of its items' click probabilities, each times the attention of its position. A random
+    # slate has the average candidate in every position.
     clicks = {
         name: np.take_along_axis(truth, slate, 1) @ attention for name, slate in slates.items()
     }

@@ -1,4 +1,8 @@
-"""The text of the demo's headline, findings and next steps, shared by the terminal and the report."""
+"""The text of the demo's headline, findings and next steps, shared by the terminal and the report.
+
+`summary` comes from summary.summarize(), and has None for what the run did not measure. A tile's `good` is True or
+False if the tile is a check, and None if it only informs.
+"""
 
 from __future__ import annotations
 
@@ -88,12 +92,12 @@ def _earnings_tile(summary: Mapping[str, Number]) -> Tile:
 
     value = f"{live:.2f}"
     note = f"{live / random - 1:+.0%} against random ranking."
-    examples = (summary["examples"] or 0) - (summary["history_events"] or 0)
+    live_examples = (summary["examples"] or 0) - (summary["history_events"] or 0)
     live_s = (summary["elapsed_s"] or 0) - (summary["frozen_at_s"] or 0)
-    if gain is None or examples < _LEAST_EXAMPLES or live_s < _LEAST_LIVE_S:
+    if gain is None or live_examples < _LEAST_EXAMPLES or live_s < _LEAST_LIVE_S:
         return Tile(name, value, f"{note} Run longer to compare with a frozen copy.")
     note += f" It ends {gain:+.0%} against a frozen copy."
-    return Tile(name, value, note, live > random and gain >= GAIN_BAR)
+    return Tile(name, value, note, good=live > random and gain >= GAIN_BAR)
 
 
 def _new_items_tile(summary: Mapping[str, Number]) -> Tile:
@@ -130,7 +134,7 @@ def _staleness_tile(summary: Mapping[str, Number]) -> Tile:
         name,
         formatting.format_seconds(stale_s),
         f"The limit is {STALENESS_BAR_S:g} s. The shard's recovery is left out.",
-        stale_s <= STALENESS_BAR_S,
+        good=stale_s <= STALENESS_BAR_S,
     )
 
 
@@ -143,7 +147,7 @@ def _recovery_tile(summary: Mapping[str, Number]) -> Tile:
         name,
         f"{errors:,} failed requests",
         f"{summary['outage_requests']:,} requests were served in the {summary['outage_s']:.1f} s outage.",
-        errors == 0,
+        good=errors == 0,
     )
 
 
@@ -157,6 +161,6 @@ def exactly_once_tile(summary: Mapping[str, Number]) -> Tile:
         return _not_measured(name)
     if applied != logged or miscounted:
         note = f"The log has {logged:,} examples, and {miscounted:,} item views are miscounted."
-        return Tile(name, f"{applied:,} applied", note, False)
+        return Tile(name, f"{applied:,} applied", note, good=False)
     note = f"The shard's counters match all {logged:,} examples."
-    return Tile(name, "0 lost, 0 repeated", note, True)
+    return Tile(name, "0 lost, 0 repeated", note, good=True)

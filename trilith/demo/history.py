@@ -68,17 +68,21 @@ def write_history(history: History, taste: ClickModel, folder: Path) -> None:
 
 
 def _simulate_chunk(history: History, taste: ClickModel, first: int) -> pa.RecordBatch:
+    """Simulate up to _CHUNK_ROWS impressions from the offset `first`. Impressions are evenly spaced in time."""
     rng = np.random.default_rng([taste.seed, first])
     offsets = np.arange(first, min(first + _CHUNK_ROWS, history.events))
     at_us = history.end_us - (history.events - offsets) * (_DAYS * _DAY_US // history.events)
 
-    # New visitors are numbered from USERS on. A returning visitor was new in the group `earlier`.
-    group, place = np.divmod(offsets, _GROUP)
-    earlier = group - round(history.events * _RETURN_AFTER / _GROUP)
+    # A group has its new visitors first, then its returning ones, and then regular users. New visitors are numbered
+    # from USERS on. The returning ones are the first new visitors of the group an hour earlier, if there is one.
+    group, index_in_group = np.divmod(offsets, _GROUP)
+    earlier_group = group - round(history.events * _RETURN_AFTER / _GROUP)
+    is_new = index_in_group < _NEW
+    is_returning = ~is_new & (index_in_group < _NEW + _RETURNING) & (earlier_group >= 0)
+    new_users = USERS + group * _NEW + index_in_group
+    returning_users = USERS + earlier_group * _NEW + index_in_group - _NEW
     users = np.select(
-        [place < _NEW, (place < _NEW + _RETURNING) & (earlier >= 0)],
-        [USERS + group * _NEW + place, USERS + earlier * _NEW + place - _NEW],
-        regular_users(rng, at_us),
+        [is_new, is_returning], [new_users, returning_users], default=regular_users(rng, at_us)
     )
 
     items = taste.item_at(rng.integers(PLACES, size=len(offsets)), at_us)

@@ -73,6 +73,8 @@ join:                                            # impressions + clicks -> examp
 store: {url: store, checkpoint_every: 2s}        # a killed shard is restored from here
 """
 
+# On a cluster, both workers train, and the events service listens on a port that _free_port() has chosen. Only the
+# address of that service is quoted in JOB_TEXT, so the replacement leaves serve.listen alone.
 CLUSTER_JOB_TEXT = (
     JOB_TEXT.replace("train:\n", "train:\n  active_workers: all\n").replace(
         '"127.0.0.1:0"', '"127.0.0.1:${EVENTS_PORT}"'

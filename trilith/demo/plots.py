@@ -1,4 +1,7 @@
-"""The demo's six plots: the catch-up, embeddings, clicks, sync, staleness and recovery."""
+"""The demo's six plots: the catch-up, embeddings, clicks, sync, staleness and recovery.
+
+The arguments of a Series are its name, its x values, its y values and the index of its color.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +53,7 @@ def _embeddings_plot(result: DemoResult) -> Plot:
         Series("expired", times, [p.rows_expired for p in result.progress], 1),
     ]
     if result.audit is not None:
+        # At each time, count the users whose first example is among those trained on so far.
         users = np.searchsorted(result.audit.user_arrivals, [p.examples for p in result.progress])
         lines.append(Series("user IDs seen", times, users.tolist(), 2, dashed=True))
 
@@ -138,6 +142,7 @@ def _recovery_plot(result: DemoResult, outage: Outage) -> Plot:
         progress for progress in result.progress if progress.elapsed_s >= (result.live_s or 0.0)
     ]
     times = [progress.elapsed_s for progress in live]
+    # The number of responses before each time. Each of them shows SHOWN impressions.
     responses = np.searchsorted([response.at_s for response in result.answers], times)
     trained = [max(0, progress.examples - result.history_events) for progress in live]
     return _plot(

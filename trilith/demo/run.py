@@ -201,12 +201,14 @@ class Demo:
         return [self._loop.sync_state(n).version.shards[0] for n in range(self._result.replicas)]
 
     def _catch_up(self) -> None:
+        """Wait until the whole history is trained on, saved in a checkpoint, and served by every replica."""
         loop = self._loop
         events = self._history.events
 
         def wait_for_more_than(applied: int) -> None:
             self._wait_until(lambda: loop.applied_records("history") > applied, "training")
 
+        # Wait for one advance at a time, so that the timeout limits a stall and not the whole history.
         while (applied := loop.applied_records("history")) < events:
             wait_for_more_than(applied)
         self._result.caught_up_s = self._now_s()
@@ -217,6 +219,7 @@ class Demo:
         self._record_sync()
 
     def _serve(self, site: Site, seconds: float) -> None:
+        """Run the site for at least `seconds`, and kill the shard once 30% of that time has passed."""
         loop = self._loop
         self._on_phase("Go live: serve the site, train on its clicks, and add its new items")
         for line in loop.instructions():
@@ -232,13 +235,18 @@ class Demo:
         self._result.outage = self._kill_shard(site, min(_DOWN_S, 0.1 * seconds))
 
         # The comparison with the frozen copy needs enough visits, however slowly they are served.
-        enough_s = site.elapsed_s + min(0.15 * seconds, 5.0)
-        self._wait_s(max(live_s + seconds - self._now_s(), 0.15 * seconds))
+        # The site's own time, `site.elapsed_s`, falls behind the clock if visits are slow.
+        least_after_outage_s = 0.15 * seconds
+        enough_s = site.elapsed_s + min(least_after_outage_s, 5.0)
+        remaining_s = live_s + seconds - self._now_s()
+        self._wait_s(max(remaining_s, least_after_outage_s))
         self._wait_until(lambda: site.elapsed_s >= enough_s, "the last visits")
 
     def _kill_shard(self, site: Site, down_s: float) -> Outage:
         """Kill the shard between two checkpoints, and wait until the job has recovered."""
         loop = self._loop
+
+        # Wait for a new checkpoint, and then for examples that it lacks, so that the kill loses some training.
         before = loop.saved_records("live")
         self._wait_until(lambda: loop.saved_records("live") > before, "a checkpoint")
         self._wait_s(min(_UNSAVED_S, down_s))
@@ -262,6 +270,7 @@ class Demo:
         shown = site.shown
         self._wait_until(lambda: loop.applied_records("live") >= shown, "the outage's examples")
 
+        # Every replica must follow the new shard server, and then serve a block that was sealed after that.
         self._wait_until(
             lambda: all(v.generation > old_generation for v in self._served()), "the replicas"
         )
@@ -292,6 +301,7 @@ class Demo:
         self._record_sync()
 
     def _record_sync(self) -> None:
+        """Record the first replica's totals if it has synced since the last record. The staleness is that of shard 0."""
         state = self._loop.sync_state(0)
         syncs = self._result.syncs
         before = syncs[-1].totals if syncs else SyncTotals()

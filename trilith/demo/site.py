@@ -47,6 +47,9 @@ class ClickModel:
 
     `life_s` is an item's lifetime and `drift_s` the period of its popularity, both in event time. A visitor
     notices the item at rank r with probability r ** -position_bias.
+
+    Every random property of a user or an item is a hash of its ID, so the model has no state. The last argument of
+    each hash is a salt, which differs between properties and makes them independent.
     """
 
     seed: int = 7
@@ -56,10 +59,12 @@ class ClickModel:
 
     def item_at(self, places: I64, now_us: int | I64) -> I64:
         """Return the IDs of the items now at these catalog positions, int64[n]. Replacements are staggered."""
-        age = now_us / 1e6 / self.life_s + self._hash_uniform(places, 1)
-        return places + _GENERATION * (np.floor(age).astype(np.int64) % 1_000_000)
+        # Each position has had one item per lifetime since 1970, shifted by a random fraction of a lifetime.
+        lifetimes = now_us / 1e6 / self.life_s + self._hash_uniform(places, 1)
+        return places + _GENERATION * (np.floor(lifetimes).astype(np.int64) % 1_000_000)
 
     def segment(self, users: I64) -> I64:
+        """Return each user's segment. Squaring the uniform value makes the low segments more common."""
         return (self._hash_uniform(users, 2) ** 2 * _SEGMENTS).astype(np.int64)
 
     def category(self, items: I64) -> I64:
@@ -82,16 +87,16 @@ class ClickModel:
         return (positions.astype(np.float64) + 1) ** -self.position_bias
 
     def probability(self, users: I64, items: I64, at_us: I64) -> F64:
-        """Return the true click probabilities of noticed items. All arguments are int64[n]."""
+        """Return the true click probabilities of noticed items. The arguments broadcast against each other."""
         pair = self.segment(users) * _CATEGORIES + self.category(items)
         phase = at_us / 1e6 / self.drift_s + self._hash_uniform(items, 5)
         logit = (
             -1.8
-            + 0.2 * self._hash_normal(users, 6)
-            + 0.8 * self._hash_normal(items, 7)
-            + 0.8 * self._hash_normal(pair, 8)
-            + 0.6 * np.sin(2 * np.pi * phase)
-            - 0.3 * (np.log(self.price(items)) - 2.0)
+            + 0.2 * self._hash_normal(users, 6)  # the user's tendency to click
+            + 0.8 * self._hash_normal(items, 7)  # the item's appeal
+            + 0.8 * self._hash_normal(pair, 8)  # the segment's taste for the category
+            + 0.6 * np.sin(2 * np.pi * phase)  # the item's drifting popularity
+            - 0.3 * (np.log(self.price(items)) - 2.0)  # the log price has the mean 2
         )
         return 1.0 / (1.0 + np.exp(-logit))
 
@@ -100,6 +105,7 @@ class ClickModel:
         bits = ids.astype(np.uint64) + np.uint64((self.seed << 8 | salt) * _GOLDEN % 2**64)
         bits = (bits ^ (bits >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
         bits = (bits ^ (bits >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+        # The top 53 bits fit exactly into a float64.
         top: F64 = ((bits ^ (bits >> np.uint64(31))) >> np.uint64(11)).astype(np.float64)
         return top / 2.0**53
 
@@ -174,6 +180,8 @@ class Site:
         self._delay_us = delay_s * 1e6
         self._draw_users = draw_users
         self._rng = np.random.default_rng(taste.seed)
+
+        # The site's start on three scales: event time, seconds into the run, and the monotonic clock.
         self._began_us = start_us
         self._start_at_s = 0.0
         self._began_s = clock.monotonic_s()
@@ -234,14 +242,16 @@ class Site:
         if len(self.answers) % self._stride == 0:
             self.visits.append(Visit(at_s, now_us, context["user"], items, shown))
         if len(self.visits) == _MOST_VISITS:
+            # The sample has the visits n, 2n, 3n and so on, for the stride n. Keep 2n, 4n and so on.
             self.visits = self.visits[1::2]
             self._stride *= 2
 
-        best = items[shown]
-        liked = self._taste.probability(np.repeat(user, len(best)), best, np.array([now_us]))
-        liked *= self._taste.notice_probability(np.arange(len(best)))
-        self.shown += len(best)
-        for item in best[self._rng.uniform(size=len(best)) < liked].tolist():
+        slate = items[shown]
+        chances = self._taste.probability(np.repeat(user, len(slate)), slate, np.array([now_us]))
+        chances *= self._taste.notice_probability(np.arange(len(slate)))
+        self.shown += len(slate)
+        is_clicked = self._rng.uniform(size=len(slate)) < chances
+        for item in slate[is_clicked].tolist():
             delay_us = round(self._rng.exponential(self._delay_us))
             heapq.heappush(self._coming, (now_us + delay_us, response.request_id, item))
 

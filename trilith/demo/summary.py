@@ -100,10 +100,12 @@ def _sync_metrics(result: DemoResult) -> dict[str, Number]:
     last = totals[-1]
     metrics = dict[str, Number]()
     # The totals are cumulative, and the live syncs come last. Their baseline is the entry just before them.
-    for prefix, first in (("", totals[0]), ("live_", totals[-1 - len(result.live_syncs())])):
-        count = metrics[f"{prefix}syncs"] = last.updates - first.updates
+    before_live = totals[-1 - len(result.live_syncs())]
+    for prefix, first in (("", totals[0]), ("live_", before_live)):
+        count = last.updates - first.updates
         rows = last.rows - first.rows
         size = last.size_bytes - first.size_bytes
+        metrics[f"{prefix}syncs"] = count
         metrics[f"{prefix}rows_per_sync"] = rows / count if count else None
         metrics[f"{prefix}bytes_per_sync"] = size / count if count else None
     return metrics
