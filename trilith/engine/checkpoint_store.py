@@ -1,4 +1,9 @@
-"""The checkpoint store of a running job: its lease, checkpoints and compaction."""
+"""The checkpoint store of a running job: its lease, checkpoints and compaction.
+
+The lease is the store's write lock. Its holder issues generations, or fencing tokens, which increase. If another
+coordinator has taken the lease, `_lease.check()` raises FencedError, so it guards the writes of shared records.
+A chain lists the files that restore one shard: a base snapshot and the blocks that follow it.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.ps.withdrawals import Withdrawals
 
+# How long close() waits for the background maintenance to end.
 _CLOSE_S = 5.0
 # A store call that takes longer is reported as unresponsive.
 _TIMEOUT_S = 10.0
@@ -96,18 +102,23 @@ class CheckpointStore:
         self._deletions = NO_DELETIONS
         self.location = open_location(plan.url)
         self._catalog = CheckpointCatalog(self.location)
+        # Held while a manifest is read through the shared catalog.
         self._read_lock = threading.RLock()
         self._resources = ExitStack()
+
         # The checkpoint from which the job would resume, or None.
         self.newest: Manifest | None = None
         self._error: str | None = None
         self._failures_in_a_row = 0
         # Whether the last commit failed. Its manifest may be the newest in the store nevertheless.
         self.is_in_doubt = False
-        # The start time of each store call in flight.
+
+        # The start time of each store call in flight. It has no lock, because threads only append, remove and copy,
+        # which are atomic.
         self._call_starts_s: list[float] = []
         # When the lease was last renewed, and when a shard last wrote part of a checkpoint.
         self._renewed_s = self._written_s = float("-inf")
+
         self._lease = StoreLease(
             self.location,
             LeaseHolder.for_this_process(job, is_replaced=is_replaced),
@@ -158,10 +169,18 @@ class CheckpointStore:
         return write_warm_start(start, self.location, at, self._notify, memory_bytes)
 
     def track_origin(self, wanted: InitFromSection, *, is_new: bool) -> tuple[str, ...]:
-        """Record a new model's init_from, or else return a message that it has no effect."""
+        """Save a digest of a new model's init_from, and return no messages.
+
+        If the model is not new, init_from has no effect. Return one message, which is routine if the saved digest
+        shows that the model came from the same init_from.
+        """
         urls = {"@store": wanted.url, "@layers": wanted.state_dict, **(wanted.embeddings or {})}
         # Relative paths stay equal if the job's folder moves.
-        paths = {n: relpath(f"/{u}", f"/{self._plan.url}") for n in sorted(urls) if (u := urls[n])}
+        paths = {
+            name: relpath(f"/{url}", f"/{self._plan.url}")
+            for name, url in sorted(urls.items())
+            if url
+        }
         origin = xxh3_64_digest(ascii((paths, wanted.checkpoint, wanted.resume)).encode())
         if is_new:
             self.location.write(ORIGIN, [origin])
@@ -189,7 +208,7 @@ class CheckpointStore:
             restored=manifest,
         )
         # An adopted leader may save blocks of its earlier generation, which is at least that of its chain.
-        since = [self.term, *(chain.cursor.generation for chain in chains)]
+        generations = [self.term, *(chain.cursor.generation for chain in chains)]
         # The background compaction and pruning.
         self.maintenance = Maintenance(
             self.location,
@@ -197,7 +216,7 @@ class CheckpointStore:
             MaintenancePolicy(self._plan.keep, self._plan.compact_after),
             clock=self._clock,
             restored=None if manifest is None else manifest.at,
-            writing_since=min(since),
+            writing_since=min(generations),
             on_kept=self._on_kept,
             run_tasks=self._run_tasks,
         )
@@ -255,8 +274,9 @@ class CheckpointStore:
             return None
         chains = self._writer.chains
         # The writer's chains can replace the manifest's only if each ends at the same block.
-        fits = [chain.cursor for chain in chains] == [chain.cursor for chain in newest.shards]
-        return replace(newest, shards=chains) if fits else newest
+        writer_ends = [chain.cursor for chain in chains]
+        manifest_ends = [chain.cursor for chain in newest.shards]
+        return replace(newest, shards=chains) if writer_ends == manifest_ends else newest
 
     def saved_cursor(self, shard: int) -> Cursor:
         """Return the newest model version of a shard that is saved in the store."""
@@ -273,6 +293,7 @@ class CheckpointStore:
             return self._catalog.manifest_avoiding_damage(manifest, damaged)
 
     def resume_from(self, manifest: Manifest | None) -> None:
+        """Set the checkpoint from which the job would resume. This writes nothing."""
         self.newest = manifest
 
     @contextmanager
@@ -308,7 +329,7 @@ class CheckpointStore:
         return self.maintenance.paused()
 
     def status(self) -> StoreStatus:
-        """Return the store's status without blocking."""
+        """Return the store's status without blocking. It is failing after two failures in a row, or during a stall."""
         newest = self.newest
         stored = self.maintenance.stored
         silence = self._stall_message()
@@ -326,6 +347,7 @@ class CheckpointStore:
     def _stall_message(self) -> str | None:
         """Return an error message if a store call has been in flight for too long without progress."""
         now_s = self._clock.monotonic_s()
+        # The duration of the oldest call in flight, or 0 if there is none.
         silent_s = now_s - min([now_s, *self._call_starts_s])
         if silent_s <= _TIMEOUT_S:
             return None
@@ -408,6 +430,8 @@ def without_deleted_groups(encoded: bytes, ids: Mapping[str, U64]) -> bytes:
     """Return an encoded WorkerState in which the groups of these IDs, given by column, count as "(other)"."""
     with suppress(WorkerStateError):  # a rollback may copy an unreadable state
         state = WorkerState.decode(encoded)
+        # The first label's metrics are at the top level, and those of further labels are under "others". Each has
+        # the sums of its group_by columns under "groups".
         for metrics in (state.metrics, *state.metrics.get("others", {}).values()):
             for column in ids.keys() & metrics.get("groups", ()):
                 spec = metrics["spec"]

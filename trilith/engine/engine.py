@@ -1,4 +1,8 @@
-"""The engine, which keeps a model in this process and trains it with the same batch loop that workers use."""
+"""The engine, which keeps a model in this process and trains it with the same batch loop that workers use.
+
+An engine has no coordinator and seals no epochs. It acts as the only worker, with one assignment of generation 0, and
+predicts directly from its shards. Each pass over a partition has its own partition name and offsets in the shards.
+"""
 
 from __future__ import annotations
 
@@ -85,6 +89,7 @@ class Engine:
         self.shards = shards or [Shard(shard) for shard in spec.shards]
         self.client = RoutingClient(self.shards)
         self.ids = OriginalIds(spec.examples.features, self.client)
+        # The offsets of the in-memory tables of records that were trained on. These are not embedding tables.
         self.tables = PastTables(self.shards)
 
         # By store, the records trained on as of the last load or save. A save uses this to detect training by others.
@@ -111,14 +116,16 @@ class Engine:
             share = settings.metrics.frozen_share
             frozen = FrozenModel(frozen_s, spec.make_model(), features.layout, share)
         self._stream = AssignedStream(
-            Assignment(0, (), {}, state, continues=True),
+            Assignment(generation=0, partitions=(), skips={}, state=state, continues=True),
             settings,
             Quarantine(settings.quarantine),
             on_batch=lambda records, *_: self.ids.add(records.columns),
             frozen=frozen,
         )
 
+        # This is set only during train().
         self._reading: _TrainingInput | None = None
+        # The recent examples come in two parts: those of the store that the model came from, and later batches.
         self._adopted_examples = RecentExamples()
         self._recent_batches = parts.make_recent_batches()
         self.ledger.recent_batches = self._recent_batches
@@ -179,11 +186,14 @@ class Engine:
         positions = self.client.positions()
         stream = self._stream
         source.resume(positions_in_all_passes(positions, passes), self.event_ts_us)
-        source.match_partitions([name for name in positions if not pass_number(name)])
+        source.match_partitions([name for name in positions if pass_number(name) == 0])
 
-        stream.assignment = Assignment(0, tuple(source.partitions()), {})
-        train = replace(self.spec.train, passes=passes)
-        plan = Plan(**vars(replace(self.spec, train=train)), source=source)
+        stream.assignment = Assignment(
+            generation=0, partitions=tuple(source.partitions()), skips={}
+        )
+        settings = replace(self.spec.train, passes=passes)
+        # A Plan has the fields of a ModelSpec, and a source.
+        plan = Plan(**vars(replace(self.spec, train=settings)), source=source)
         self._reading = _TrainingInput(plan, between_batches, checks_first)
         self._loop.deletions = self.deletions
         self.ledger.reset_unusable_counts()
@@ -195,12 +205,13 @@ class Engine:
 
         try:
             self._loop.train(stream, stream.claim_partitions(self.shards, []), after_batch)
-            if train.waiting is not None:
+            if settings.waiting is not None:
                 for name in source.partitions():  # no example waits for a delayed label any more
-                    shutil.rmtree(train.waiting.partition_folder(name), ignore_errors=True)
+                    shutil.rmtree(settings.waiting.partition_folder(name), ignore_errors=True)
         finally:
             self._reading = None
             self.ledger.validating = True
+            # The offsets of in-memory tables leave the shards between calls, so the ledger drops them too.
             self.ledger.drop_partitions(self.tables.detach_offsets())
             self.clear_removal_log()
 
@@ -214,7 +225,11 @@ class Engine:
         self._adopted_examples = sample.named_as(describe_model(self.spec.shards))
 
     def adopt_deletions(self, deletions: Deletions) -> None:
-        """Remove the own rows of deleted IDs, now and after all training, and skip their records."""
+        """Remove the rows that belong to a deleted ID alone, and skip the records of these IDs in later training.
+
+        The shards remember the keys, and clear_removal_log() removes them again after each call of train(). Other
+        rows, such as those of a user and an item, stay until purge_deleted_ids().
+        """
         if not deletions.ids:
             return
         from trilith.model import deleted_ids
@@ -231,7 +246,8 @@ class Engine:
             return
         from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
 
-        for names, chunks in purge_steps(
+        # Each step gives the names of some tables, and the keys to remove from them, in chunks.
+        for table_names, chunks in purge_steps(
             deleted_fids(self.spec.examples.features, pending),
             [shard.list_fids(ITEM_TABLES) for shard in self.shards],
             [table.name for table in self.spec.shards[0].tables],
@@ -239,7 +255,7 @@ class Engine:
         ):
             for keys in chunks:
                 for shard in self.shards:
-                    shard.remove(names, keys)
+                    shard.remove(table_names, keys)
 
     def export(self, shard: Shard, now_us: int) -> Block:
         """Return the whole state of one shard. Its example count is 0, because that count is saved with the metrics."""
@@ -292,16 +308,19 @@ class Engine:
         )
 
     def _open(self, *arguments: Any) -> Passes:
-        """Yield each pass's number and batches to the batch loop, after validating pass 0 if requested."""
+        """Yield each pass's number and batches to the batch loop, after validating pass 0 if requested.
+
+        arguments: The batch loop's StreamRequest, which is passed on to open_stream().
+        """
         reading = self._reading
         assert reading is not None  # noqa: S101  # only train() runs the loop
         for number, batches in open_stream(reading.plan, self.clock, *arguments):
-            if reading.checks_first and not number:
+            if reading.checks_first and number == 0:
                 reading.checks_first = False  # check only once: early stopping calls _open() again
                 kept = self._validate_batches(batches, reading.between_batches)
                 # Validation has consumed the batches. If they were too many to keep, read pass 0 again.
-                again = open_stream(reading.plan, self.clock, *arguments)
-                batches = next(again)[1] if kept is None else iter(kept)
+                reopened_passes = open_stream(reading.plan, self.clock, *arguments)  # this is lazy
+                batches = next(reopened_passes)[1] if kept is None else iter(kept)
             yield number, batches
 
     def _validate_batches(
@@ -313,7 +332,9 @@ class Engine:
         for batch in self.ledger.validate_batches(batches):
             between_batches()
             kept.append(batch)
-            records += max(batch.batch.size, batch.records.end - batch.records.begin)
+            # One record may give several examples, or none, so count whichever are more.
+            source_records = batch.records.end - batch.records.begin
+            records += max(batch.batch.size, source_records)
             if records > _KEPT_RECORDS:
-                kept.clear()
+                kept.clear()  # free the memory, but validate the remaining batches too
         return kept if records <= _KEPT_RECORDS else None

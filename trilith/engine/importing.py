@@ -54,7 +54,9 @@ from trilith.ps.store.settings import InitFromSection
 from trilith.ps.table.spec import TableSpec
 
 Notify = Callable[[str], None]
+# A chunk has up to this many weights. Narrow rows count as _LEAST_ROW_FLOATS wide, which limits the number of rows.
 _CHUNK_FLOATS = 1 << 21
+_LEAST_ROW_FLOATS = 32
 # With default optimizers, new weights learn from vectors whose values have a root mean square in this range.
 _LEAST_SCALE = 0.2
 _MOST_SCALE = 2.0
@@ -66,7 +68,7 @@ _COMPARED_PARTITIONS = 8
 
 
 class _Chunk(NamedTuple):
-    """Some rows of one imported file."""
+    """Some rows of one imported file: an Arrow array of n original IDs, n feature IDs, and weights [n, width]."""
 
     file: object
     share_read: float  # of all the feature's files
@@ -76,7 +78,11 @@ class _Chunk(NamedTuple):
 
 
 class SpilledRows:
-    """A table's rows, as runs sorted by hash bucket in a shared temporary file. Add all before reading."""
+    """A table's rows, as runs sorted by hash bucket in a shared temporary file.
+
+    Each add() appends one run at the file's current position, so add the rows of all tables before reading any.
+    `counts` has the number of rows in each bucket.
+    """
 
     def __init__(self, file: IO[bytes], width: int) -> None:
         self._file = file
@@ -93,18 +99,23 @@ class SpilledRows:
 
         counts = np.bincount(buckets, minlength=BUCKETS)
         self.counts += counts
-        self._runs.append(self._file.tell() + np.append(0, counts.cumsum()) * rows.itemsize)
+        rows_before_bucket = np.append(0, counts.cumsum())
+        self._runs.append(self._file.tell() + rows_before_bucket * rows.itemsize)
         self._file.write(rows.tobytes())
 
     def sections(self, first: int, last_end: int) -> Iterator[tuple[int, U64, F32]]:
-        """Yield the end bucket, IDs and weights of each snapshot section. Equal IDs keep their order."""
+        """Yield the end bucket, IDs and weights of each snapshot section of the buckets [first, last_end).
+
+        Rows with equal IDs are in the order in which they were added.
+        """
+        begin = first
         for end in section_ends(self.counts, self._row.itemsize, first, last_end):
             data = bytearray()
             for offsets in self._runs:
-                self._file.seek(offsets[first])
-                data += self._file.read(offsets[end] - offsets[first])
+                self._file.seek(offsets[begin])
+                data += self._file.read(offsets[end] - offsets[begin])
             rows = np.frombuffer(data, self._row)
-            first = end
+            begin = end
             yield end, rows["fid"], rows["weights"]
 
 
@@ -117,6 +128,7 @@ class FileImport:
         self._urls = section.embeddings or {}
         self._model = Pipeline.from_model(spec.make_model())
         self._linear = self._model.leading_zeros  # the number of linear weights in a row
+        # By feature, whether its files are a Trilith export. read() finds this out.
         self._is_export: dict[str, bool] = {}
         self._tables = {table.name: table for table in spec.shards[0].tables}
         self._features = {feature.name: feature for feature in spec.examples.features.fid_features}
@@ -137,13 +149,14 @@ class FileImport:
         self.reported = ("starting from the files of init_from",)
 
     def read(self, name: str, *, only_ids: bool = False) -> Iterator[_Chunk]:
-        """Yield the rows of a feature's files in chunks."""
+        """Yield the rows of a feature's files in chunks. With `only_ids`, their weights are zeros."""
         feature = self._features[name]
         missing = self._spec.examples.features.missing
         width = self._tables[feature.table].width
         files = find_files(self._urls[name])
         if any(file.partition == "model.json" for file in files):  # the folder of an export
             files = [file for file in files if re.match(r"rows-(?!pairs\.)", file.partition)]
+        # An export lists the rows of many features. Those of all features that share this slot are imported.
         names_in_slot = pa.array(
             [
                 other_name
@@ -157,7 +170,7 @@ class FileImport:
                 with file.open() as data:
                     reader = pq.ParquetFile(data, buffer_size=1 << 20, pre_buffer=False)
                     present = set(reader.schema_arrow.names)
-                    files_read = float(number)
+                    # Only an export can hold a feature without original values, such as a cross.
                     is_export = {"fid", "name"} <= present or not isinstance(feature, ValueFeature)
                     # The value columns to read, each with its number of floats per ID.
                     sizes = {"weights": width} if is_export else self._value_sizes(present, width)
@@ -171,9 +184,9 @@ class FileImport:
                             f"it needs the columns {columns}, but has {sorted(present)}"
                         )
 
-                    for batch in reader.iter_batches(
-                        _CHUNK_FLOATS // max(width, 32), None, columns
-                    ):
+                    files_read = float(number)  # with a fraction for the current file
+                    batch_size = _CHUNK_FLOATS // max(width, _LEAST_ROW_FLOATS)
+                    for batch in reader.iter_batches(batch_size, columns=columns):
                         if isinstance(feature, Cross):
                             self._check_member_slots(feature, batch)
                         files_read += len(batch) / reader.metadata.num_rows
@@ -186,9 +199,9 @@ class FileImport:
                         ids = to_identifiers(to_simplest_type(rows["id"]))[0]
                         _reject(null_mask(ids), rows, "is null or not an ID; remove its row")
                         fids = column_fids(slot_prefix(name, feature.slot), ids, missing)
-                        ids = rows["name"] if is_export else ids
+                        original_ids = rows["name"] if is_export else ids
                         weights = _to_weights(rows, sizes, width)
-                        yield _Chunk(file, files_read / len(files), ids, fids, weights)
+                        yield _Chunk(file, files_read / len(files), original_ids, fids, weights)
             except READ_ERRORS as error:
                 raise SpecError(f"cannot import {name} from {file}: {error}") from error
 
@@ -200,7 +213,10 @@ class FileImport:
                 raise ValueError(f"{member} has moved; give it slot: {slots[0]}")
 
     def _value_sizes(self, columns: set[str], width: int) -> dict[str, int]:
-        """Return the columns to read from a file that is not an export, with their values per ID."""
+        """Return the columns to read from a file that is not an export, with their values per ID.
+
+        `weight` is optional. `embedding` is required, unless rows have only linear weights and the file has `weight`.
+        """
         sizes = {"weight": min(self._linear, 1)} if "weight" in columns else {}
         if width > self._linear or not sizes:
             sizes["embedding"] = width - self._linear
@@ -236,7 +252,16 @@ class FileImport:
             self._check_repeated(np.array(repeated, np.uint64), notify)
         chains = tuple(ShardChain(spec.shard, at, ()) for spec in specs)
         rows = {name: int(table.counts.sum()) for name, table in spilled.items()}
-        return Manifest(at, specs[0].model, describe_model(specs), chains, {}, 0, 0, rows=rows)
+        return Manifest(
+            at,
+            specs[0].model,
+            describe_model(specs),
+            chains,
+            positions={},
+            event_ts_us=0,
+            created_us=0,
+            rows=rows,
+        )
 
     def _spill_missing_values(self, spilled: dict[str, SpilledRows]) -> None:
         """Add a zero row for each feature's missing value, because an empty EmbeddingBag is zero.
@@ -251,16 +276,17 @@ class FileImport:
                 spilled[feature.table].add(fids, zeros)
 
     def _spill(self, name: str, into: dict[str, SpilledRows], notify: Notify) -> None:
+        """Add a feature's rows to the tables `into`, and warn if its vectors have an unsuitable scale."""
         feature = self._features[name]
         examples = self._spec.examples
-        count = 0
         progress = ThrottledProgress(f"importing {name}", notify)
-        squares = 0.0
-        size = 0
-        for _, done, ids, fids, weights in self.read(name):
+        row_count = 0
+        sum_of_squares = 0.0
+        value_count = 0
+        for _, share_read, ids, fids, weights in self.read(name):
             vectors = weights[:, self._linear :]
-            squares += np.square(vectors, dtype=np.float64).sum()
-            size += vectors.size
+            sum_of_squares += np.square(vectors, dtype=np.float64).sum()
+            value_count += vectors.size
             into[feature.table].add(fids, weights)
             # If the job keeps the original strings of this slot, import them into the tables of names too.
             if any(named.slot == feature.slot for named in examples.named):
@@ -269,16 +295,16 @@ class FileImport:
                 texts = extract_id_strings([column], batch, examples.features.missing)
                 for table, rows in encode_names(*texts).items():
                     into[table].add(*rows)
-            count += len(fids)
-            progress.record(round(100 * done), 100)
+            row_count += len(fids)
+            progress.record(round(100 * share_read), 100)
 
-        if not count:
+        if not row_count:
             raise SpecError(f"the files of init_from have no rows for {name}; check the path")
         # The scale matters only for vectors that come without the model that was trained with them.
-        is_foreign = size and not (self._state_dict or self._is_export[name])
-        if not is_foreign:
+        has_its_model = self._state_dict or self._is_export[name]
+        if has_its_model or not value_count:
             return
-        scale = (squares / size) ** 0.5
+        scale = (sum_of_squares / value_count) ** 0.5
         if not _LEAST_SCALE <= scale <= _MOST_SCALE:
             notify(
                 f"the imported vectors of {name} have a scale (root mean square) of {scale:.2g}, from "
@@ -286,11 +312,16 @@ class FileImport:
             )
 
     def _check_repeated(self, repeated: U64, notify: Notify) -> None:
-        """Read the files again, to tell duplicate IDs from different IDs with the same hash."""
+        """Read the files again, to find out why the feature IDs `repeated` occurred more than once.
+
+        Raises SpecError for a duplicate ID. Different IDs with the same hash only cause a warning.
+        """
+        # The file in which each pair of feature ID and original ID was found.
         files: dict[tuple[int, str], object] = {}
         for name in self._imported:
             for file, _, ids, fids, _ in self.read(name):
                 for row in np.flatnonzero(np.isin(fids, repeated)).tolist():
+                    # A row without an original ID is identified by the identity bits of its feature ID.
                     value = ids[row] if ids[row].is_valid else fids[row] % 2**IDENTITY_BITS
                     text = canonical_text(str(value))
                     key = (fids[row], text)
@@ -312,13 +343,14 @@ class FileImport:
         if not features or plan.sample is None:
             return True
 
+        # Exploding and computing columns may need any of the job's columns.
         names = (
             plan.examples.columns
             if explode or spec.computed
             else {feature.column for feature in features}
         )
         try:
-            chunks = islice(plan.sample.first_chunks([*names], 1), _COMPARED_PARTITIONS)
+            chunks = islice(plan.sample.first_chunks([*names], most=1), _COMPARED_PARTITIONS)
             heads = [chunk[:_COMPARED_RECORDS] for chunk in chunks]
         except JobFileError:  # no record has the column yet, as in a stream that begins with items
             return False
@@ -334,10 +366,11 @@ class FileImport:
             del self.uncompared[feature.name]
 
             is_new = np.ones(len(fids), np.bool_)
-            example = None
-            for _, _, ids, imported, _ in self.read(feature.name, only_ids=True):
-                is_new &= ~np.isin(fids, imported)
-                example = example or next(filter(None, map(str, ids.drop_null())), None)
+            example = None  # the first imported ID that is not empty
+            for chunk in self.read(feature.name, only_ids=True):
+                is_new &= ~np.isin(fids, chunk.fids)
+                if not example:
+                    example = next(filter(None, map(str, chunk.original_ids.drop_null())), None)
 
             share = np.count_nonzero(~is_new) / len(fids)
             note = f"init_from has {share:.0%} of the first {len(fids):,} IDs of {feature.name}"
@@ -373,6 +406,7 @@ def _write_table(
 
 
 def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:
+    """Return imported weights as table rows, with the optimizer state and last-seen time that their slots need."""
     rows = replace(empty_delta(0, table.state_width, len(fids)), fids=fids, weights=weights)
     for policy in table.slots:
         in_slot = np.flatnonzero(fids >> np.uint64(IDENTITY_BITS) == policy.slot)
@@ -387,6 +421,10 @@ def _new_rows(table: TableSpec, fids: U64, weights: F32) -> TableDelta:
 
 
 def _to_weights(rows: pa.RecordBatch, sizes: dict[str, int], width: int) -> F32:
+    """Build table rows, float32[n, width], from the columns in `sizes`. Raises ValueError for invalid values.
+
+    `embedding` fills the end of a row, and `weight` or `weights` its start. All other values are 0.
+    """
     weights = np.zeros((len(rows), width), np.float32)
     for name, size in sizes.items():
         lists = as_lists(rows[name])
@@ -405,5 +443,6 @@ def _to_weights(rows: pa.RecordBatch, sizes: dict[str, int], width: int) -> F32:
 
 
 def _reject(is_bad: Bool | np.bool_, rows: pa.RecordBatch, problem: str) -> None:
+    """Raise ValueError with the ID of the first row in the mask `is_bad`, if there is one."""
     if is_bad.any():
         raise ValueError(f"ID {rows['id'][int(is_bad.argmax())].as_py()!r} {problem}")

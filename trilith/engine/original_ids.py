@@ -44,7 +44,9 @@ _LIKELY_A_HASH = 1 << 40
 class OriginalIds:
     """The distinct values that a model's ID features have read. `values` holds them by feature after flush().
 
-    Integers that are their own feature IDs need no entry.
+    Values pass through three stages: whole records wait in `_buffered`, their distinct values then wait in `_new`, and
+    those are finally merged into `values`, which has one Arrow array per feature. Integers that are their own feature
+    IDs need no entry.
     """
 
     def __init__(self, features: FeatureSpec, client: RoutingClient) -> None:
@@ -77,7 +79,10 @@ class OriginalIds:
             self._merge_new_values(feature)
 
     def embeddings(self, feature: FidFeature, leading_weights: int) -> tuple[pa.Table, int]:
-        """Return a feature's IDs with their weights and embeddings, and the number of IDs that are not known."""
+        """Return a feature's IDs with their weights and embeddings, and the number of IDs that are not known.
+
+        leading_weights: The number of linear weights before the embedding in a row. Only the first is returned.
+        """
         self.flush()
         fids, rows = self._export_feature_rows(feature)
         ids, unknown = self._lookup_original_values(feature, fids)
@@ -96,12 +101,14 @@ class OriginalIds:
         return [as_string(value) or "" for value in values.to_pylist()]
 
     def _export_feature_rows(self, feature: FidFeature) -> tuple[U64, F32]:
+        """Return the feature IDs and weights in a feature's slot, without the row of the missing value."""
         fids = []
         rows = []
         for shard in self._shards:
             table = shard.table(feature.table).export()
-            is_listed = table.fids >> np.uint64(IDENTITY_BITS) == feature.slot
-            is_listed &= table.fids & np.uint64(IDENTITY_MASK) != MISSING_IDENTITY
+            slots = table.fids >> np.uint64(IDENTITY_BITS)
+            identities = table.fids & np.uint64(IDENTITY_MASK)
+            is_listed = (slots == feature.slot) & (identities != MISSING_IDENTITY)
             fids.append(table.fids[is_listed])
             rows.append(table.weights[is_listed])
         return np.concatenate(fids), np.concatenate(rows)
@@ -110,43 +117,50 @@ class OriginalIds:
         """Return the original value of each feature ID, or null, and the number of nulls."""
         identities = (fids & np.uint64(IDENTITY_MASK)).astype(np.int64)
 
-        # Three sources are tried in turn: remembered values, stored strings, and integers that are their own IDs.
+        # Build a lookup table, in which value_parts[i][j] is the value of the feature ID fid_parts[i][j].
         value_parts: list[Any] = []
         fid_parts: list[U64] = []
+
+        # The first source is the remembered values of all features in this slot.
         for other in self._value_features:
             if other.slot == feature.slot and other.name in self.values:
                 value_parts.append(self.values[other.name])
                 fid_parts.append(self._hash_to_fids(other, value_parts[-1]))
-        is_unresolved = ~np.isin(fids, np.concatenate([fids[:0], *fid_parts]))
+        remembered_fids = np.concatenate([fids[:0], *fid_parts])  # fid_parts may be empty
+        is_unresolved = ~np.isin(fids, remembered_fids)
 
-        # If most of the other IDs are hashes, the few small ones are hashes too.
+        # Guess that a small identity is the integer itself. But if most unresolved IDs are hashes, the few small ones
+        # are hashes too.
         is_integer = identities < _LIKELY_A_HASH
         if is_unresolved.any() and is_integer[is_unresolved].mean() < 0.5:
             is_integer[:] = False
 
+        # The second source is the strings that a job stored with keep_names.
         if filter_name_tables(table.name for table in self._shards[0].spec.tables):
-            # The strings that a job stored with keep_names.
             names, _ = decode_names(fids, lambda table, of: self._client.pull({table: of})[table])
             texts = np.array(names, np.object_)
             # A stored string replaces that guess: the ID is an integer if the string spells its identity. An empty
             # string means that none is stored.
-            is_integer = np.where(texts != "", texts == identities.astype(str), is_integer)
-            is_named = is_unresolved & ~is_integer & (texts != "")
+            has_text = texts != ""
+            is_integer = np.where(has_text, texts == identities.astype(str), is_integer)
+            is_named = is_unresolved & ~is_integer & has_text
             if is_named.any():
                 fid_parts.append(fids[is_named])
                 value_parts.append(pa.array(texts[is_named], pa.string()))
 
-        is_unresolved &= is_integer
-        # Add this part even if it is empty when there is no other, because concatenation needs at least one.
-        if is_unresolved.any() or not value_parts:
-            fid_parts.append(fids[is_unresolved])
-            value_parts.append(arrow_array(identities[is_unresolved]))
+        # The third source is the integers that are their own identities. Concatenation needs at least one part, so
+        # add an empty one if there is no other.
+        is_own_value = is_unresolved & is_integer
+        if is_own_value.any() or not value_parts:
+            fid_parts.append(fids[is_own_value])
+            value_parts.append(arrow_array(identities[is_own_value]))
 
         indexes = pc.index_in(arrow_array(fids), arrow_array(np.concatenate(fid_parts)))
         values: Any = pa.concat_arrays(_unify_types(value_parts))
         return values.take(indexes), indexes.null_count
 
     def _flush_buffer(self) -> None:
+        """Move the distinct values of the buffered records to `_new`."""
         buffered = self._buffered
         self._buffered = []
         self._rows = 0
@@ -157,6 +171,7 @@ class OriginalIds:
 
         for feature in self._value_features:
             parts = [batch.column(feature.column) for batch in buffered]
+            # Flat columns of one type can be joined as they are. Others are first converted to the feature's values.
             has_one_type = all(part.type == parts[0].type for part in parts)
             if not (has_one_type and _is_flat_column(feature, parts[0])):
                 parts = _unify_types([self._fids_and_values(feature, part)[1] for part in parts])
@@ -168,7 +183,8 @@ class OriginalIds:
             new = self._new[feature.name]
             new.append(self._fids_and_values(feature, whole.unique())[1])
             # A merge reads all known values, so it waits until there are as many new ones.
-            if sum(map(len, new)) > max(len(self.values.get(feature.name, ())), _BUFFERED_ROWS):
+            known_count = len(self.values.get(feature.name, ()))
+            if sum(map(len, new)) > max(known_count, _BUFFERED_ROWS):
                 self._merge_new_values(feature)
 
     def _merge_new_values(self, feature: ValueFeature) -> None:
@@ -209,6 +225,7 @@ def _are_their_own_ids(column: Any) -> bool:
 
 
 def _is_flat_column(feature: ValueFeature, column: Any) -> bool:
+    """Return whether a column has exactly one plain value per record."""
     kind = column.type
     is_encoded = isinstance(kind, pa.DictionaryType | pa.RunEndEncodedType | pa.BaseExtensionType)
     return not (feature.has_many or is_list(kind) or is_encoded)

@@ -81,15 +81,17 @@ class PastTables:
         ):
             passes_done += 1
 
+        # With 2 passes per call, call 0 reads the passes 0 and 1, and call 16 reads 32 and 33. Every later call
+        # reads 32 and 33 again, so it first empties those passes.
         calls_done = passes_done // passes
-        calls = min(calls_done, _MOST_CALLS)
+        first_pass = min(calls_done, _MOST_CALLS) * passes
         for shard, positions in zip(self._shards, per_shard, strict=True):
             if calls_done > _MOST_CALLS:
-                for number in range(calls * passes, passes_done + 1):
+                for number in range(first_pass, passes_done + 1):
                     reused = positions.pop(partition_name_in_pass(table, number), 0)
                     positions[partition_name_in_pass(SUM, _UNUSED_PASS)] += reused
             _set_positions(shard, positions)
-        return (calls + 1) * passes
+        return first_pass + passes
 
     def checkpoint_positions(self, shard: Shard) -> Positions:
         """Return a shard's offsets with those of all remembered tables, for a checkpoint."""
@@ -110,4 +112,5 @@ def _with_offsets(positions: Positions, tables: Mapping[str, Mapping[int, int]])
 
 
 def _set_positions(shard: Shard, positions: Positions) -> None:
+    """Replace a shard's offsets and clear the owners of its partitions, as the last step of a restore does."""
     shard.finish_restore(replace(shard.current_header(), positions=positions, owners={}))

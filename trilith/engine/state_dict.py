@@ -19,7 +19,10 @@ _PREFIXES = ("module.", BUFFER)
 
 
 def read_state_dict(url: str, variables: Sequence[DenseSpec], core: Any) -> dict[str, F32]:
-    """Return the values of a module's dense variables. Raises SpecError or SourceError."""
+    """Return the values of a module's dense variables, by variable name. Raises SpecError or SourceError.
+
+    core: The model that wraps the PyTorch module. A new module from it shows which keys exist, and which are tied.
+    """
     try:
         [file] = find_files(url)
         with file.open() as data:
@@ -47,6 +50,7 @@ def read_state_dict(url: str, variables: Sequence[DenseSpec], core: Any) -> dict
             array = array.ravel()
             shape = (shape[0] - 1,)
 
+        # An integer tensor must survive the conversion to float32.
         is_exact = tensor.is_floating_point() or tensor.float().long().equal(tensor.long())
         if array.shape != shape:
             problems.append(f"{key} has the shape {[*array.shape]} instead of {[*shape]}")
@@ -70,5 +74,9 @@ def _variables_by_key(variables: Sequence[DenseSpec]) -> dict[str, DenseSpec]:
 
 def _with_tied_parameters(saved: dict[str, Any], state: dict[str, Any]) -> dict[str, Any]:
     """Give all keys of a tied parameter the same saved tensor. The last key wins, as in load_state_dict()."""
-    last = {id(tensor): saved[key] for key, tensor in state.items() if key in saved}
-    return saved | {key: last[id(tensor)] for key, tensor in state.items() if id(tensor) in last}
+    # Keys are tied if they have the same tensor object in `state`, which is the state dict of a new module.
+    saved_by_id = {id(tensor): saved[key] for key, tensor in state.items() if key in saved}
+    tied = {
+        key: saved_by_id[id(tensor)] for key, tensor in state.items() if id(tensor) in saved_by_id
+    }
+    return saved | tied

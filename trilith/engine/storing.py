@@ -50,9 +50,12 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
     location = checkpoint.location
     manifest = checkpoint.manifest
     as_stored = checkpoint.shard_specs()
+    # Shards that were saved at different offsets cannot be resharded, so they keep their stored layout.
     spec = checkpoint.spec if manifest.aligned else replace(checkpoint.spec, shards=as_stored)
     shards = _build_restorer(location, checkpoint.notify).restore(manifest, spec.shards)
-    for shard in shards:  # the model may be saved to another store
+    # The offsets of deleted input files are in a separate record of the store. Move them into the shards, because
+    # the model may be saved to another store.
+    for shard in shards:
         positions = load_retired_offsets(location, shard.positions())
         shard.finish_restore(replace(shard.current_header(), positions=positions))
 
@@ -115,6 +118,7 @@ def save_engine_to_store(
         catalog = CheckpointCatalog(location)
         at = Cursor(catalog.newest_cursor().epoch + 1, store.generation)
         inventory = catalog.take_inventory()
+        # The record count of each earlier save, by its cursor.
         saves = {
             manifest.at: _record_count(manifest)
             for manifest in inventory.manifests.values()
@@ -125,11 +129,9 @@ def save_engine_to_store(
             snapshot = f"replaced-{newest.at.epoch}"
             create_snapshot(catalog, snapshot, newest.at, now_us=clock.now_us())
 
-        store.start_writer(
-            spec.shards,
-            [ShardChain(shard_spec.shard, None, ()) for shard_spec in spec.shards],
-            None,
-        )
+        # A save builds on no earlier checkpoint, so each shard's chain starts without a base snapshot or blocks.
+        empty_chains = [ShardChain(shard_spec.shard, None, ()) for shard_spec in spec.shards]
+        store.start_writer(spec.shards, empty_chains, manifest=None)
         deletions = store.read_deletions().with_ids(engine.deletions.ids)
         if deletions.ids:
             store.save_deletions(deletions.as_of(0))  # this model may have their rows
@@ -160,6 +162,7 @@ def save_engine_to_store(
 
         yield snapshot
 
+        # Keep the new save, and without `overwrite` also the checkpoints that a job wrote.
         kept = () if overwrite else inventory.manifests.keys() - saves.keys()
         with store.maintenance_paused():
             prune(catalog, KeepSection.only(checkpoints=1), now_us=clock.now_us(), pinned=kept)
@@ -174,16 +177,18 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     earlier = engine.stored_withdrawals
 
     # look_up() gives a negative time for a key that it lacks.
-    earlier_times_us = earlier.look_up(current.keys)[1]
-    current_times_us = current.look_up(earlier.keys)[1]
-    is_changed = earlier_times_us != current.times_us
-    is_gone = current_times_us < 0
+    _, earlier_times_us = earlier.look_up(current.keys)
+    _, current_times_us = current.look_up(earlier.keys)
+    is_changed = earlier_times_us != current.times_us  # for each of current.keys
+    is_gone = current_times_us < 0  # for each of earlier.keys
 
     # For each key, the change with the latest time wins. The first change ends the withdrawals that have left the
     # engine's list, and the second merges that list by time. The third has no time, so it follows all others: the
     # engine's changes since its last load or save win even against later times in the store.
     changes = [
-        WithdrawalChange(earlier.keys[is_gone], False, earlier.times_us[is_gone]),
+        WithdrawalChange(
+            earlier.keys[is_gone], is_withdrawn=False, times_us=earlier.times_us[is_gone]
+        ),
         WithdrawalChange(current.keys, current.is_withdrawn, current.times_us),
         WithdrawalChange(
             current.keys[is_changed], current.is_withdrawn[is_changed], only_reverses=True
@@ -207,7 +212,10 @@ def _is_saved_model(manifest: Manifest) -> bool:
 def _is_checkpoint_ahead(
     newest: Manifest, engine: Engine, url: str, saves: Collection[int]
 ) -> bool:
-    """Return whether a checkpoint has training that the engine lacks, unless it is a save of an unrelated model."""
+    """Return whether a checkpoint has training that the engine lacks, unless it is a save of an unrelated model.
+
+    saves: The record counts of the store's saves. A checkpoint with one of these counts is taken to be a save.
+    """
     last_seen_records = engine.stored.get(os.path.realpath(url))
     if last_seen_records is not None:
         return last_seen_records != _record_count(newest)
@@ -217,10 +225,12 @@ def _is_checkpoint_ahead(
     stored = load_retired_offsets(open_location(url), newest.positions)
     has_more = any(offset > trained.get(name, 0) for name, offset in stored.items())
     is_related = any(trained.get(name) for name in stored)
-    return has_more and (is_related or _record_count(newest) not in saves)
+    is_unrelated_save = not is_related and _record_count(newest) in saves
+    return has_more and not is_unrelated_save
 
 
 def _warnings(notify: Notify) -> Notify:
+    """Return a callback that passes on all messages except routine ones."""
     return lambda message: None if isinstance(message, RoutineMessage) else notify(message)
 
 

@@ -95,11 +95,12 @@ def plan_warm_start(
             "trained"
         )
 
+    # Find all parts that cannot be copied. Dropping a feature frees its slot and changes the variables that read it,
+    # so repeat until nothing more is dropped. `stored` describes the other model, and `job` the new one.
     stored = manifest.description
     dropped = frozenset(reset)
     resumes = wanted.resume
     while True:
-        # Dropping a feature frees its slot and changes the variables that read it, so repeat.
         fitted = spec.with_stored_model(TrainedModel(stored, tuple(dropped), is_other=not resumes))
         job = describe_model(fitted.shards)
         remaining = transfer_differences(stored, job, dropped, resumes=resumes)
@@ -107,6 +108,7 @@ def plan_warm_start(
             break
         dropped |= remaining.reset_model_parts
 
+    # The report starts from `reset` again, so that it lists the parts that the loop has dropped.
     all_differences = transfer_differences(stored, job, frozenset(reset), resumes=resumes)
     reported = (
         f"starting from checkpoint {manifest.at.epoch} of {where}",
@@ -114,6 +116,8 @@ def plan_warm_start(
         *all_differences.messages(),
     )
 
+    # With init_from.resume, the new model continues the other model's stream, so it must pass the checks of a
+    # resumed job. Only the parts in `renewed` may start empty.
     worker = b""
     if resumes:
         _check_no_waiting_labels(manifest, where)
@@ -181,11 +185,13 @@ def write_warm_start(
         other = replace(other, aligned=True, event_ts_us=0, skips={})
 
     def copied(positions: Positions) -> Positions:
+        """Return the new model's offsets: all of the other model's if it resumes that stream, and otherwise none."""
         return load_retired_offsets(source, positions) if resumes else {}
 
     chains = tuple(replace(chain, positions=copied(chain.positions)) for chain in other.shards)
     manifest = replace(other, shards=chains, positions=copied(other.positions))
 
+    # Copy the weights. If a file is damaged, try again with a manifest that avoids all damaged files found so far.
     damaged = set[str]()
     while True:
         try:
