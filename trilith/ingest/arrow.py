@@ -39,10 +39,12 @@ def split_batch(records: pa.RecordBatch, target_bytes: int) -> Iterator[pa.Recor
     That limit excludes data that even an empty slice keeps, such as a column's dictionary.
     """
     rows = records.num_rows
+    # The rows per slice, if all rows had the average size. The added 1 avoids a division by zero.
     step = max(1, min(rows, rows * target_bytes // (records.nbytes + 1)))
     for begin in range(0, rows, step):
         part = records.slice(begin, step)
-        if 1 < step < rows and _own_bytes(part) > 2 * target_bytes:
+        can_split_further = 1 < step < rows
+        if can_split_further and _own_bytes(part) > 2 * target_bytes:
             yield from split_batch(part, target_bytes)  # its records are larger than the average
         else:
             yield part
@@ -85,7 +87,10 @@ def without_view_types(batch: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def decode_columns(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Decode views and runs, from which Arrow cannot take rows, and dictionaries, which any row keeps whole."""
+    """Convert views, run-end encodings and dictionaries to plain columns.
+
+    Arrow cannot take rows from the first two, and a single row of a dictionary column keeps the whole dictionary.
+    """
     for index, kind in enumerate(batch.schema.types):
         plain = _plain_type(kind)
         if plain != kind:

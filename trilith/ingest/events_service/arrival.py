@@ -44,6 +44,7 @@ def _fill_time_column(column: ArrowArray, now_us: int) -> ArrowArray | None:
     if not missing.any():
         return None
 
+    # Choose a type that holds both the existing values and a time in microseconds.
     now: Any = pa.scalar(now_us, pa.int64())
     if pt.is_timestamp(kind):
         kind = pa.timestamp("us", kind.tz)

@@ -63,6 +63,7 @@ def check_batch(batch: pa.RecordBatch) -> None:
 
 
 def _text_bytes(column: Any) -> int:
+    """Return the decoded size of a column whose encoding can repeat values, or 0 for any other column."""
     kind = column.type
     if pt.is_string_view(kind) or pt.is_binary_view(kind):
         # Each view is 16 bytes and starts with its length.
@@ -78,6 +79,7 @@ def _text_bytes(column: Any) -> int:
 
 
 def _value_lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
+    """Return the size in bytes of each value. A number or a value of the null type counts as 8."""
     kind = values.type
     if pt.is_nested(kind) or pt.is_dictionary(kind) or pt.is_run_end_encoded(kind):
         raise RecordsError(f"arrow: cannot read dictionary- or run-encoded {kind}; decode it first")
@@ -111,8 +113,10 @@ def _declared_bytes(message: Any) -> int:
     # The list of buffers is a 4-byte count, followed by each buffer's 8-byte position and length.
     buffers = _flatbuffer_table(data, batch, _BUFFERS)
     (count,) = struct.unpack_from("<I", data, buffers)
+    first_entry = buffers + 4
+    entries = data[first_entry : first_entry + 16 * count]
     size = 0
-    for position, length in struct.iter_unpack("<qq", data[buffers + 4 : buffers + 4 + 16 * count]):
+    for position, length in struct.iter_unpack("<qq", entries):
         if length >= 8:
             # A compressed buffer starts with its size. -1 means that the buffer is not compressed.
             size += max(struct.unpack_from("<q", body, position)[0], 0)
@@ -128,9 +132,10 @@ def _flatbuffer_field(data: memoryview, table: int, number: int) -> int:
     (back,) = struct.unpack_from("<i", data, table)
     vtable = table - back
     (size,) = struct.unpack_from("<H", data, vtable)
-    if 4 + 2 * number >= size:
+    entry = 4 + 2 * number  # the field's entry follows the two sizes
+    if entry >= size:
         return 0
-    (offset,) = struct.unpack_from("<H", data, vtable + 4 + 2 * number)
+    (offset,) = struct.unpack_from("<H", data, vtable + entry)
     return table + int(offset) if offset else 0
 
 

@@ -1,4 +1,9 @@
-"""The item calls of the events service: updates go to the job's stream, and withdrawals to its coordinator."""
+"""The item calls of the events service: updates go to the job's stream, and withdrawals to its coordinator.
+
+A catalog update is a record that sets an item's attributes. A withdrawn item is not recommended. For each item and
+cause of withdrawal, the change with the latest time wins, so a delayed or repeated change does no harm unless the times
+are equal. An update can also withdraw or restore its item. That takes effect at once, before training reads the update.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +65,9 @@ class JobCatalog:
         # Updates go to the actions if the job joins, or else to its source. None means that it reads no stream here.
         self._stream = next(iter(rules.consumed_streams), None)
         self.coordinator = coordinator
+        # The changes of each request that must be sent to the coordinator again, oldest first.
         self._unsaved: deque[Sequence[WithdrawalChange]] = deque()
+        # The producer names of the recent update calls whose changes the coordinator has saved.
         self._applied: deque[str] = deque(maxlen=_MAX_APPLIED)
 
     @cached_property
@@ -82,6 +89,7 @@ class JobCatalog:
                 "the job does not train on this service's streams; write catalog updates to its source"
             )
 
+        # Training recognizes updates by `rule`, so check that it will recognize these. Some rules accept a marker column.
         rule = self._update_rule
         rows = updates.records
         if rule is not None and rule.reads_marks:
@@ -125,7 +133,10 @@ class JobCatalog:
         return pb.ItemsResponse(items=len(items))
 
     def prepare_append(self, stream: str, records: pa.RecordBatch, now_us: int) -> pa.RecordBatch:
-        """Return the records to append, whose catalog updates are in one order with the item calls."""
+        """Return the records to append, with exact times for catalog updates whose own times are coarse.
+
+        Otherwise an update that has only today's date would count as older than all of today's item calls.
+        """
         if self._examples.features.recommended is None or stream != self._stream:
             return records
         return self._items.refine_times(records, now_us)
@@ -135,7 +146,8 @@ class JobCatalog:
         rule = self._update_rule
         if self._examples.features.recommended is None or rule is None or stream != self._stream:
             return ""
-        return self._apply_ahead_of_training(*self._items.read_appended(records, rule, now_us))
+        changes, warning = self._items.read_appended(records, rule, now_us)
+        return self._apply_ahead_of_training(changes, warning)
 
     def retry_unsaved(self) -> None:
         """Retry the withdrawal changes that the coordinator failed to save. Only one thread may call this."""
@@ -171,7 +183,7 @@ class JobCatalog:
 
 
 def _call_time_us(requested_us: int, now_us: int) -> int:
-    # The time 0 means that the request has none.
+    """Return an item call's own time, or `now_us` if it has none, which is sent as 0. Raises RecordsError."""
     if requested_us and not now_us - _DAY_US <= requested_us <= now_us + MAX_SKEW_US:
         raise RecordsError(f"event_ts_us must be within the last day; it is now {now_us}")
     return requested_us or now_us

@@ -142,6 +142,7 @@ class EventsClient(CloseOnExit):
                     raise RecordsError(failed.details()) from error
                 wait_s = max(retry_delay_s(failed), _RETRY_S)
                 is_final = failed.code() in (*FINAL, grpc.StatusCode.INTERNAL)
+                # Retry only if, after the wait, at least as much time again remains for the attempt.
                 if is_final or self._clock.monotonic_s() + 2 * wait_s >= end_s:
                     why = f"did not confirm the call: {failure_reason(failed)}"
                     raise SinkError(f"the service at {self._address.target} {why}") from error
@@ -200,6 +201,7 @@ class EventsClient(CloseOnExit):
 
 
 def _split_by_size(values: Iterable[AnyStr]) -> Iterator[list[AnyStr]]:
+    """Group values into lists that each end once they reach _REQUEST_BYTES, counting one separator per value."""
     part: list[AnyStr] = []
     size = 0
     for value in values:

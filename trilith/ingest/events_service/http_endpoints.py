@@ -42,12 +42,15 @@ _LONGEST_NAME = 200
 # Any number with this many digits fits into an int64.
 _MOST_DIGITS = 18
 _CLICK = "click"
-_ONCE = {
+# The descriptions of the query parameters of appends, and of item calls.
+_APPEND_PARAMETERS = {
     "producer": "A unique name for the sender. Together with sequence, it makes retries safe.",
     "sequence": "The request's number, starting at 1 and increasing for each producer and stream. A request "
     "whose number is not above the last one has no effect.",
 }
-_CALL_TIME = {"event_ts_us": "The call's time. Retries with the same time take effect only once."}
+_ITEM_PARAMETERS = {
+    "event_ts_us": "The call's time. Retries with the same time take effect only once."
+}
 
 
 class Feedback(Struct, forbid_unknown_fields=True):
@@ -143,6 +146,7 @@ _FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks
 _REPORTS: "msgspec.json.Decoder[_Reports]" = msgspec.json.Decoder(_Reports)
 _WITHDRAW = msgspec.json.Decoder(WithdrawItems)
 _RESTORE = msgspec.json.Decoder(RestoreItems)
+# The path, the type of the request's body and the summary of each item call, by gRPC method.
 _ITEM_ROUTES = {
     "UpdateItems": (
         "/v1/items",
@@ -167,22 +171,22 @@ def build_events_http_service(
     """Build the HTTP endpoints that accept events. Raises SpecError for unusable token files.
 
     `section` is None if the job accepts no events. `actions` names the stream that receives user feedback.
-    `target` is passed to EventsRelay, which forwards the events.
+    `target` is passed to EventsRelay, which forwards the events. `host` and `tls` are those of the HTTP port.
     """
     clock = SystemClock()
     relay = None if section is None else EventsRelay(section, clock, target)
     # The events service enforces each token's rate limit.
-    sources = [replace(token, calls_per_s=None) for token in section.tokens] if section else []
-    barred = None if section is None else _insecure_port_reason(section, host, tls)
+    tokens = [replace(token, calls_per_s=None) for token in section.tokens] if section else []
+    insecure_reason = None if section is None else _insecure_port_reason(section, host, tls)
 
     def forward(call: HttpCall, method: str, build_request: Callable[[], Any]) -> Any:
         """Check that the caller may write, and then call a method of the events service."""
         if relay is None:
             why = "this job does not accept events; add an events section to its job file"
             raise HttpError("NOT_FOUND", why)
-        if barred is not None:
-            raise HttpError("PERMISSION_DENIED", barred)
-        if call.may_be_remote and not sources:
+        if insecure_reason is not None:
+            raise HttpError("PERMISSION_DENIED", insecure_reason)
+        if call.may_be_remote and not tokens:
             why = (
                 "events from a browser or through a proxy could poison the model; add events.tokens"
             )
@@ -192,7 +196,7 @@ def build_events_http_service(
         send = relay.append if method == "Append" else partial(relay.call, method)
         left_s = call.time_remaining()
         # If no tokens are configured, the caller's token is ignored.
-        token = call.token.decode() if sources else ""
+        token = call.token.decode() if tokens else ""
         try:
             return send(request, _TIMEOUT_S if left_s is None else left_s, token)
         except RelayError as error:
@@ -232,7 +236,7 @@ def build_events_http_service(
             ),
             response=Appended,
             request=_Feedbacks,
-            query=_ONCE,
+            query=_APPEND_PARAMETERS,
         ),
         Endpoint(
             verb="POST",
@@ -244,7 +248,7 @@ def build_events_http_service(
             ),
             response=Appended,
             request=_Reports,
-            query=_ONCE,
+            query=_APPEND_PARAMETERS,
         ),
         Endpoint(
             verb="POST",
@@ -254,15 +258,30 @@ def build_events_http_service(
             work=lambda call: append(call, call.parameters["stream"], _records_to_jsonl),
             response=Appended,
             request=_Records,
-            query=_ONCE,
+            query=_APPEND_PARAMETERS,
         ),
         *(
             Endpoint(
-                "POST", path, rpc, text, partial(change_items, rpc), ItemsChanged, body, _CALL_TIME
+                verb="POST",
+                path=path,
+                method=method,
+                summary=summary,
+                work=partial(change_items, method),
+                response=ItemsChanged,
+                request=body_type,
+                query=_ITEM_PARAMETERS,
             )
-            for rpc, (path, body, text) in _ITEM_ROUTES.items()
+            for method, (path, body_type, summary) in _ITEM_ROUTES.items()
         ),
-        Endpoint("POST", "/v1/forget", "Forget", "Delete users.", forget, Forgotten, Forget),
+        Endpoint(
+            verb="POST",
+            path="/v1/forget",
+            method="Forget",
+            summary="Delete users.",
+            work=forget,
+            response=Forgotten,
+            request=Forget,
+        ),
     )
     return HttpService(
         name="events",
@@ -270,7 +289,7 @@ def build_events_http_service(
         threads=_LIMITS.threads,
         max_calls=_LIMITS.max_calls,
         max_message_bytes=_LIMITS.max_message_bytes - _FRAME_BYTES,
-        tokens=TokenChecker(sources, clock) if sources else None,
+        tokens=TokenChecker(tokens, clock) if tokens else None,
         close=(lambda: None) if relay is None else relay.close,
     )
 
@@ -279,7 +298,11 @@ def _insecure_port_reason(section: EventsServiceSection, host: str, tls: Tls | N
     """Return the reason to reject events on this HTTP port, if it is less secure than the events service."""
     if not section.tokens and not is_loopback(host):
         return "other machines can reach this port and could poison the model with events; add events.tokens"
-    if section.tls is not None and (tls is None or section.tls.ca not in (None, tls.ca)):
+    if section.tls is None:
+        return None
+    # The port needs TLS too. If the service checks client certificates, the port must use the same authority.
+    is_as_strict = tls is not None and section.tls.ca in (None, tls.ca)
+    if not is_as_strict:
         return "events.tls is stricter than this port's TLS settings; use the same settings in serve.tls"
     return None
 
@@ -373,9 +396,9 @@ def _split_json_array(array: bytes) -> list[bytes]:
     """Split a JSON array of objects into one JSON document per object. Raises an error for invalid JSON."""
     try:
         _OBJECTS.decode(array)  # stops at the first other value, of which there may be millions
-    except msgspec.ValidationError:
+    except msgspec.ValidationError:  # an element is no object; this error is also a DecodeError
         raise
-    except msgspec.DecodeError:  # maybe NaN
+    except msgspec.DecodeError:  # the array may have NaN, which only parse_json() accepts
         records = msgspec.convert(parse_json(array), list[dict[str, Any]])
         return [json.dumps(record).encode() for record in records]
     return [bytes(element) for element in _ELEMENTS.decode(array)]

@@ -45,13 +45,15 @@ def ignored_field_warning(
     warnings = [*_unknown_fields(records, fields, checked)]
     warnings += _empty_attributes(records, fields, json_lines)
     warnings += _events_without_user(records, fields, checked)
-    if fields.events is not None and fields.events.click is None:  # a feed rejects these records
+    # A recommender gets a warning about unknown event types. A feed, which has a click label, rejects such records.
+    if fields.events is not None and fields.events.click is None:
         unknown = screen_event_types(records, fields.events, checked)
         warnings += (problem.reason for problem in unknown if problem.rows.any())
     return ". Also, ".join(warnings)
 
 
 def _unknown_fields(records: pa.RecordBatch, rules: FieldRules, checked: Bool) -> Iterator[str]:
+    """Yield a warning if records in the mask `checked` have values in fields that the job does not read."""
     unknown = [
         name[:_NAME_CHARS]
         for name in records.schema.names
@@ -78,6 +80,7 @@ def _unknown_fields(records: pa.RecordBatch, rules: FieldRules, checked: Bool) -
 def _events_without_user(
     records: pa.RecordBatch, rules: FieldRules, checked: Bool
 ) -> Iterator[str]:
+    """Yield a warning if a record in the mask `checked` has an event type, but counts as a catalog update."""
     events = rules.events
     if events is None or events.event is None or rules.updates is None:
         return
@@ -93,7 +96,7 @@ def _empty_attributes(
     records: pa.RecordBatch, rules: FieldRules, json_lines: bytes
 ) -> Iterator[str]:
     """Yield a warning if a catalog update seems to try to clear an attribute."""
-    empty = {}
+    empty = {}  # for each attribute, a mask of the records that give it as null or ""
     for name in sorted(rules.attributes.intersection(records.schema.names)):
         rows = missing_mask(records, name)
         nulls = null_mask(records[name])

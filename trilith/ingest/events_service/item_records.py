@@ -76,6 +76,7 @@ class ItemRecords:
             feature for feature in spec.features if feature.attribute_of == spec.recommended
         ]
         features = (self._item, *attributes)
+        # From here on, `spec` has only the item and its attributes. The item comes first.
         spec = spec.restricted_to(features)
         self.column, *self.attributes = spec.columns
         # Matches only catalog updates, including an item without attributes. It is None if the job cannot tell
@@ -90,7 +91,7 @@ class ItemRecords:
             if any(column.name in feature.columns for feature in attributes)
         }
 
-        # Only training runs text encoders.
+        # Leave out the features with dependencies, because only training runs text encoders.
         spec = replace(spec, features=tuple(f for f in features if not f.dependencies))
         self._examples = replace(examples, features=spec)
 
@@ -103,6 +104,7 @@ class ItemRecords:
         except FeatureError as error:
             raise RecordsError(str(error)) from error
 
+        # The indexes of the items that the feature has rejected, or that have no ID.
         invalid = [*rows.rejections, *np.flatnonzero(is_anonymous(fids))]
         if invalid:
             raise RecordsError(
@@ -142,6 +144,7 @@ class ItemRecords:
         rows = self._input_rows(computed)
         if self._examples.availability is not None:
             self._examples.availability.read(rows)  # adds its warnings to rows.notes
+        # The column CLEARED lists the names of the columns that each record clears, separated by tabs.
         if any(cleared):
             batch = batch.append_column(CLEARED, pa.array(map("\t".join, cleared), pa.string()))
         return ItemUpdates(batch, items, rows.notes)
@@ -156,13 +159,14 @@ class ItemRecords:
         cleared = [[name for name in record if _is_empty(record[name])] for record in records]
         for name, inputs in self._computed_inputs.items():
             results = computed[name].to_pylist()
-            for record, result, names in zip(records, results, cleared, strict=True):
+            for record, result, cleared_names in zip(records, results, cleared, strict=True):
                 omitted = inputs.difference(record)
                 if not omitted:
                     if _is_empty(result):
-                        names.append(name)
+                        cleared_names.append(name)
                     continue
 
+                # A record may also omit all inputs, provided that the function then gives no value.
                 is_left_unchanged = omitted == inputs and (_is_empty(result) or result == [])
                 if not is_left_unchanged:
                     raise RecordsError(
@@ -191,6 +195,7 @@ class ItemRecords:
         """
         time = self._examples.event_time
         rule = self._catalog_rule
+        # Only a strftime format can be coarse in this way. Other formats, such as "ms", have no "%".
         if not (rule and isinstance(time, EventTimeSpec) and "%" in time.format):
             return records
         index = records.schema.get_field_index(time.column)
@@ -220,11 +225,15 @@ class ItemRecords:
 
         rule: The stream's test for updates. Unlike `_catalog_rule`, it may also match a feed's outside events.
         """
-        fields = {part for name in self.attributes for part in (name, name.partition(".")[0])}
+        # An attribute such as "a.b" may arrive as the column "a.b", or inside the column "a".
+        attribute_columns = {
+            *self.attributes,
+            *(name.partition(".")[0] for name in self.attributes),
+        }
         mask = rule.matches(records)
         # An outside event can change availability only through an attribute. If the batch has no attribute column,
         # only the catalog updates matter.
-        if self._catalog_rule and fields.isdisjoint(records.schema.names) and mask.any():
+        if self._catalog_rule and attribute_columns.isdisjoint(records.schema.names) and mask.any():
             mask &= self._catalog_rule.matches(records)
         if not mask.any():
             return [], ""
@@ -232,6 +241,7 @@ class ItemRecords:
         try:
             columns = self._select_columns(filter_rows(records, mask))
             bad = self._examples.assemble_updates(columns, np.zeros(mask.sum(), np.int64)).bad_rows
+            # A bad row's number counts only the updates, so map it back to a row of `records`.
             update_rows = np.flatnonzero(mask)
             mask[update_rows[[bad_row.row for bad_row in bad]]] = False
             changes = self.withdrawal_changes(filter_rows(records, mask), now_us)
@@ -277,8 +287,10 @@ class ItemRecords:
             if cleared is not None:
                 is_stated |= cleared[availability.feature.name].astype(np.bool_)
             is_stated[[*rows.rejections]] = False
-            # Training may reject a time in the future, which would keep the item available for good.
-            is_stated &= is_unavailable | (times_us <= now_us + MAX_SKEW_US)
+            # Ignore "available" with a time in the future. Training may reject that record, but its time would win
+            # against later withdrawals, and keep the item available for good.
+            is_in_future = times_us > now_us + MAX_SKEW_US
+            is_stated &= is_unavailable | ~is_in_future
             keys = Cause.UNAVAILABLE.keys(items[is_stated])
             changes.append(WithdrawalChange(keys, is_unavailable[is_stated], times_us[is_stated]))
         return [change for change in changes if len(change.keys)]

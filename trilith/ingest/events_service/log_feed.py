@@ -50,6 +50,9 @@ class ReadCall(Protocol):
 class LogFeed:
     """A receiver of one log's records, which reconnects as needed until close().
 
+    The receiver thread queues records, and another thread calls take(). Both change the shared state only while they
+    hold the condition `changed`. Only the receiver uses `_next_offset`, at which it resumes after a reconnection.
+
     failure: The permanent error that ended the feed, if any.
     """
 
@@ -121,6 +124,7 @@ class LogFeed:
                     backoff_s = _FIRST_PAUSE_S
             except grpc.RpcError as error:
                 call: Any = error
+                # Every call has a deadline, so reaching it is no failure, and the next call starts at once.
                 if self._closed.is_set() or call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                     continue
                 if call.code() in FINAL:

@@ -72,7 +72,9 @@ def dicts_to_batch(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
         if len(names) > MOST_COLUMNS:
             raise RecordsError(f"too many fields ({len(names):,}); the limit is {MOST_COLUMNS:,}")
         cells = len(names) * len(objects)
-        if cells > min(MOST_CELLS, max(_CELLS, _CELLS_A_VALUE * len(members))):
+        sent_values = len(members)  # `members` repeats a name for each record that has it
+        allowed_cells = min(MOST_CELLS, max(_CELLS, _CELLS_A_VALUE * sent_values))
+        if cells > allowed_cells:
             raise RecordsError(
                 f"{len(objects):,} records have {len(names):,} different fields, most of them missing "
                 "in most records; append records with different fields separately"
@@ -97,6 +99,7 @@ def _check_record_count(objects: int) -> None:
 
 def _msgpack_array_length(data: bytes) -> int:
     """Return the declared length of a msgpack array32, or 0 for any other value."""
+    # An array32 starts with the byte 0xdd and a 4-byte length.
     # The shorter array formats hold at most 65,535 elements, which is below the limit on records.
     return int.from_bytes(data[1:5], "big") if data[:1] == b"\xdd" else 0
 

@@ -35,6 +35,7 @@ def to_plain_record(record: Any) -> dict[str, Any]:
 
     plain = {}
     for name, value in record.items():
+        # Most values need no conversion or check. The exact type leaves out subclasses, such as NumPy's.
         kind = type(value)
         is_plain = kind is int or kind is float or (kind is str and value.isascii())
         if is_plain and type(name) is str and name.isascii():

@@ -44,11 +44,13 @@ logger = logging.getLogger(__name__)
 
 # A file in the streams folder with the service's host:port. No stream can have this name.
 ADDRESS_FILE = ".service"
+# The shortest wait between two attempts.
 _AGAIN_S = 0.05
 # The timeout of one attempt. A slower service is hung and may have been replaced.
 _TRY_S = 5.0
 # How long impressions wait for a service, which covers the lease of a lost machine.
 _IMPRESSIONS_S = 90.0
+# The approximate size of one request of append_records().
 _MOST_BYTES = 4 << 20
 # All attempts of these requests get one time from the service's clock, so that they take effect once.
 _ITEM_CALLS = (pb.UpdateItemsRequest, pb.WithdrawItemsRequest, pb.RestoreItemsRequest)
@@ -70,8 +72,10 @@ class RelayError(SinkError):
 def publish_address(section: EventsServiceSection, address: str) -> None:
     """Write the service's address to the streams folder, so that other processes can find it."""
     host, _, port = address.rpartition(":")
-    if host != section.listen.rpartition(":")[0]:
-        # The service listens on all addresses. Other containers cannot resolve this host's name.
+    listen_host = section.listen.rpartition(":")[0]
+    if host != listen_host:
+        # The service listens on all addresses, so `address` has this host's name. Publish the IP address instead,
+        # because other containers cannot resolve that name.
         with suppress(OSError, UnicodeError):
             address = join_host_port(socket.gethostbyname(host_of(address)), int(port))
 
@@ -159,7 +163,11 @@ class EventsRelay:
                 self._connection.channel.close()
 
     def call(self, method: str, request: object, timeout_s: float, token: str | None) -> Any:
-        """Call a method that is safe to retry, and return its response. Raises like append()."""
+        """Call a method that is safe to retry, and return its response. Raises like append().
+
+        While the service is down, this looks up its address again and retries, for up to `timeout_s`. A `token` of
+        None marks a call of the job itself, which uses the job's token and also retries while the service is busy.
+        """
         until_s = self._clock.monotonic_s() + timeout_s
         # An empty update only returns the service's time. Its size is 0, which ends the recursion.
         if isinstance(request, _ITEM_CALLS) and request.ByteSize() and not request.event_ts_us:
@@ -204,13 +212,13 @@ class EventsRelay:
         )
 
     def _find_connection(self) -> _Connection:
+        """Return a connection to the service's current address. If that has changed, close the old connection."""
         section = self._section
         target = self._target or published_address(section.folder) or section.listen
         with self._connect_lock:
             connection = self._connection
-            if connection is None or (
-                connection.address.target != target and not self._closed.is_set()
-            ):
+            has_moved = connection is not None and connection.address.target != target
+            if connection is None or (has_moved and not self._closed.is_set()):
                 address = EventsAddress(
                     target, pick_internal_token(section.tokens), internal_client_tls(section.tls)
                 )

@@ -114,6 +114,7 @@ def _guess_intended_stream(stream: str, records: pa.RecordBatch, rules: StreamRu
     source = rules.source
     if rules.join is not None:
         return rules.join.actions if {REQUEST, ACTION} <= names else None
+    # Records with both a required column, such as a label, and a feature look like examples.
     if source is not None and names & {*source.required} and names & source.features:
         return source.stream
     return None
@@ -140,6 +141,7 @@ def find_unusable_records(
 
 
 def _screen_time_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
+    """Find the numbers in event_ts_us that cannot be microseconds. A column of timestamps has its own unit."""
     if TIME not in records.schema.names or pt.is_temporal(to_simplest_type(records[TIME]).type):
         return
     times_us, is_number = event_times(records, AFTER_ALL)
@@ -149,7 +151,10 @@ def _screen_time_units(records: pa.RecordBatch) -> Iterator[UnusableRecords]:
 
 
 def _catalog_update_mask(records: pa.RecordBatch, rule: UpdateRule | None, unlabeled: Bool) -> Bool:
-    """Return a mask of the catalog updates, which are among the records in the mask `unlabeled`."""
+    """Return a mask of the records that `rule` matches as catalog updates.
+
+    unlabeled: A mask of the records that lack a label or a request ID. It only skips the test if it selects none.
+    """
     if rule is None or not unlabeled.any():
         return np.zeros(records.num_rows, np.bool_)
     return rule.matches(records)
@@ -158,6 +163,7 @@ def _catalog_update_mask(records: pa.RecordBatch, rule: UpdateRule | None, unlab
 def _screen_source_records(
     records: pa.RecordBatch, rules: SourceRules, updates: UpdateRule | None
 ) -> Iterator[UnusableRecords]:
+    """Check records for the job's source: their spelling, event types, required values, features and times."""
     names = records.schema.names
     yield from _screen_typos(records, rules.columns)
     yield from screen_event_types(records, rules.events, np.ones(records.num_rows, np.bool_))
@@ -197,6 +203,7 @@ def screen_event_types(
         elif holder != name:
             return  # only a source can read a member such as "user.id"
 
+    # Read the events as training does. The result is not needed, only the rejections that it adds to `rows`.
     rows = InputRows(records, np.empty(0, np.int64))
     label.extract(rows)
     rejected = [
@@ -215,6 +222,7 @@ def screen_event_types(
 
 
 def _screen_event_times(records: pa.RecordBatch, spec: EventTimeSpec) -> Iterator[UnusableRecords]:
+    """Check the column of the job's event time. A nested one, such as "meta.time", only needs its parent column."""
     everything = np.ones(records.num_rows, np.bool_)
     if spec.column not in records.schema.names:
         if _column_for_field(records, spec.column) is None:
@@ -276,51 +284,54 @@ def _screen_join_fields(
 def _screen_actions(
     records: pa.RecordBatch, rules: JoinRules, now_us: int, updates: UpdateRule | None
 ) -> Iterator[UnusableRecords]:
+    """Check the records for the stream of actions: feedback, catalog updates and outside events."""
     # The actions in events.other_actions are stored without being joined.
     joined = ~action_mask(records, rules.other_actions)
-    missing = missing_mask(records, ACTION)
+    lacks_action = missing_mask(records, ACTION)
     lacks_request = missing_mask(records, REQUEST)
     # A feed's outside event may have its type in the column of the action.
     is_update = _catalog_update_mask(records, updates, lacks_request)
     if rules.events is not None:
-        rest = joined & ~is_update & lacks_request
-        yield from _screen_outside_events(records, rules.events, rest)
+        unrecognized = joined & ~is_update & lacks_request
+        yield from _screen_outside_events(records, rules.events, unrecognized)
 
     # A catalog update needs no request ID, but a valid time.
     yield from _screen_join_fields(
         records, rules, now_us, joined, needs_request=joined & ~is_update
     )
     yield from screen_event_types(records, rules.events, joined & is_update)
-    # From here on, both masks cover only feedback.
-    joined = joined & ~is_update
-    missing = missing & ~is_update
 
+    # The remaining checks apply only to feedback.
+    is_feedback = joined & ~is_update
     yield from _screen_typos(records, (ACTION, VALUE))
-    unknown = joined & ~action_mask(records, {*rules.label_actions, UNUSED, REPORT})
+    is_known = action_mask(records, {*rules.label_actions, UNUSED, REPORT})
     names = ", ".join(sorted(rules.label_actions))
-    yield UnusableRecords(missing, f"{ACTION} is missing; send one of: {names}")
-    action = _format_first_value(records, ACTION, unknown & ~missing)
+    yield UnusableRecords(lacks_action & ~is_update, f"{ACTION} is missing; send one of: {names}")
+
+    has_unknown_action = is_feedback & ~lacks_action & ~is_known
+    action = _format_first_value(records, ACTION, has_unknown_action)
     hint = suggest_name(action, rules.label_actions) if len(rules.label_actions) > 1 else ""
     reason = (
         f"no label in join.labels counts the action {action!r}; send one of: "
         f"{names}{hint}, or add it to events.other_actions to store it without training on it"
     )
-    yield UnusableRecords(unknown & ~missing, reason)
+    yield UnusableRecords(has_unknown_action, reason)
 
     if VALUE in records.schema.names:
         values = parse_numbers(records[VALUE])
-        rows = joined & ~values.missing_mask & ~np.isfinite(values.values)
+        rows = is_feedback & ~values.missing_mask & ~np.isfinite(values.values)
         yield UnusableRecords(
             rows, f"{VALUE} {_format_first_value(records, VALUE, rows)} is not a finite number"
         )
 
-    reports = joined & action_mask(records, {REPORT} - rules.label_actions)
+    # The action REPORT lists the items that were shown, unless a label counts an action of that name.
+    reports = is_feedback & action_mask(records, {REPORT} - rules.label_actions)
     if reports.any():
         has_lists = ITEMS in records.schema.names and is_list(records[ITEMS].type)
         reason = f"the action {REPORT} needs {ITEMS}, a list of the shown items in display order"
         yield UnusableRecords(reports & (missing_mask(records, ITEMS) | (not has_lists)), reason)
     if rules.item is not None:
-        yield from _screen_missing_items(records, rules, joined & ~reports)
+        yield from _screen_missing_items(records, rules, is_feedback & ~reports)
 
 
 def _screen_outside_events(
@@ -334,6 +345,7 @@ def _screen_outside_events(
     lacks_item = missing_mask(records, events.column)
     otherwise = f"Feedback on a recommendation needs its {REQUEST} instead"
 
+    # A record with an action but no user looks like feedback, and the check of request IDs reports it.
     reason = f"an event or catalog update needs {events.column!r}; found the fields {_format_field_names(records)}"
     yield UnusableRecords(among & lacks_item & (has_user | ~has_action), f"{reason}. {otherwise}")
 
@@ -356,6 +368,7 @@ def suggest_name(name: str, known: Collection[str]) -> str:
 def _screen_missing_items(
     records: pa.RecordBatch, rules: JoinRules, joined: Bool
 ) -> Iterator[UnusableRecords]:
+    """Check that the feedback in the mask `joined` has an item, which must be a number if items are positions."""
     missing = missing_mask(records, ITEM)
     if missing.any():
         reason = f"{ITEM} is missing; only the action {UNUSED} may omit it"
@@ -393,6 +406,7 @@ def _column_for_field(records: pa.RecordBatch, name: str) -> str | None:
 
 
 def missing_mask(records: pa.RecordBatch, name: str) -> Bool:
+    """Return a mask of the records in which a field is absent, null or "". For "user.id", this may test "user"."""
     holder = _column_for_field(records, name)
     if holder is None:
         return np.ones(records.num_rows, np.bool_)
@@ -404,6 +418,7 @@ def missing_mask(records: pa.RecordBatch, name: str) -> Bool:
 
 
 def action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
+    """Return a mask of the records whose action is one of `actions`."""
     if not actions or ACTION not in records.schema.names or pt.is_nested(records[ACTION].type):
         return np.zeros(records.num_rows, np.bool_)
     names: Any = as_strings(records[ACTION])[0]

@@ -33,6 +33,7 @@ logger = logging.getLogger(__name__)
 # Each of the service's warnings is logged once, up to this many.
 _MOST_WARNINGS = 100
 
+# gRPC's error for an oversized message contains this text. A retry of that message cannot succeed.
 _TOO_LARGE = "larger than max"
 # The timeout of one attempt. A slower server is presumed gone, and a new connection may work.
 _ATTEMPT_S = 10.0
@@ -72,6 +73,9 @@ class Sender:
 
     Each request has the producer's next sequence number, and keeps it on retries. An abandoned request may or
     may not have been stored, so the next request uses a new producer.
+
+    `_changed` guards the queue, the counts and `_failure_reason`. Only the sender's thread uses `_producer`,
+    `_sequence` and `_warnings`. An item of the queue is a single record, as a dict, or a record batch.
     """
 
     def __init__(
@@ -185,6 +189,7 @@ class Sender:
                 self._failure_reason = why or self._failure_reason
                 self._changed.notify_all()
 
+            # After single records, let more of them gather, unless a flush or a full queue cuts the wait short.
             if is_drained and items and isinstance(items[0], dict):
                 self._is_urgent.wait(min(len(items) * _GATHER_PER_RECORD_S, _LONGEST_GATHER_S))
 
@@ -202,7 +207,7 @@ class Sender:
         return items
 
     def _send_items(self, items: Sequence[Item]) -> tuple[int, str]:
-        """Send the items, and return how many records were lost, and why."""
+        """Send the items, which are all dicts or all batches. Return how many records were lost, and why."""
         if not items:
             return 0, ""
         batches = [item for item in items if isinstance(item, pa.RecordBatch)]
@@ -220,8 +225,8 @@ class Sender:
         for part in split_batch(records, _MOST_BYTES):
             outcome = self._send_append_request(part)
             if isinstance(outcome, pb.AppendResponse):
-                if outcome.skipped:
-                    lost = lost + outcome.skipped
+                if outcome.skipped:  # the service has dropped these records as unusable
+                    lost += outcome.skipped
                     why = outcome.warning
                 elif outcome.warning not in self._warnings and len(self._warnings) < _MOST_WARNINGS:
                     self._warnings.add(outcome.warning)
@@ -230,16 +235,18 @@ class Sender:
 
             self._producer = self._new_id()
             self._sequence = 0
-            if outcome.is_rejection and len(batches) > 1 and part.num_rows == records.num_rows:
-                # Each batch may be accepted on its own.
+            is_only_part = part.num_rows == records.num_rows
+            if outcome.is_rejection and is_only_part and len(batches) > 1:
+                # None of the records were stored, and each batch may be accepted on its own.
                 results = [self._send_items([batch]) for batch in batches]
                 # max() picks a non-empty reason, if there is one.
-                return sum(count for count, _ in results), max(why for _, why in results)
-            lost = lost + part.num_rows
+                return sum(count for count, _ in results), max(reason for _, reason in results)
+            lost += part.num_rows
             why = outcome.reason
         return lost, why
 
     def _send_append_request(self, records: pa.RecordBatch) -> pb.AppendResponse | _Failure:
+        """Send one request, and retry it with the same sequence number until it succeeds or is abandoned."""
         self._sequence += 1
         request = pb.AppendRequest(
             stream=self._stream,
@@ -250,7 +257,8 @@ class Sender:
             on_unusable=pb.AppendRequest.SKIP,
         )
 
-        stopwatch = Stopwatch(self._clock, _ATTEMPT_S + _LONGEST_PAUSE_S)
+        # A gap between two readings counts as at most `longest_s`, so a pause of this process causes no timeout.
+        stopwatch = Stopwatch(self._clock, longest_s=_ATTEMPT_S + _LONGEST_PAUSE_S)
         backoff_s = _FIRST_PAUSE_S
         last_reason = None
         is_first = True
@@ -263,9 +271,8 @@ class Sender:
                 call: Any = error
                 reason = failure_reason(call)
                 if last_reason is not None and call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                    reason = (
-                        last_reason  # the last attempt may have been too short to find the cause
-                    )
+                    # Keep the earlier reason, because this attempt may have been too short to find the cause.
+                    reason = last_reason
                 last_reason = reason
                 if call.code() in FINAL or _TOO_LARGE in reason:
                     # If this was a retry, an earlier attempt may have stored the records.

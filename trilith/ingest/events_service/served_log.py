@@ -1,4 +1,8 @@
-"""A source that reads an event log stream over gRPC from an events service, instead of from local files."""
+"""A source that reads an event log stream over gRPC from an events service, instead of from local files.
+
+A stream has one or more logs, each with a unique `identity`. A partition is one log from its offset `first` on, and
+the partition's name encodes both. Offset n of the partition is therefore offset `first + n` of the log.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ class ServedLogSource(EventLogSource):
         self._away_s = away_s
 
         self._stub: Any = pb_grpc.EventsStub(address.open_channel())
-        self._is_reported = False
+        self._is_reported = False  # whether the current failure to list the logs was logged
         # Guards `_feeds`, the open streaming reads, and is notified whenever one of them receives data.
         self._changed = threading.Condition()
         self._feeds: set[LogFeed] = set()
@@ -74,7 +78,7 @@ class ServedLogSource(EventLogSource):
         """Return one partition per log of the stream, or the known partitions if the service is down."""
         if self.is_live:
             try:
-                self._discover_logs(0.0)
+                self._discover_logs(away_s=0.0)
             except SourceError as error:
                 if not self._is_reported:
                     logger.warning("%s", error)
@@ -138,6 +142,7 @@ class ServedLogSource(EventLogSource):
                 if received:
                     continue
 
+                # There are no records now. The feed has failed, is at the end of the log, or has timed out.
                 if feed.failure is not None:
                     raise SourceError(partition, begin, feed.failure)
                 if follow:

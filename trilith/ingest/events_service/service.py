@@ -100,7 +100,7 @@ class EventsService(pb_grpc.EventsServicer):
 
         self._most_bytes = most_bytes
         self._lock = threading.Lock()
-        self._bytes = 0
+        self._bytes = 0  # the size of the requests in flight, guarded by `_lock`
         self._reader_permits = threading.BoundedSemaphore(most_readers)
         self._deletion_permits = threading.BoundedSemaphore(_MOST_DELETIONS)
         self._is_ending = threading.Event()
@@ -185,7 +185,10 @@ class EventsService(pb_grpc.EventsServicer):
     def _request_scope(
         self, context: grpc.ServicerContext, *, appends: bool = False
     ) -> Iterator[bool]:
-        """Turn errors into statuses, and yield whether the caller's token is limited to feedback."""
+        """Turn errors into statuses, and yield whether the caller's token is limited to feedback.
+
+        A limited token is rejected unless the call `appends`. abort_call() raises an exception, and so never returns.
+        """
         token = bearer_token(context.invocation_metadata())
         is_limited = self.tokens is not None and self.tokens.is_feedback_only(token)
         if is_limited and not appends:
@@ -218,6 +221,7 @@ class EventsService(pb_grpc.EventsServicer):
         return self._catalog
 
     def _append(self, request: pb.AppendRequest, *, is_limited: bool) -> pb.AppendResponse:
+        """Decode, validate and store a request's records. If `is_limited`, they must all be feedback."""
         now_us = self._clock.now_us()
         records = read_records(request, now_us)
         rules = self._rules
@@ -246,8 +250,9 @@ class EventsService(pb_grpc.EventsServicer):
             records = self._catalog.prepare_append(request.stream, records, now_us)
 
         log = self._streams.stream(request.stream)
-        response.is_repeated = not log.append(records, request.producer, request.sequence)
-        if self._catalog is not None and records.num_rows and not response.is_repeated:
+        is_new = log.append(records, request.producer, request.sequence)
+        response.is_repeated = not is_new
+        if self._catalog is not None and records.num_rows and is_new:
             warning = self._catalog.observe_append(request.stream, records, now_us)
             response.warning = "; ".join(filter(None, [response.warning, warning]))
         return response
