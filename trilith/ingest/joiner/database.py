@@ -36,7 +36,8 @@ class Database:
         self._is_temporary = is_temporary
         self._folder = file.parent
         self._transactions = 0
-        # A transaction of a temporary file reads from hundreds of places.
+        # The number of transactions after which the pages that were read are released. A temporary file releases them
+        # every time, because one of its transactions reads from hundreds of places.
         self._remap_every = 1 if is_temporary else 128
         size = _FIRST_MAP_BYTES // (64 if is_temporary else 1)
 
@@ -111,7 +112,7 @@ def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
     if not cursor.set_range(first):
         return []
 
-    block = 0
+    prefetched_block = 0
     keys: list[bytes] = []
     for key in cursor.iternext(keys=True, values=False):
         copied = bytes(key)
@@ -120,9 +121,9 @@ def keys_between(transaction: Any, first: bytes, last: bytes) -> list[bytes]:
         # Only a temporary file returns memoryviews. They point into the memory map, so a key's address locates its
         # page.
         if len(keys) % _PREFETCH_EVERY == 0 and isinstance(key, memoryview):
-            before = block
             block = pa.py_buffer(key).address // _BLOCK_BYTES * _BLOCK_BYTES
-            if block != before:
+            if block != prefetched_block:
                 prefetch_pages(block, _BLOCK_BYTES)
+                prefetched_block = block
         keys.append(copied)
     return keys

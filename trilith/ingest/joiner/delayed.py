@@ -1,6 +1,7 @@
 """The join of a labeled log with itself: its records again, in the order in which their labels arrived.
 
 A record already holds its label, so no keys are matched. It only waits in the joiner's segments (docs/design/joiner.md#replay).
+A segment is a numbered group of stored records, and a record's place is its row in that group.
 """
 
 from __future__ import annotations
@@ -54,6 +55,7 @@ class _SortedRun(NamedTuple):
 
     next_us: The earliest arrival time of a label, which is known_us[0].
     first_offset: The source offset of the chunk's first record, even after that record has left the run.
+    known_us, ties: Each record's arrival time of its label, and its sort key among equal times.
     places: Each record's row in the segment.
     """
 
@@ -79,7 +81,9 @@ class WaitingRecords:
         from trilith.ingest.joiner.segments import Segments
 
         self._segments = Segments(self._load_segment)
-        self._runs: list[_SortedRun] = []
+        self._runs: list[
+            _SortedRun
+        ] = []  # a heap, with the run whose next label arrives first on top
         self._resources = ExitStack()
         self._folder: Path | None = None
         # The first segment that is not on disk.
@@ -118,10 +122,9 @@ class WaitingRecords:
         if due:
             ties = np.concatenate([run.ties for run in due])
             known_us = np.concatenate([run.known_us for run in due])
-            order = np.lexsort((ties, known_us))
-            segments = np.repeat([run.segment for run in due], [len(run.places) for run in due])[
-                order
-            ]
+            order = np.lexsort((ties, known_us))  # by arrival time, and then by `ties`
+            run_lengths = [len(run.places) for run in due]
+            segments = np.repeat([run.segment for run in due], run_lengths)[order]
             places = np.concatenate([run.places for run in due])[order]
 
             for begin in range(0, len(order), DEFAULT_CHUNK_ROWS):
@@ -129,13 +132,15 @@ class WaitingRecords:
                 rows = self._segments.take(segments[part], places[part])
                 self._segments.release(segments[part])
                 oldest_offsets = np.full(rows.num_rows, oldest)
-                if until_us == NONE_LEFT and part.stop >= len(order):
+                is_last_part = part.stop >= len(order)
+                if until_us == NONE_LEFT and is_last_part:
                     oldest_offsets[-1] = NONE_LEFT
                 yield rows.append_column(OLDEST, arrow_array(oldest_offsets))
                 self._spill_to_disk(memory_bytes)
         self._spill_to_disk(memory_bytes)
 
     def _take_due(self, until_us: int) -> Iterator[_SortedRun]:
+        """Yield the part of each run that is due by `until_us`, and keep the rest in the heap."""
         while self._runs and self._runs[0].next_us <= until_us:
             run = heapq.heappop(self._runs)
             count = int(np.searchsorted(run.known_us, until_us, "right"))
@@ -144,6 +149,7 @@ class WaitingRecords:
                 heapq.heappush(self._runs, run.slice(slice(count, None)))
 
     def _spill_to_disk(self, memory_bytes: int) -> None:
+        """Delete the files of finished segments. If memory is over the limit, save all full segments and evict some."""
         for number in self._segments.take_released_segments():
             if number < self._first_unsaved:
                 self._segment_path(number).unlink(missing_ok=True)

@@ -38,12 +38,14 @@ if TYPE_CHECKING:
 
 # The `shown_us` of a key whose impression has not arrived.
 NOT_SHOWN = int(np.iinfo(np.int64).min)
+# The phases of an entry, which JoinEntries describes.
 WAITING = 0
 WRITTEN = 1
 ENDED = 2
 # The phase of a parked row that holds an action of the entry with its key. Such a row has the action's label in
 # `places`, its event time in `shown_us`, and the bits of its value in `serial`.
 _ACTION = 3
+# A parked row has one field for each public array of JoinEntries, with the same name.
 _FIELDS = ROW.names or ()
 # The initial size of the arrays, and the approximate number of due entries to recall or yield at a time.
 _FEWEST = 1 << 14
@@ -86,7 +88,9 @@ class JoinEntries:
         self._limit = min(max(memory_bytes // _ENTRY_BYTES, _LOWEST_LIMIT), _HIGHEST_LIMIT)
         # The number of entries at which space is reclaimed. Only recalling due entries can exceed it.
         self._size = _FEWEST
-        self.used = self._created = 0
+        # The number of entries in the arrays, including finished ones, and the next serial number.
+        self.used = 0
+        self._created = 0
 
         self.serial: I64 = np.empty(_FEWEST, np.int64)
         self.low: U64 = np.empty(_FEWEST, np.uint64)
@@ -99,16 +103,17 @@ class JoinEntries:
         self.tallied: U32 = np.empty(_FEWEST, np.uint32)
         self.phase: U8 = np.empty(_FEWEST, np.uint8)
 
-        # The head of each entry's list of actions, the hash index of the keys, and for each block of entries a
-        # lower bound on their due times.
-        # In the first two arrays, -1 means an empty list or a free slot.
+        # The index in `_actions` of the head of each entry's list of actions, or -1 if it has none.
         self._heads: I32 = np.empty(_FEWEST, np.int32)
+        # The hash index of the keys. A slot holds an entry's number, or -1 if it is free.
         self._slots: I32 = np.full(2 * _FEWEST, -1, np.int32)
+        # For each block of entries, a lower bound on their due times.
         self._bounds_us: I64 = np.full(_block_count(_FEWEST), NEVER, np.int64)
         self._actions = _Actions()
 
     @property
     def actions(self) -> int:
+        """The number of actions in memory."""
         return self._actions.used
 
     @property
@@ -129,8 +134,10 @@ class JoinEntries:
         return self._find_in_memory(keys)
 
     def _find_in_memory(self, keys: U64) -> I32:
+        """Like find_or_create(), but ignore parked entries. The arrays must have space for the new keys."""
         entries = np.empty(len(keys), np.int32)
         begin = self.used
+        # The kernel fills `entries`, numbers new keys from `begin` in order, and returns the new number of entries.
         self.used = int(ensure_entries(self._slots, self.low, self.high, begin, keys, entries))
 
         new = slice(begin, self.used)
@@ -148,18 +155,22 @@ class JoinEntries:
         return entries[np.unique(self.serial[entries], return_index=True)[1]]
 
     def new_impression_indices(self, entries: I32) -> I64:
-        """Return the index of the first occurrence of each entry that has no impression yet."""
-        new = np.flatnonzero(self.shown_us[entries] == NOT_SHOWN)
-        new_entries = entries[new]
-        places = self.places  # free for use as scratch space, as these entries have no impression
-        # With repeated indices, NumPy keeps the last value assigned.
-        places[new_entries[::-1]] = new[::-1]
-        first: I64 = new[places[new_entries] == new]
+        """Return the index of the first occurrence of each entry that has no impression yet.
+
+        For example, the entries [7, 4, 7, 9] give [0, 3] if only entry 4 has an impression.
+        """
+        indices = np.flatnonzero(self.shown_us[entries] == NOT_SHOWN)
+        new_entries = entries[indices]
+        first_index = self.places  # free as scratch space, because these entries have no impression
+        # With repeated indices, NumPy keeps the last value assigned. In reverse, that is the first occurrence.
+        first_index[new_entries[::-1]] = indices[::-1]
+        first: I64 = indices[first_index[new_entries] == indices]
         return first
 
     def restore(self, rows: np.ndarray) -> I32:
         """Add saved impressions, an array of ROW, to the entries of their actions. Return the entries."""
-        # A key that was reused after its impression had ended belongs to the unfinished impression.
+        # A key that was reused after its impression had ended belongs to the unfinished impression. So sort
+        # the ended ones last, because only the first row of each key is kept.
         rows = rows.take(np.argsort(rows["phase"] == ENDED, kind="stable"))
         entries = self.find_or_create(np.stack([rows["low"], rows["high"]], axis=1))
         first = self.new_impression_indices(entries)
@@ -183,6 +194,7 @@ class JoinEntries:
 
     def due_cutoff_us(self, until_us: int, most: int) -> int:
         """Return the latest time, up to `until_us`, at which no more than about `most` entries are due."""
+        # Recalled entries may lower the cutoff, so repeat until no parked entry can be due by then.
         while True:
             until_us = self._in_memory_horizon_us(until_us, most)
             if not self._load_due_from_disk(until_us):
@@ -193,11 +205,15 @@ class JoinEntries:
         # The earliest few blocks give a bound that rules out most other blocks.
         # The second pass (None) then examines all remaining blocks. If a pass finds more than `most` entries, it
         # lowers `until_us` to at most the due time of the first entry beyond `most`.
-        for count in (2 + (most >> BLOCK_BITS), None):
+        block_size = 1 << BLOCK_BITS
+        # Full blocks of this number hold more than `most` entries, with at least one block to spare.
+        enough_blocks = 2 + most // block_size
+        for most_blocks in (enough_blocks, None):
             blocks = np.flatnonzero(self._bounds_us <= until_us)
-            starts = blocks[np.argsort(self._bounds_us[blocks])[:count], None] << BLOCK_BITS
-            if len(starts) << BLOCK_BITS > most:
-                entries = starts + np.arange(1 << BLOCK_BITS)
+            earliest = blocks[np.argsort(self._bounds_us[blocks])[:most_blocks]]
+            if len(earliest) * block_size > most:
+                # The entries of these blocks, as [blocks, block_size].
+                entries = earliest[:, None] * block_size + np.arange(block_size)
                 due_us = self.due_us[entries[entries < self.used]]
                 if len(due_us) > most:
                     until_us = min(until_us, int(np.partition(due_us, most)[most]))
@@ -215,7 +231,7 @@ class JoinEntries:
         """Yield the result of take_due() in parts of bounded size. Each part may renumber the entries."""
         reach_us = None
         while reach_us != until_us:
-            self.reserve(0)
+            self.reserve(0)  # reclaims space if the recalled entries have overfilled the table
             reach_us = self.due_cutoff_us(until_us, _FEWEST)
             yield self.take_due(reach_us)
 
@@ -233,7 +249,11 @@ class JoinEntries:
     def select_actions(
         self, entries: I32, windows_us: I64, early_us: Int, keeps: U8
     ) -> ChosenActions:
-        """Select the user action that determines each label. Every entry must have an impression."""
+        """Select the user action that determines each label. Every entry must have an impression.
+
+        windows_us, keeps: For each label, its window and its rule for choosing among several actions.
+        early_us: An action up to this long before its impression counts as immediate.
+        """
         shape = (len(entries), len(windows_us))
         chosen = ChosenActions(np.empty(shape, np.float64), np.empty(shape, np.int64))
         actions = self._actions
@@ -254,6 +274,7 @@ class JoinEntries:
         return chosen
 
     def _load_due_from_disk(self, until_us: int) -> bool:
+        """Recall some parked entries that may be due by `until_us`. Return False if there are no more."""
         rows = self._parked.take_due(until_us, _FEWEST) if self._parked else None
         if rows is not None:
             self._load_spilled_rows(rows)
@@ -269,11 +290,16 @@ class JoinEntries:
 
         entries = self._find_in_memory(np.stack([rows["low"], rows["high"]], axis=1))
         # Each entry precedes its actions, so the new entries are in the order of their rows.
+        recalled = slice(self.used - len(entry_rows), self.used)
         for name in _FIELDS:
-            getattr(self, name)[self.used - len(entry_rows) : self.used] = entry_rows[name]
+            getattr(self, name)[recalled] = entry_rows[name]
         self.set_due(entries[~is_action], entry_rows["due_us"].copy())
-        values = action_rows["serial"].view(np.float64)
-        self.add_actions(entries[is_action], action_rows["places"], values, action_rows["shown_us"])
+        self.add_actions(
+            entries[is_action],
+            labels=action_rows["places"],
+            values=action_rows["serial"].view(np.float64),
+            times_us=action_rows["shown_us"],
+        )
 
     def _spill_to_disk(self, parked: ParkedRows, entries: I32) -> None:
         """Move entries and their actions to disk. Their places in memory count as finished."""
@@ -303,16 +329,18 @@ class JoinEntries:
     def _ensure_capacity(self, wanted: int) -> None:
         """Drop finished joins from the table. If that frees too little space, grow it or park entries."""
         live = np.flatnonzero(self.phase[: self.used] != ENDED).astype(np.int32)
-        if self._parked and 3 * (len(live) + wanted) > 2 * self._limit:
-            # The newest entries stay, because most actions follow their impression closely.
+        if self._parked and _is_crowded(len(live) + wanted, self._limit):
+            # The newest entries stay, up to a quarter of the limit, because most actions follow their impression
+            # closely.
             older = live[: -self._limit // 4]
             for begin in range(0, len(older), _PARKED_AT_ONCE):
                 self._spill_to_disk(self._parked, older[begin : begin + _PARKED_AT_ONCE])
             live = live[self.phase[live] != ENDED]
             self._size = self._limit
 
-        # Leave a third of the space free, which amortizes the renumbering.
-        while 3 * (len(live) + wanted) > 2 * self._size:
+        # Grow by half at a time. A step that would pass the limit stops at it, and the table grows beyond the limit
+        # only if it is still crowded then.
+        while _is_crowded(len(live) + wanted, self._size):
             larger = self._size + self._size // 2
             is_limited = self._parked and self._size < self._limit < larger
             self._size = self._limit if is_limited else larger
@@ -329,6 +357,7 @@ class JoinEntries:
         self._heads = np.full(size, -1, np.int32)
         self.used = len(live)
 
+        # Rebuild the hash index. Its size is a power of two, and `wanted` entries fill at most two thirds of it.
         n_slots = len(self._slots)
         while n_slots < 3 * wanted // 2:
             n_slots *= 2
@@ -359,6 +388,7 @@ class _Actions:
         self.times_us: I64 = np.empty(_FEWEST, np.int64)
 
     def add(self, owners: I32, labels: U8, values: F64, times_us: I64) -> int:
+        """Append actions, and return the index of the first. The caller must link them into their lists."""
         begin = self.used
         self.used = self.used + len(owners)
         if self.used > len(self.owners):
@@ -383,7 +413,13 @@ class _Actions:
             setattr(self, name, _compact_array(getattr(self, name), kept, size))
 
 
+def _is_crowded(entries: int, size: int) -> bool:
+    """Return whether less than a third of a table is free. That much free space amortizes the renumbering."""
+    return 3 * entries > 2 * size
+
+
 def _compact_array(values: npt.NDArray[Any], kept: Any, size: int) -> npt.NDArray[Any]:
+    """Return an array of `size` that starts with values[kept]. The rest is uninitialized."""
     chosen = values[kept]
     resized = np.empty(size, values.dtype)
     resized[: len(chosen)] = chosen

@@ -43,7 +43,11 @@ def build_examples(
     *,
     corrects: bool,
 ) -> pa.RecordBatch:
-    """Add label columns to impressions. Labels are null where `reported`, bool[n, k], is False."""
+    """Add label columns to impressions. Labels are null where `reported`, bool[n, k], is False.
+
+    A label that keeps "occurred" is 1 or 0. Any other has its action's value, and without an action, 0 or null.
+    corrects: Whether these examples correct earlier examples of the same impressions.
+    """
     rows = impressions
     columns: dict[str, Column] = dict(zip(rows.schema.names, rows.columns, strict=True))
     for number, label in enumerate(spec.labels):
@@ -123,7 +127,7 @@ def merge_by_due_time(parts: Sequence[DueExamples]) -> pa.RecordBatch | None:
     # copy. So group the batches whose times overlap, and sort each group by itself.
     firsts_us = [int(part.at_us.min()) for part in parts]
     groups: list[list[int]] = []
-    last_us = 0
+    last_us = 0  # the latest time in the current group
     for index in sorted(range(len(parts)), key=firsts_us.__getitem__):
         if not groups or firsts_us[index] > last_us:
             groups.append([])
@@ -131,6 +135,7 @@ def merge_by_due_time(parts: Sequence[DueExamples]) -> pa.RecordBatch | None:
         groups[-1].append(index)
         last_us = max(last_us, int(parts[index].at_us.max()))
 
+    # Within a group, restore the order of `parts`, which breaks ties between equal times.
     return concat_batches(
         [_concat_and_sort([parts[index] for index in sorted(group)]) for group in groups]
     )

@@ -52,7 +52,11 @@ class StreamChunk(NamedTuple):
 
 
 class _Poll(NamedTuple):
-    """A partition's poll result. `taken_us` is the latest event time read from any partition when the poll began."""
+    """A partition's poll result.
+
+    responded_s: The monotonic time at which the result arrived.
+    taken_us: The latest event time read from any partition when the poll began.
+    """
 
     chunk: EventChunk
     responded_s: float
@@ -78,7 +82,9 @@ class _Pause:
 class _Partition:
     """The read state of one partition.
 
-    newest_us: The latest trusted event time read from this partition.
+    chunks: The queue that the partition's polling thread fills. That thread uses none of the other fields.
+    responded_s: The monotonic time of the last poll result that was processed.
+    newest_us: The latest trusted event time read from this partition. `recent` tells which times are outliers.
     vouched_us: The latest event time read from any partition before this partition's last empty poll. While this
         partition is idle, it counts as read up to that time.
     next: The chunk that was polled but not returned yet, if any.
@@ -111,6 +117,7 @@ class _Partition:
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
     def record_response(self, response: _Poll) -> None:
+        """Update the partition's pauses and idle time from a poll result, and keep its records in `next`."""
         passed_s = response.responded_s - self.responded_s
         self.responded_s = response.responded_s
         self.listened_s += min(passed_s, _MOMENT_S)
@@ -128,6 +135,7 @@ class _Partition:
             self.next = response.chunk
             self.quiet_from_s = None
 
+        # A pause ends _AGAIN_S after its backlog has been read.
         for pause in self.pauses:
             has_read_backlog = response.chunk.is_idle_marker or self.newest_us >= pause.past_us
             if pause.until_s is None and has_read_backlog:
@@ -149,6 +157,10 @@ class JoinInputs:
     - If all partitions are idle, the watermark advances with the wall clock.
     - If a partition stopped responding for a while, the watermark lags by the length of that pause, until the
       delayed records have had time to arrive.
+
+    The caller's thread owns all state, with two exceptions. The polling threads read `newest_us`, which only grows, so
+    a stale value only holds the watermark back. Each of them also adds and removes its own partition in `_caught_up`,
+    which only decides whether take() waits for that partition.
     """
 
     def __init__(
@@ -259,9 +271,8 @@ class JoinInputs:
         for partition in by_age:
             if partition.next is None and (partition.stream, partition.name) not in self._caught_up:
                 # This partition is furthest behind and may have more records, so try it before the others.
-                self._process_next_poll(
-                    partition, _TIMEOUT_S if partition.quiet_from_s is None else 0.0
-                )
+                is_idle = partition.quiet_from_s is not None
+                self._process_next_poll(partition, timeout_s=0.0 if is_idle else _TIMEOUT_S)
             if partition.next is not None:
                 return self._consume_chunk(partition, partition.next)
         return None
@@ -284,10 +295,11 @@ class JoinInputs:
                 if (stream, name) not in self._partitions:
                     begin = self._positions[stream].setdefault(name, 0)
                     chunks = Prefetcher(self._poll_partition(stream, name, begin), _DEPTH)
+                    # The time for which the joiner was down counts as a pause of each partition.
                     away_us = self._away_us
                     pauses = [_Pause(away_us, self.newest_us + away_us)] if away_us else []
                     self._partitions[stream, name] = _Partition(
-                        stream, name, chunks, self._polled_at_s, pauses
+                        stream, name, chunks, responded_s=self._polled_at_s, pauses=pauses
                     )
 
     def _process_next_poll(self, partition: _Partition, timeout_s: float) -> bool:
@@ -306,6 +318,7 @@ class JoinInputs:
         return True
 
     def _consume_chunk(self, partition: _Partition, chunk: EventChunk) -> StreamChunk:
+        """Advance a partition's offset and event time past its chunk. Return the records that this joiner owns."""
         partition.next = None
         if chunk.written_us is not None:
             # Check event times against the time of the append, so that validity does not depend on when they are read.
@@ -324,6 +337,11 @@ class JoinInputs:
         return StreamChunk(partition.stream, owned)
 
     def _poll_partition(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
+        """Yield a partition's poll results from the offset `begin`. This runs in the partition's own thread.
+
+        A silent chunk means that the source did not respond. It is not yielded, so that the partition counts as
+        paused instead of idle.
+        """
         source = self._sources[stream]
         taken_us = self.newest_us
         # The number of empty polls in a row. It starts at 1, because only an empty poll after records leads to a
@@ -341,7 +359,8 @@ class JoinInputs:
                 self._has_responded.set()
 
             if chunk.is_idle_marker:
-                if self._rest_s and not quiet_polls:
+                has_just_caught_up = quiet_polls == 0
+                if self._rest_s and has_just_caught_up:
                     self._closed.wait(self._rest_s)
                 else:
                     source.wait(_WAIT_S if quiet_polls < _IDLE_POLLS else _IDLE_WAIT_S)

@@ -26,6 +26,14 @@ in ascending order:
 An orphan is an entry with actions but no impression, so its `shown_us` is NOT_SHOWN. It is WAITING for
 JoinSpec.remember_us. Its actions are then counted as unmatched, and it is WRITTEN until its impression would be too
 late.
+
+JoinSpec gives these times after an impression, in ascending order:
+
+    write_delay_us                 The example is written.
+    close_delay_us                 The label windows have closed, and all corrections and deferred labels are written.
+    keep_delay_us                  The entry ends. This is close_delay_us + late_us, and in between, actions only
+                                   update statistics.
+    keep_delay_us + remember_us    The key is forgotten.
 """
 
 from __future__ import annotations
@@ -80,11 +88,12 @@ MOST_EXAMPLES = 1 << 14
 _MOST_EXAMPLE_BYTES = 32 << 20
 _ASSUMED_ROW_BYTES = 32 << 10
 _NO_ENTRIES: I32 = np.empty(0, np.int32)
-_VOID = (
+# Warnings about actions that have a value although their label is binary. Format them with the label.
+_NOT_POSITIVE_WARNING = (
     "{0.action} actions with a value of 0 or less do not count as positive; if they should, omit the "
     "value, or set join.labels.{0.name}.value to ignored"
 )
-_AMOUNT = (
+_AMOUNT_WARNING = (
     "{0.action} actions with any value above 0 give the label 1; set join.labels.{0.name}.value to "
     "last to train on the value, or to ignored to silence this warning"
 )
@@ -162,14 +171,17 @@ class Joiner:
         )
         self._is_deferred = np.array([label.is_deferred for label in spec.labels])
 
+        # The latest usable event time in the current step.
         self._latest_us = AFTER_ALL - 1
+        # After a restart, the saved impressions that are not in the table yet. It is None once all are loaded.
         self._saved_impressions: SavedImpressions | None = None
         # The label windows of impressions up to this event time closed before a restart. They stay closed even if
-        # the job now has longer windows.
+        # the job now has longer windows. The initial value is also below BEFORE_ALL minus any window.
         self._ended_before_us = 2 * BEFORE_ALL
         # Impressions up to this event time cannot be checked for duplicates, because an earlier run with a shorter
         # JoinSpec.remember_us may have deleted their keys.
         self._forgotten_us = BEFORE_ALL
+        # The number of impressions whose example is neither written nor discarded.
         self.waiting = 0
 
     def step(
@@ -188,7 +200,8 @@ class Joiner:
         self._latest_us = latest_us
         self._stored_impressions = []
 
-        # Parse the input. A client's report turns held candidates into impressions.
+        # Parse the input. A client's report turns held candidates into impressions. Each element of `arrived` is a
+        # batch of impressions, as (records, join keys, event times).
         arrived = []
         if impressions is not None:
             arrived = self._read_impressions(without_view_types(impressions))
@@ -197,7 +210,7 @@ class Joiner:
             arrived += self._held_rows.impressions(self._held_rows.record_reports(reports))
         label_actions = None if actions is None else self._usable_actions(actions)
 
-        # Prepare the table for all keys of this step.
+        # Prepare the table for all keys of this step. The reserved space keeps these keys from renumbering entries.
         keys = [batch_keys for _, batch_keys, _ in arrived]
         if label_actions is not None:
             keys.append(label_actions.keys)
@@ -236,11 +249,13 @@ class Joiner:
             counters = self._labeler.count_only_records(shown, touched)
 
         row_bytes = self.segments.row_bytes or _ASSUMED_ROW_BYTES
-        most = min(MOST_EXAMPLES, _MOST_EXAMPLE_BYTES // row_bytes)
-        self.watermark_us = max(self.watermark_us, self._entries.due_cutoff_us(watermark_us, most))
+        most_examples = min(MOST_EXAMPLES, _MOST_EXAMPLE_BYTES // row_bytes)
+        cutoff_us = self._entries.due_cutoff_us(watermark_us, most_examples)
+        self.watermark_us = max(self.watermark_us, cutoff_us)
         examples, written = self._collect_due_examples()
         examples = counters + examples
         if self.spec.policy == "fake_negatives":
+            # An action gives a correction at once. An example that was just written may already have actions too.
             examples += self._build_corrections(
                 self._entries.sort_by_arrival(np.concatenate([touched, *written]))
             )
@@ -259,6 +274,7 @@ class Joiner:
 
     def restore_impressions(self, shown: NewImpressions, phases: U8) -> None:
         """Count a saved segment's impressions, and restore the keys that detect duplicates. Set the watermark first."""
+        # A held row is a candidate that waits for a report, and so is no impression yet.
         ended = phases == ENDED
         if shown.is_held.any():
             self._held_rows.restore(shown, ended)
@@ -278,6 +294,7 @@ class Joiner:
 
         acted = acted.filter(acted.labels < REPORTED)
         entries = self._entries.find_or_create(acted.keys)
+        # Until its impression is loaded, each entry is an orphan. Actions this old must not count as unmatched again.
         is_counted = acted.times_us + self.spec.remember_us <= self.watermark_us
         self._entries.phase[entries[is_counted]] = WRITTEN
         self._attach_actions(entries, acted)
@@ -307,7 +324,8 @@ class Joiner:
         if saved is None:
             return watermark_us
         if keys:
-            self._labeler.restore(self._entries.restore(saved.take(np.concatenate(keys)[:, 1])))
+            request_hashes = np.concatenate(keys)[:, 1]
+            self._labeler.restore(self._entries.restore(saved.take(request_hashes)))
         for rows in saved.take_next_due(self.watermark_us, watermark_us):
             self._labeler.restore(self._entries.restore(rows))
         if saved.first_due_us == NEVER:
@@ -369,13 +387,15 @@ class Joiner:
             usable[rows] = False
             self.counts.candidates += len(rows)
             # If a request lists an item twice, prefer the copy that the server put into the slate.
-            rows = rows[np.argsort(parse_numbers(records[PLANNED]).values[rows] < 0, kind="stable")]
+            is_outside_slate = parse_numbers(records[PLANNED]).values[rows] < 0
+            rows = rows[np.argsort(is_outside_slate, kind="stable")]
             unseen = self._held_rows.non_duplicate_indices(
                 keys[rows], shown_us[rows], self._closed_windows_until_us
             )
             rows = np.sort(rows[unseen])
             if len(rows):
                 held, _, places = self._store_segment(records, keys, shown_us, rows, is_held=True)
+                # A candidate whose report has already arrived becomes an impression at once.
                 reported = self._held_rows.impressions(self._held_rows.hold(held, places))
 
         if not usable.all():
@@ -385,11 +405,13 @@ class Joiner:
         return [(records, keys, shown_us), *reported]
 
     def _read_shown_reports(self, records: pa.RecordBatch) -> NewActions | None:
+        """Return this joiner's usable reports of shown items, or None if the actions include no reports."""
         parsed = shown_reports(records, self._latest_us) if self._accepts_reports else None
         if parsed is None:
             return None
         reports, usable = parsed
         is_owned = joiner_key_mask(reports.keys, self._part, self._parts)
+        # A report has one row with the key of its whole request, so count those rows.
         self.counts.reports += int(
             np.count_nonzero(is_owned & usable & request_key_mask(reports.keys))
         )
@@ -430,9 +452,10 @@ class Joiner:
     ) -> tuple[NewImpressions, pa.RecordBatch, I64]:
         """Store the records at `rows` in a segment. Return (keys and times, stored records, indices in the segment)."""
         # Copy the records if they are a slice of a larger batch, because a slice keeps that whole batch in memory.
-        is_whole = len(rows) == records.num_rows
-        is_whole = is_whole and records.get_total_buffer_size() < 1.1 * records.nbytes
-        new = records if is_whole else records.take(arrow_array(rows))
+        # They count as a slice if their buffers are at least 10% larger than their data.
+        has_all_rows = len(rows) == records.num_rows
+        can_keep = has_all_rows and records.get_total_buffer_size() < 1.1 * records.nbytes
+        new = records if can_keep else records.take(arrow_array(rows))
         segment, begin = self.segments.add(new)
         shown = NewImpressions(segment, keys[rows], shown_us[rows], np.full(len(rows), is_held))
         self._stored_impressions.append((shown, new))
@@ -472,7 +495,7 @@ class Joiner:
         final_phase = ENDED if spec.emits_corrections else WRITTEN
         late = is_shown & (phases >= final_phase)
         if self._is_deferred.any():
-            is_label_unwritten = (table.reported[entries] >> actions.labels) & 1 == 0
+            is_label_unwritten = ((table.reported[entries] >> actions.labels) & 1) == 0
             is_open = (phases == WRITTEN) & is_label_unwritten
             late &= ~(is_open & self._is_deferred[actions.labels])
 
@@ -482,6 +505,7 @@ class Joiner:
             missed = is_shown & (phases == WRITTEN) & (actions.times_us <= shown_us + spec.first_us)
             # An action that precedes its impression by more than `remember_us` never counts, so it is not moved.
             missed &= actions.times_us >= shown_us - spec.remember_us
+            # If moving the action would change its label, it is late instead.
             late |= missed & ~self._is_timeless[actions.labels]
             times_us = np.where(missed, shown_us + spec.first_us + 1, actions.times_us)
             actions = actions._replace(times_us=times_us)
@@ -507,7 +531,8 @@ class Joiner:
             entries = entries[orphans]
             due_us = actions.times_us[orphans] + self.spec.remember_us
             # An orphan that was already counted as unmatched is next due when its impression would be too late.
-            due_us += (table.phase[entries] == WRITTEN) * self.spec.close_delay_us
+            is_counted = table.phase[entries] == WRITTEN
+            due_us += is_counted * self.spec.close_delay_us
             table.set_due(entries, np.minimum(table.due_us[entries], due_us))
 
     def _expire_orphan_actions(self, entries: I32) -> None:
@@ -516,6 +541,7 @@ class Joiner:
         spec = self.spec
         is_new = table.phase[entries] == WAITING
         counts, latest_us = table.count_actions(entries)
+        # By then, even an impression with the time of the latest action would be too late.
         due_us = latest_us + spec.close_delay_us + spec.remember_us
         phases = np.where(due_us <= self.watermark_us, ENDED, WRITTEN)
 
@@ -536,8 +562,11 @@ class Joiner:
             label = self.spec.labels[number]
             is_of_label = actions.labels == number
             if label.keep == "occurred" and not label.ignores_value:
-                for is_above in np.unique(actions.values[is_of_label & (actions.values != 1)] > 0):
-                    self.warnings.add((_AMOUNT if is_above else _VOID).format(label))
+                # Warn once about positive values other than 1, and once about values that are not positive.
+                other_values = actions.values[is_of_label & (actions.values != 1)]
+                for is_positive in np.unique(other_values > 0):
+                    warning = _AMOUNT_WARNING if is_positive else _NOT_POSITIVE_WARNING
+                    self.warnings.add(warning.format(label))
                 actions = actions.filter(~is_of_label | (actions.values > 0))
         return actions
 
@@ -558,6 +587,7 @@ class Joiner:
         return reports if acted is None else acted.concat(reports)
 
     def _record_not_shown(self, reports: NewActions) -> None:
+        """Remember the items, or the whole requests, that these reports mark as not shown."""
         item_hashes, request_hashes = reports.keys.T
         self._unused_keys.add(
             np.where(reports.labels == UNUSED_REQUEST, request_hashes, item_hashes),
@@ -565,6 +595,7 @@ class Joiner:
         )
 
     def _filter_owned_actions(self, actions: NewActions, usable: Bool) -> NewActions:
+        """Count the actions of this joiner's requests, and return those of them that are `usable`."""
         is_owned = joiner_key_mask(actions.keys, self._part, self._parts)
         self.counts.actions += int(np.count_nonzero(is_owned))
         self.counts.unusable_actions += int(np.count_nonzero(is_owned & ~usable))
@@ -617,6 +648,7 @@ class Joiner:
         return records
 
     def _discard_not_shown(self, entries: I32) -> I32:
+        """Count the waiting impressions that were reported as not shown, and return the other entries."""
         is_unused = self._labeler.not_shown_mask(entries)
         discarded = int(np.count_nonzero(is_unused))
         self.counts.discarded += discarded
@@ -629,6 +661,7 @@ class Joiner:
         return corrections
 
     def _finish_entries(self, entries: I32) -> None:
+        """End these entries, remember their keys to detect duplicates, and release their stored columns."""
         table = self._entries
         table.phase[entries] = ENDED
         self._written_keys.add(table.low[entries], table.shown_us[entries])

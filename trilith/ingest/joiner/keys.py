@@ -43,7 +43,7 @@ def request_keys(keys: U64) -> U64:
 
 
 def request_key_mask(keys: U64) -> Bool:
-    """Return a mask of the keys that request_keys() made."""
+    """Return a mask of the keys that request_keys() made. The halves of any other key are equal only by chance."""
     return np.equal(keys[:, 0], keys[:, 1])
 
 

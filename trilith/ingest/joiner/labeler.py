@@ -51,10 +51,12 @@ class Labeler:
         self._segments = segments
         self._unused_keys = unused
         self._windows_us = np.array([label.window_us for label in spec.labels], np.int64)
+        # An action updates statistics for `late_us` longer than it sets a label.
         self._counted_windows_us = self._windows_us + spec.late_us
         self._keep_modes = np.array([_KEEPS[label.keep] for label in spec.labels], np.uint8)
         self._label_bits = np.uint32(1) << np.arange(len(spec.labels), dtype=np.uint32)
-        # The values of other labels are unknown until the example is written.
+        # For each label, whether its action is counted as soon as it arrives. The values of other labels are unknown
+        # until the example is written.
         self._is_known_at_once = np.array(
             [label.keep == "occurred" and not label.is_deferred for label in spec.labels]
         )
@@ -66,13 +68,13 @@ class Labeler:
         else:
             chosen = self._choose_actions(entries, self._spec.write_delay_us)
 
-        reported = undeferred_mask(self._spec, len(entries))
+        is_included = undeferred_mask(self._spec, len(entries))
         at_us = self._entries.shown_us[entries] + (self._spec.write_delay_us or 0)
-        records = [DueExamples(self._build_batch(entries, chosen, reported, corrects=False), at_us)]
+        examples = self._build_batch(entries, chosen, is_included, corrects=False)
+        records = [DueExamples(examples, at_us)]
         if self._spec.tallied is not None:
-            records += self._outcome_counts(
-                entries, chosen, chosen.is_found & reported & ~self._is_known_at_once
-            )
+            is_counted_now = chosen.is_found & is_included & ~self._is_known_at_once
+            records += self._outcome_counts(entries, chosen, is_counted_now)
         return records
 
     def deferred_labels(self, entries: I32, watermark_us: int) -> list[DueExamples]:
@@ -81,12 +83,13 @@ class Labeler:
         labels = self._spec.labels
         records = []
         for number, delay_us in self._spec.deferred_delays_us.items():
-            is_open = table.reported[entries] & self._label_bits[number] == 0
+            is_open = (table.reported[entries] & self._label_bits[number]) == 0
             due = entries[is_open & (table.shown_us[entries] + delay_us <= watermark_us)]
             table.reported[due] |= self._label_bits[number]
             due = due[~self.not_shown_mask(due)]
 
-            # A label gets a record only if its own action occurred, or those of all its conditions.
+            # A label gets a record only if its own action occurred, or those of all its conditions. A label without
+            # conditions therefore always gets one.
             occurred = self._choose_actions(due, delay_us).is_found
             is_condition = [label.name in labels[number].given for label in labels]
             due = due[occurred[:, number] | occurred[:, is_condition].all(axis=1)]
@@ -133,7 +136,10 @@ class Labeler:
     def count_only_records(
         self, shown: list[tuple[pa.RecordBatch, I32]], touched: I32
     ) -> list[DueExamples]:
-        """Return the count-only records of new impressions, and of the new actions of the `touched` entries."""
+        """Return the count-only records of new impressions, and of the new actions of the `touched` entries.
+
+        shown: Batches of new impressions, each with its entries.
+        """
         if not shown and not len(touched):
             return []
 
@@ -181,7 +187,7 @@ class Labeler:
 
     def _unpack_labels(self, masks: U32) -> Bool:
         """Convert n bit masks to bool[n, labels]."""
-        flags: Bool = masks[:, None] & self._label_bits != 0
+        flags: Bool = (masks[:, None] & self._label_bits) != 0
         return flags
 
     def _no_actions(self, size: int) -> ChosenActions:
@@ -189,7 +195,10 @@ class Labeler:
         return ChosenActions(np.zeros(shape), np.full(shape, -1, np.int64))
 
     def _uncounted_actions(self, entries: I32) -> tuple[I32, ChosenActions, Bool]:
-        """Return the impressions that have actions, those actions, and a mask of those to count now."""
+        """Return the entries that have an impression and actions, their chosen actions, and those to count now.
+
+        The last is a mask, bool[entries, labels]. Its actions are marked in `tallied`, so each is selected only once.
+        """
         table = self._entries
         is_shown = table.shown_us[entries] != NOT_SHOWN
         entries = entries[is_shown & table.has_actions(entries)]
@@ -221,6 +230,7 @@ class Labeler:
         return [build_count_only_records(rows, self._spec, single, at_us, shown=False)]
 
     def _choose_actions(self, entries: I32, within_us: int) -> ChosenActions:
+        """Select each label's action, within the label's window and at most `within_us` after the impression."""
         windows_us = np.minimum(self._windows_us, within_us)
         return self._entries.select_actions(
             entries, windows_us, self._spec.remember_us, self._keep_modes

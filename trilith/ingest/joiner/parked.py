@@ -38,7 +38,9 @@ ROW = np.dtype(
 _TICK_BITS = 20
 _HASH_BITS = 44
 _TICK_MASK = (1 << _TICK_BITS) - 1
-_TICKS_PER_WAIT = _SHORTEST_TICK_US = 1 << 16
+# The longest wait spans about this many ticks, which is far fewer than an address can tell apart.
+_TICKS_PER_WAIT = 1 << 16
+_SHORTEST_TICK_US = 1 << 16
 # The recent addresses are merged once they exceed one in this many of the older ones.
 _MERGE_RATIO = 16
 # These limits bound temporary memory. A transaction holds every page that it touches.
@@ -81,25 +83,28 @@ class ParkedRows:
         """Remove and yield the rows with these keys, uint64[n, 2]."""
         if not len(self._ticks):
             return
+        # Find the values of these requests, whatever their ticks. _pop() then picks the wanted items from them.
         runs = (self._recent, self._older)
         mask = np.uint64(_TICK_MASK)
         matches = [run[find_address_indices(run, keys[:, 1], mask)] for run in runs]
         names = np.sort(_database_keys(np.concatenate(matches)))
 
-        wanted = np.sort(keys[:, 0])
+        item_hashes = np.sort(keys[:, 0])
         for begin in range(0, len(names), _VALUES_AT_ONCE):
             yield self._database.write(
-                partial(self._pop, names[begin : begin + _VALUES_AT_ONCE], wanted)
+                partial(self._pop, names[begin : begin + _VALUES_AT_ONCE], item_hashes)
             )
 
     def take_due(self, until_us: int, enough: int) -> np.ndarray | None:
         """Remove the earliest ticks until they give `enough` rows. Return None if none begins by `until_us`."""
-        due = int(np.searchsorted(self._ticks, until_us // self._tick_us, "right"))
+        due_ticks = int(np.searchsorted(self._ticks, until_us // self._tick_us, "right"))
 
         def pop_due_ticks(transaction: Any) -> tuple[int, bytearray]:
+            """Return the number of ticks that were removed, and their rows."""
             count = 0
             data = bytearray()
-            while count < due and len(data) < enough * ROW.itemsize:
+            while count < due_ticks and len(data) < enough * ROW.itemsize:
+                # The database keys of one tick run from all hash bits clear to all hash bits set.
                 first = (int(self._ticks[count]) & _TICK_MASK) << _HASH_BITS
                 last = first + (1 << _HASH_BITS) - 1
                 for name in keys_between(transaction, first.to_bytes(8), last.to_bytes(8)):
@@ -107,7 +112,7 @@ class ParkedRows:
                 count += 1
             return count, data
 
-        if not due:
+        if not due_ticks:
             return None
         count, data = self._database.write(pop_due_ticks)
         self.taken_us = (int(self._ticks[count - 1]) + 1) * self._tick_us
@@ -118,6 +123,7 @@ class ParkedRows:
         """Return the distinct addresses of rows, and the database key and value for each."""
         ticks = ((rows["due_us"] // self._tick_us) & _TICK_MASK).astype(np.uint64)
         addresses: U64 = (rows["high"] & ~np.uint64(_TICK_MASK)) | ticks
+        # Sort the rows by database key. Each run of equal keys, which begins at one of `starts`, becomes one value.
         order = np.argsort(_database_keys(addresses), kind="stable")
         names, starts = np.unique(_database_keys(addresses[order]), return_index=True)
 
@@ -131,8 +137,10 @@ class ParkedRows:
         values = [_decode_rows(transaction.pop(name)) for name in _keys_to_bytes(names)]
         rows = np.frombuffer(b"".join(values), ROW)
         # Test membership by binary search, and put the other rows back.
-        is_wanted = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip") == rows["low"]
-        _append_values(self._group_by_address(rows.compress(~is_wanted))[1], transaction)
+        nearest = wanted.take(np.searchsorted(wanted, rows["low"]), mode="clip")
+        is_wanted = nearest == rows["low"]
+        _, other_values = self._group_by_address(rows.compress(~is_wanted))
+        _append_values(other_values, transaction)
         return rows.compress(is_wanted)
 
     def _drop_old_addresses(self) -> None:
@@ -140,6 +148,7 @@ class ParkedRows:
         is_parked = np.zeros(_TICK_MASK + 1, np.bool_)
         is_parked[self._ticks & _TICK_MASK] = True
 
+        # Move the kept addresses to the front, one part at a time. `size` is their number so far.
         size = 0
         for begin in range(0, len(self._older), _ADDRESSES_AT_ONCE):
             part = self._older[begin : begin + _ADDRESSES_AT_ONCE]
@@ -163,6 +172,7 @@ def find_address_indices(addresses: U64, hashes: U64, mask: np.uint64) -> I64:
 
 
 def _append_values(values: list[tuple[bytes, bytes]], transaction: Any) -> None:
+    """Append encoded ROWs to the database's values, given as pairs of a database key and the bytes to add."""
     for name, value in values:
         transaction.put(name, _encode_rows(_decode_rows(transaction.get(name)) + value))
 
@@ -197,4 +207,5 @@ def _database_keys(addresses: U64) -> U64:
 
 
 def _keys_to_bytes(names: U64) -> list[Any]:
+    """Convert database keys to 8 big-endian bytes each, so that the database sorts them as numbers."""
     return list(names.astype(">u8").view("V8").tolist())
