@@ -3,6 +3,10 @@
 Commands have no replies. The child handles messages in order, so the parent follows a command with a numbered Poll,
 and waits for a ProcessState with at least that number. The parent also remembers the desired models, Listen and
 Withdraw, and sends them again to a replacement of the child.
+
+The base class runs a thread that supervises the child, and calls _initialize_process() and _on_message(). Only that
+thread writes `_state`, an immutable value that it replaces as a whole. Other threads wait for it on the condition
+`_changed`. A child is *stale* if it has not been sent the newest model version, withdrawals or deletions.
 """
 
 from __future__ import annotations
@@ -80,7 +84,7 @@ class SoleProcessServer(MultiprocessServer):
         super().__init__(predictor, clock, config, impressions, orphaned_s=None)
         self._on_change = on_change
         self._polls = itertools.count(1)
-        self._state = ProcessState(0, (), ModelsReport(), awaits_live=False)
+        self._state = ProcessState(poll=0, metrics=(), models=ModelsReport(), awaits_live=False)
         self._desired_models: ServedModels | None = None
         self._is_listening = False  # start() has told the child to listen
         self._has_listened = False  # and that command has completed
@@ -134,7 +138,8 @@ class SoleProcessServer(MultiprocessServer):
         """Whether the main model comes from another job and is still in its initial load, without errors."""
         state = self._state
         wanted = self._desired_models
-        return state.awaits_live or (wanted is not None and wanted.version != state.models.version)
+        is_unacknowledged = wanted is not None and wanted.version != state.models.version
+        return state.awaits_live or is_unacknowledged
 
     def set_desired_models(self, wanted: ServedModels) -> None:
         """Set the desired models without waiting for them to load."""
@@ -178,8 +183,11 @@ class SoleProcessServer(MultiprocessServer):
     def _send_and_wait(self, message: object) -> None:
         """Send a command, and wait until the child has run it. Raises ServerStartError."""
         self._broadcast(message)
+        if self._poll_child(START_S):
+            return
         # A missing reply is no error during a regular stop. A failed start also sets `_stopping`, but with a fault.
-        if not self._poll_child(START_S) and (self._fault or not self._stopping):
+        is_regular_stop = not self._fault and self._stopping
+        if not is_regular_stop:
             raise ServerStartError(self._fault or "the serving process exited while starting")
 
     def _request_reload(self) -> None:
@@ -204,8 +212,9 @@ class SoleProcessServer(MultiprocessServer):
     def _on_message(self, slot: ProcessSlot, process: ServingProcess, message: object) -> None:
         match message:
             case ProcessState():
-                is_live_own = message.models.live in ("", self._predictor.name)
-                self._merged.update_process(slot.number, message.metrics, is_live=not is_live_own)
+                # The gauges of the live model come from the child, unless that model is this job's own.
+                is_other_live = message.models.live not in ("", self._predictor.name)
+                self._merged.update_process(slot.number, message.metrics, is_live=is_other_live)
                 with self._changed:
                     self._state = message
                     self._changed.notify_all()

@@ -35,6 +35,7 @@ class CandidateReader:
         # Entry i of the request has the ID fids[places[i]], and the embedding rows[places[i]].
         fids, places = lookups.unique(ids.entries.fids)
 
+        # With several tables, `rows` is padded to the widest, and `widths` has each table's own width.
         widths = None
         if len(self._tables) == 1:
             weights = source.read({self._tables[0]: fids})

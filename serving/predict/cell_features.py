@@ -9,6 +9,10 @@ column. It has a cell for each candidate if varies[c], and otherwise one cell th
 Each feature is *constant* (requests give no value for it), *compiled* (a kernel computes it) or one of the *others*.
 A compiled feature is *unusual* in a request if the kernel cannot read its value. A result of None sends the whole
 request to the *general path* (predict.query), which also reports errors.
+
+A *field* is an ID feature. Its IDs are stored as *entries*, each an ID or a list of IDs. The *shared* fields come
+first, with one entry each. Every other field has an entry for each candidate: [user, item 0, item 1, brand 0, brand 1].
+The *members* of a feature, such as a cross, are the features that it is computed from.
 """
 
 from __future__ import annotations
@@ -41,6 +45,8 @@ if TYPE_CHECKING:
 
 # The kernel splits only strings, so its separators must not occur in an integer or a boolean, or open a list.
 _SEPARATORS = frozenset(" \t\n\x01\x02\x03!#$%&*+,./:;<=>?@\\^_|~")
+# A limit on the length of a list that no request can exceed.
+_ANY_LENGTH = wire.LOW_HALF
 _NO_OFFSETS = np.empty(0, np.int64)
 _NO_WEIGHTS = np.empty(0, np.float32)
 
@@ -138,9 +144,12 @@ class CellFeatures:
         readers = Counter(feature.columns[0] for feature in self._ids if feature.has_many)
         self._ids_per_byte = max(readers.values(), default=0)
 
+        # The kernel expects the identities of false, true and a missing value, followed by those of the integers
+        # that count as missing.
         identities = text_identities(["false", "true", ""], spec.missing).view(np.uint64)
+        rules = np.array([self._id_rule(feature) for feature in self._ids], np.int64)
         self._id_rules = (
-            np.array([*map(self._id_rule, self._ids)], np.int64).reshape(-1, len(IdRule._fields)),
+            rules.reshape(-1, len(IdRule._fields)),
             np.append(identities, missing_integer_identities(spec.missing)),
             aliases(spec.missing),
         )
@@ -162,20 +171,23 @@ class CellFeatures:
         fixed = spec.fixed_inference_rows
         constant = [feature for feature in spec.fid_features if _is_constant(spec, feature)]
         self._constant_ids = {f.name: f.extract(fixed.get(f.name, empty), {}) for f in constant}
+        # The number of IDs per candidate that these features count toward the limit. An empty list counts as one.
         self._constant_count = sum(max(len(ids.fids), 1) for ids in self._constant_ids.values())
 
         # The counted features come last, and stay NaN until an enricher fills them in.
         self._defaults = np.full((1, spec.dense_width), np.nan, np.float32)
-        for number in spec.dense[: len(spec.dense) - len(spec.counted_feature_names)]:
-            inputs = number.extract(fixed.get(number.name, empty))
-            self._defaults[:, spec.layout.dense_slices[number.name]] = inputs
+        uncounted = len(spec.dense) - len(spec.counted_feature_names)
+        for feature in spec.dense[:uncounted]:
+            inputs = feature.extract(fixed.get(feature.name, empty))
+            self._defaults[:, spec.layout.dense_slices[feature.name]] = inputs
 
     def _id_rule(self, feature: FidFeature) -> IdRule:
+        """Return a feature's settings for the kernel. Only the lists of an attribute have a limited length."""
         rule = IdRule(self._columns[feature.columns[0]], self._fields[feature.name], feature.slot)
         if isinstance(feature, MultiValued):
             rule = rule._replace(
                 separator=ord(feature.separator) if feature.separator else rule.separator,
-                longest=feature.max_values if feature.attribute_of else wire.LOW_HALF,
+                longest=feature.max_values if feature.attribute_of else _ANY_LENGTH,
                 weights=self._columns[feature.weights] if feature.weights else rule.weights,
             )
         if isinstance(feature, IdSequence):
@@ -212,25 +224,27 @@ class CellFeatures:
         offsets = np.zeros(field_count * size + 1, np.int64) if self._has_lists else _NO_OFFSETS
         fids = np.empty(field_count * size + self._ids_per_byte * len(body), np.uint64)
         weights = np.empty(len(fids), np.float32) if self._has_weights else _NO_WEIGHTS
-        # The kernel fills the arrays above. `order` gets the field indices, with the shared fields first. The results
-        # count the shared fields, the IDs in `fids`, and the entries in `unusual`.
-        shared, total, flagged = cells_to_fids(
+        # The kernel fills the arrays above. `order` gets the field indices, with the shared fields first.
+        shared_count, id_count, unusual_count = cells_to_fids(
             body, *cells, size, *self._id_rules, order, offsets, fids, weights, unusual
         )
-        # A shared field has one list of IDs, and each other field has one for each candidate.
-        ends = offsets[: shared + (field_count - shared) * size + 1] if self._has_lists else None
-        entries = FidColumn(fids[:total], ends, weights[:total] if self._has_weights else None)
-        ids = FieldIds(self._layout, size, order, int(shared), entries)
-        unusual_ids = [self._ids[index] for index in unusual[:flagged]] if flagged else []
+        entry_count = shared_count + (field_count - shared_count) * size
+        entries = FidColumn(
+            fids[:id_count],
+            offsets[: entry_count + 1] if self._has_lists else None,
+            weights[:id_count] if self._has_weights else None,
+        )
+        ids = FieldIds(self._layout, size, order, int(shared_count), entries)
+        unusual_ids = [self._ids[i] for i in unusual[:unusual_count]] if unusual_count else []
 
         numbers = self._defaults.repeat(size, axis=0)
         other_numbers = self._other_numbers
         if self._numbers:
-            flagged = cells_to_inputs(*cells, *self._number_rules, numbers, unusual)
-            if flagged:
+            unusual_count = cells_to_inputs(*cells, *self._number_rules, numbers, unusual)
+            if unusual_count:
                 other_numbers = [
                     *other_numbers,
-                    *(self._numbers[index] for index in unusual[:flagged]),
+                    *(self._numbers[i] for i in unusual[:unusual_count]),
                 ]
 
         features = RequestFeatures(ids, numbers, event_ts_us)
@@ -281,8 +295,10 @@ class CellFeatures:
     def _add_other_ids(
         self, ids: FieldIds, unusual_ids: Sequence[FidFeature], rows: _CellRows
     ) -> FieldIds | None:
-        """Add the features that the kernel left out or flagged. Return None if there are too many IDs."""
+        """Add the constant, unusual and other ID features. Return None if there are too many IDs."""
         size = ids.size
+        # `columns` collects the features to add. A member is looked up there first, because the kernel's result for an
+        # unusual feature is invalid.
         columns = dict(self._constant_ids)
         compiled = ids.columns(self._members) if self._members else {}
         if unusual_ids:
@@ -292,8 +308,7 @@ class CellFeatures:
         for feature in (*unusual_ids, *self._other_ids):
             if spare < 0:  # before a cross repeats a long list
                 return None
-            # Members are the features that this one is computed from. If the feature varies by candidate, its shared
-            # members are repeated to match.
+            # If the feature varies by candidate, its shared members are repeated to match.
             members = {name: columns.get(name) or compiled[name] for name in feature.member_names}
             shared = {name: column for name, column in members.items() if has_one_example(column)}
             rows.resize_for(feature, varies=len(shared) < len(members))
@@ -301,14 +316,18 @@ class CellFeatures:
                 members |= {name: column.repeat(size) for name, column in shared.items()}
             column = columns[feature.name] = feature.extract(rows, members)
             # Shared IDs count once for each candidate, and a cross counts at least one ID for each.
-            spare -= max(len(column.fids) * size // rows.size, size if members else 0)
+            repeats = size // rows.size  # `size` for a shared feature, and otherwise 1
+            spare -= max(len(column.fids) * repeats, size if members else 0)
 
         added = {self._fields[name]: column for name, column in columns.items()}
         return None if spare < 0 else ids.with_fields(added)
 
 
 class _CellRows(InputRows):
-    """A parsed request's values as input to a feature's own code."""
+    """A parsed request's values as input to a feature's own code. Call resize_for() before each feature.
+
+    places: The index of each column of the request, by name.
+    """
 
     def __init__(
         self, request: WireRequest, places: Mapping[str, int], missing: MissingStrings, time_us: int

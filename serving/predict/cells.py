@@ -31,7 +31,14 @@ _CELLS_AT_ONCE = 1 << 15
 
 
 class WireRequest(NamedTuple):
-    """A valid PredictRequest parsed into arrays. wire.read_cells() describes the fields after `columns`."""
+    """A valid PredictRequest parsed into arrays. The fields from `model` to `explore` are those of the message.
+
+    body: The serialized request. size: The number of candidates.
+    columns: The names of all columns that the server accepts, whether or not the request has them.
+    kinds, words: One element for each cell. Cell 0 is a missing value, which all absent columns point to.
+    firsts, varies: One element for each column.
+    context_bytes: The approximate size of the context.
+    """
 
     body: bytes
     size: int
@@ -89,10 +96,12 @@ def cells_to_columns(
         part = slice(begin, begin + columns_at_once)
         # The index of each value's cell, as int64[columns, rows].
         cells = firsts[part].take(owners, axis=1) + candidates * varies[part].take(owners, axis=1)
+        # A column's kind has the flags of all its cells. A bare LIST means that all lists are empty.
         column_kinds = np.bitwise_or.reduce(table.kinds[cells], axis=1)
+        kinds_with_values = {*column_kinds.tolist()} - {wire.NOTHING, wire.LIST}
 
-        # Columns of one kind are converted as one long column. A bare LIST means that all lists are empty.
-        for kind in {*column_kinds.tolist()} - {wire.NOTHING, wire.LIST}:
+        # Columns of one kind are converted as one long column.
+        for kind in kinds_with_values:
             members = np.flatnonzero(column_kinds == kind)
             # `members` are indices into this part's columns. `values` has `size` rows for each member in turn.
             values = _convert_runs(table, cells[members].reshape(-1), np.tile(owners, len(members)))
@@ -116,7 +125,11 @@ def _convert_runs(table: _Cells, cells: I64, owners: I64) -> Column:
 
 
 class _Cells:
-    """The concatenated cells and bytes of some requests."""
+    """The concatenated cells and bytes of some requests.
+
+    The ranges in the words stay relative to their own request. Request r's cells begin at cell_starts[r], and its
+    bytes at _body_starts[r].
+    """
 
     def __init__(self, requests: Sequence[WireRequest]) -> None:
         self.kinds = requests[0].kinds
@@ -126,7 +139,8 @@ class _Cells:
             self._words = np.concatenate([request.words for request in requests])
         self._bodies = np.frombuffer(b"".join([request.body for request in requests]), np.uint8)
         lengths = np.array([(len(request.kinds), len(request.body)) for request in requests])
-        self.cell_starts, self._body_starts = (lengths.cumsum(axis=0) - lengths).T
+        starts = lengths.cumsum(axis=0) - lengths  # int64[requests, 2]
+        self.cell_starts, self._body_starts = starts.T
 
     def to_column(self, cells: I64, owners: I64) -> Column:
         """Convert cells to a typed column. `owners` has each cell's request. Mixed types become strings."""
@@ -134,12 +148,12 @@ class _Cells:
         words = self._words[cells]
         types = int(np.bitwise_or.reduce(kinds))
         if types & wire.LIST:
-            # A single value becomes a list that holds its own cell.
+            # A single value becomes a list that holds its own cell, and a missing value an empty list.
             is_list = kinds >= wire.LIST  # LIST is the highest flag
             lengths = np.where(is_list, _range_lengths(words), kinds != wire.NOTHING)
             begins = np.where(is_list, self.cell_starts[owners] + (words >> 32), cells)
-            offsets, values = _expand_ranges(begins, lengths)
-            return ListColumn(offsets, self.to_column(values, owners.repeat(lengths))).column
+            offsets, value_cells = _expand_ranges(begins, lengths)
+            return ListColumn(offsets, self.to_column(value_cells, owners.repeat(lengths))).column
 
         typed = [
             self._typed_column(kind, words, kinds != kind, owners)

@@ -13,8 +13,9 @@ if TYPE_CHECKING:
 class EnrichedFields(NamedTuple):
     """The fields that enrichers read and write, by their indices in the model's layout.
 
-    keys: The fields that only counts read. An ID of the context is passed once.
-    repeated: The fields of histories and attributes, which need a time and their IDs for each candidate.
+    keys: The fields that are read only by counting enrichers. An ID of the context is passed once.
+    repeated: The fields that the other enrichers (histories and attributes) read, the filled fields, and the fields
+        that those are computed from. They need a time and their IDs for each candidate.
     filled: The fields whose IDs an enricher writes, with their names.
     """
 

@@ -2,6 +2,9 @@
 
 A request that it cannot parse, or that is invalid, falls back to the general path (serving.predict.query,
 model.features), which is the reference and reports errors. Both give the same features.
+
+Parsing takes two kernel calls. The first finds the request's *outline*: its scalar fields and the byte ranges of the
+others, at the indices that `wire` names. The second turns each feature value into a *cell* (serving.predict.cells).
 """
 
 from __future__ import annotations
@@ -75,7 +78,9 @@ class FastPathReader:
         vectors = {name for f in self._spec.dense if f.is_vector for name in f.columns}
         columns = [name for name in self._spec.columns if name not in vectors]
 
-        # Each kind of input must exceed BRIEF values. More candidates would only enlarge a wide model's buffers.
+        # A kernel takes another path for more than BRIEF values, so the large request must exceed that for each kind
+        # of input: IDs, scaled numbers, statistics and pair counts. More candidates would only enlarge a wide model's
+        # buffers.
         layout = self._spec.layout
         id_count = sum(
             f.reads == "id" and f.name not in self._spec.held for f in self._spec.features
@@ -112,7 +117,7 @@ class FastPathReader:
         if not wire.read_outline(data, outline):
             return None
         # A string or a message has two consecutive entries: its start and its end in the body.
-        header: list[int] = outline.tolist()
+        header: list[int] = outline.tolist()  # Python integers are faster to read
         size = header[wire.SIZE]
         if size > self._max_candidates or header[wire.TIME] < 0:
             return None
@@ -162,6 +167,7 @@ def _build_name_index(names: Sequence[bytes]) -> I32:
     """Return a hash table from names to their indices, with linear probing. An empty slot holds -1."""
     slots = np.full(4 << len(names).bit_length(), -1, np.int32)  # at most a quarter full
     for column, name in enumerate(names):
+        # The kernel hashes at most LONGEST bytes of a name.
         slot = xxh3_64_intdigest(name[:LONGEST]) % len(slots)
         while slots[slot] >= 0:
             slot = (slot + 1) % len(slots)

@@ -33,9 +33,10 @@ if TYPE_CHECKING:
 def user_history_features(spec: FeatureSpec) -> list[History]:
     """Return the histories of the recommended item that belong to the user. The first one's `by` is the user."""
     item = spec.recommended
-    of_item = {item, *(feature.name for feature in spec.features if feature.attribute_of == item)}
+    # A history by the item or one of its attributes belongs to the item.
+    item_features = {item, *(f.name for f in spec.features if f.attribute_of == item)}
     histories = (feature for feature in spec.features if isinstance(feature, History))
-    return [feature for feature in histories if feature.of == item and feature.by not in of_item]
+    return [f for f in histories if f.of == item and f.by not in item_features]
 
 
 def guest_user_fids(spec: FeatureSpec, guest: str) -> U64:
@@ -104,7 +105,9 @@ def _prepend_items(items: U64, stored: FidColumn, max_items: int) -> FidColumn:
         if has_one_example(shared):
             return _prepend_items(items, shared, max_items).repeat(len(examples))
 
-    # List all new entries before all stored ones, and then sort them stably by their example.
+    # List all new entries before all stored ones, and then sort them stably by their example (`owners`). With the
+    # items [a] and the stored lists [b, a] and [c], the entries a, a, b, c have the owners 0, 1, 0, 1, which gives
+    # [a, b] and [a, c]. take() then cuts each list to `max_items`.
     is_kept = ~np.isin(stored.fids, items)
     owners = np.append(
         np.repeat(examples, len(items)), np.repeat(examples, stored.lengths)[is_kept]

@@ -3,7 +3,16 @@
 A request takes one of two paths. predict() extracts a Batch from a Query, with one full example per candidate.
 predict_from_features() takes the fast path's features, and usually scores them as Candidates, which store each field
 of the context once. Both replace deleted IDs, let *enrichers* fill in stored statistics, histories and attributes,
-read the weights, and run the model. `wanted` is None if the caller needs only scores and no slate.
+read the weights, and run the model.
+
+Terms:
+
+- `wanted` holds the settings for choosing a slate. It is None if the caller needs only scores.
+- A *field* is an ID feature, numbered by its index in `spec.layout.fields`. It is *shared* if all candidates have the
+  same value.
+- A model with several labels has a *head* for each, and its logits are float32[n, heads] instead of float32[n].
+- A borrowed model keeps the results of its last forward pass in scratch memory, so they must be used or copied before
+  the model returns to the pool.
 """
 
 from __future__ import annotations
@@ -115,13 +124,16 @@ class Predictor:
         # The pool needs no lock, because list.pop() and list.append() are atomic.
         self._idle_pipelines: list[tuple[Pipeline, LookupBuilder]] = []
         self._candidates = CandidateReader(spec)
+        # Enrichers read the key fields as they are, and the repeated fields once for each candidate. They write the
+        # IDs of the filled fields.
         self._key_fields, self._repeated_fields, self._filled_fields = find_enriched_fields(spec)
         # The index of the field that identifies the item, if the job has one.
         self._item = None if spec.item is None else spec.layout.field_names.index(spec.item)
         self.depends_on_slate = spec.statistics is not None and spec.statistics.has_slate_statistics
 
         # Most models score Candidates, which hold the context once. The others need a Batch, which repeats it.
-        # A bandit's heads are too wide to pad other rows to, and it would solve those rows as heads.
+        # Candidates pad the rows of all tables to the widest. That rules out a bandit: the rows of its table HEADS
+        # are too wide to pad to, and it would treat the other rows as rows of that table.
         self._needs_batch = not spec.tables or HEADS in spec.tables
         has_sequences = any(field.longest for field in spec.layout.fields)
         self._shares_histories = has_sequences and not self._needs_batch
@@ -135,10 +147,10 @@ class Predictor:
     @cached_property
     def default_policy(self) -> Policy:
         """The policy for requests that name none."""
-        explores = self.has_own_uncertainty or any(
+        has_uncertainty = self.has_own_uncertainty or any(
             map(is_evidence_table, self.replica.store_factories)
         )
-        return Optimistic() if explores else BEST_FIRST
+        return Optimistic() if has_uncertainty else BEST_FIRST
 
     @property
     def deleted(self) -> DeletedRows | None:
@@ -165,7 +177,8 @@ class Predictor:
         if wanted and item and item.columns[0] not in query.context.schema.names:
             wanted = wanted._replace(items=batch.columns[item.name].fids)
 
-        # The fast path cannot parse such a request, but its histories should be encoded only once too.
+        # A request with histories or computed columns never takes the fast path. Share its fields here, so that the
+        # model still encodes a sequence of the context only once.
         if self._shares_histories and (query.histories or self.spec.computed):
             prediction = self._predict_with_shared_fields(batch, wanted)
         else:
@@ -198,9 +211,9 @@ class Predictor:
         """
         if query.size != 1 and not self.depends_on_slate:
             raise BadRequestError(f"Explain takes one candidate, but the request has {query.size}")
-        batch = select_rows(self.build_batch(query), np.zeros(1, np.int64))
+        first_candidate = select_rows(self.build_batch(query), np.zeros(1, np.int64))
         with self._borrow_pipeline() as (model, lookups):
-            return self._explain_batch(batch, model, lookups, label)
+            return self._explain_batch(first_candidate, model, lookups, label)
 
     def _explain_batch(
         self, batch: Batch, model: Pipeline, lookups: LookupBuilder, label: str
@@ -215,6 +228,7 @@ class Predictor:
         if not np.isfinite(explanation.logit):
             raise non_finite_error(weights.version)
 
+        # A read counts unknown IDs by table, so counting them by feature takes a read for each feature.
         reads_by_feature = {
             field.name: self.weights.read({field.table: np.unique(batch.columns[field.name].fids)})
             for field in layout.fields
@@ -260,8 +274,8 @@ class Predictor:
         if not self.spec.enrichers:
             return batch
 
-        # By the wall clock, all windows of statistics would be empty after a pause in the stream.
-        # An empty read fetches the model version without any rows.
+        # Statistics are read as of the model's newest event. By the wall clock, all their windows would be empty after
+        # a pause in the stream. An empty read fetches the model version without any rows.
         now_us = self.weights.read({}).version.newest_event_ts_us
         with self._borrow_pipeline() as (_, lookups):
             examples = Examples(batch, lookups, slates, now_us=now_us)
@@ -304,9 +318,14 @@ class Predictor:
             return prediction, logits, uncertainty
 
     def order_fields(self, shared: Container[str]) -> FieldOrder | None:
-        """Return `order` and `shared` of Candidates that share some features, or None if the model needs batches."""
+        """Return the FieldOrder in which the features named in `shared` come first, for predict_batch().
+
+        Return None if the batch must be scored as it is. To qualify, a model must read its weights from the replica,
+        have one table and no lists, and implement forward_candidates().
+        """
         fields = self.spec.layout.fields
-        # In a training process, the kernels for candidates would only add to the compile time.
+        # A training process reads its weights from elsewhere. There, the kernels for candidates would only add to the
+        # compile time.
         if self.weights is not self.replica:
             return None
         if len(self.spec.tables) != 1 or any(field.pooling for field in fields):
@@ -321,15 +340,16 @@ class Predictor:
     def _forward(
         self, model: Pipeline, lookups: LookupBuilder, batch: Batch, fields: FieldOrder | None
     ) -> tuple[F32, Inputs | Candidates, ModelWeights]:
+        """Return a batch's logits, inputs and weights. With `fields`, score it as Candidates."""
         if fields is None:
             inputs, weights = self.inputs(batch, lookups)
             return model.forward(inputs), inputs, weights
 
         layout = self.spec.layout
-        order, shared = fields
+        order, shared_count = fields
         columns = [batch.columns[layout.fields[index].name].fids for index in order.tolist()]
-        columns[:shared] = [column[:1] for column in columns[:shared]]
-        ids = FieldIds(layout, batch.size, order, shared, FidColumn(np.concatenate(columns)))
+        columns[:shared_count] = [column[:1] for column in columns[:shared_count]]
+        ids = FieldIds(layout, batch.size, order, shared_count, FidColumn(np.concatenate(columns)))
         candidates, weights = self._candidates.read(self.weights, ids, batch.dense, lookups)
         return model.forward_candidates(candidates), candidates, weights
 
@@ -370,7 +390,9 @@ class Predictor:
         try:
             model, lookups = borrowed
             served = None
-            # Stored IDs must be filled in before their embeddings are read. Numbers can follow that read.
+            # The enrichers run once. If they fill in IDs, they must run before the embeddings are read. If they only
+            # fill in numbers, they run afterwards and reuse the model version of that read. `candidates` sees those
+            # numbers, because they are written to `features.numbers` in place.
             if self._filled_fields:
                 ids, served = self._enrich_features(features, lookups, self.weights.read({}))
             candidates, weights = self._candidates.read(
@@ -417,7 +439,13 @@ class Predictor:
         wanted: SlateRequest | None = None,
         known: ServedFeatures | None = None,
     ) -> Prediction:
-        """Convert the logits (float32[n] or [n, heads]) of the model's last forward pass to a Prediction."""
+        """Convert the logits (float32[n] or [n, heads]) of the model's last forward pass to a Prediction.
+
+        A slate is chosen by the log odds if the model has one binary label. Otherwise it is chosen by the job's value
+        formula over several labels, or else by the first label's prediction.
+
+        known: The values of the stateful features, for the impression log.
+        """
         loss = model.loss
         predictions = finite_predictions(loss, logits)
         if predictions is None:
@@ -469,7 +497,9 @@ class Predictor:
                 self.spec.layout, inputs, self.replica.store_factories, self.weights
             )
 
-        if uncertainty is not None and model.floors:  # policies then choose as without the floor
+        # The floor scales the logits by a slope, toward the base rate. Scaling the deviations by the same slope makes
+        # policies choose as they would without the floor.
+        if uncertainty is not None and model.floors:
             uncertainty.own[:] *= weights.dense[model.floors[0].variable][SLOPE]
         return uncertainty
 
@@ -525,4 +555,5 @@ class Predictor:
 
 def _log_odds(loss: Loss, logits: F32, probabilities: F32) -> F32:
     """Return the logits, which do not saturate, unless the loss corrects them at prediction time."""
-    return logits if type(loss).predictions is Loss.predictions else log_odds(probabilities)
+    has_correction = type(loss).predictions is not Loss.predictions
+    return log_odds(probabilities) if has_correction else logits

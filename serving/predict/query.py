@@ -80,7 +80,10 @@ class QueryRules:
     def accepts_column(
         self, name: str, candidate: int | None = None, *, ignore_unknown: bool
     ) -> bool:
-        """Return whether the model accepts a column. Raises FeatureValueError unless unknowns are ignored."""
+        """Return True if the model accepts a column. Otherwise return False if `ignore_unknown`, or else raise.
+
+        candidate: The index of the candidate that has the column, for the FeatureValueError.
+        """
         if name in self.fields or name in self.also or name in self.histories:
             return True
         if ignore_unknown:
@@ -154,6 +157,7 @@ def _pop_histories(
 ) -> dict[str, list[str]]:
     """Remove the histories from a context's columns, and return their items. Raises FeatureValueError."""
     histories = {}
+    # A name that is also an input column is read as that column.
     for name in rules.histories - rules.fields.keys():
         if name in candidates:
             raise FeatureValueError(
@@ -216,6 +220,10 @@ def event_time(request: pb.PredictRequest | pb.RecommendRequest, now_us: int) ->
 
 
 class _RequestReader:
+    """Converts a request's features to columns. A row-wise request has a map of features for each candidate, and a
+    packed one has a column for each feature.
+    """
+
     def __init__(self, rules: QueryRules, *, ignore_unknown: bool) -> None:
         self._accepts_column = partial(rules.accepts_column, ignore_unknown=ignore_unknown)
         self._max_candidates = rules.max_candidates
@@ -259,7 +267,7 @@ class _RequestReader:
     def _examples_to_columns(
         self, examples: Iterable[Mapping[str, pb.Value]], *, size: int = 1, shared: bool = False
     ) -> dict[str, Column]:
-        """Convert one name-to-value map per example into columns."""
+        """Convert `size` maps from names to values into columns. `shared` marks the context, for error messages."""
         values_by_name: dict[str, _FeatureValues] = {}
         for i, example in enumerate(examples):
             for name, value in example.items():
