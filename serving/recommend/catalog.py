@@ -2,6 +2,9 @@
 
 One thread writes while others search without a lock. A search may see a half-written item, but it only
 produces a shortlist, which is then rechecked against the replica.
+
+Each item has an *index* into the catalog's arrays, and `places` is an array of such indexes. A *tile* holds TILE
+consecutive items, so item i is column i % TILE of tile i // TILE.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ class CatalogItems(NamedTuple):
     """The IDs, embeddings and attributes of the catalog's items. `is_there` is False at unused indexes.
 
     tiles: float32[tiles, 1 + dim, TILE], the bias and embedding of TILE items at a time.
+    attributes: float64[items] for each attribute, or float64[items, longest list] if it has several values.
     """
 
     fids: U64
@@ -94,7 +98,7 @@ class ItemCatalog:
         # `_storage` includes spare capacity, and `items` is a view of its tiles in use. Readers keep a consistent
         # view, because `items` is replaced as a whole when it grows.
         self.items = self._storage = _empty_items(0, 1 + dim, dict.fromkeys(attributes, ()))
-        # Maps each fid to the bits of its position + 1.
+        # A hash table from each feature ID to its index + 1, as a uint32 in the bits of a float32 row.
         self._positions = TableStore(TableSpec("places", 1, Sgd(), Initializer(), ()), seed=0)
         # The number of indexes ever allocated. `_free` lists those whose items were removed.
         self._used = 0
@@ -162,13 +166,13 @@ class ItemCatalog:
         return _pad_to_width(values, stored.shape[1])
 
     def _allocate_indexes(self, count: int) -> I64:
-        """Allocate `count` catalog indexes, reusing freed ones first."""
+        """Allocate `count` catalog indexes, reusing freed ones first. `count` must be at least 1."""
         reused = self._free[-count:]
         del self._free[-count:]
         begin = self._used
         self._used = self._used + count - len(reused)
 
-        tiles = -(-self._used // TILE)
+        tiles = (self._used + TILE - 1) // TILE
         if tiles > len(self._storage.tiles):
             self._storage = self.items.with_capacity(2 * tiles)
         self.items = self._storage.first_tiles(tiles)

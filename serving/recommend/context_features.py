@@ -50,13 +50,16 @@ class ContextReader:
         self._item = item.name
         self._column = item.columns[0]
 
+        # The item feature and its attributes.
         of_item = [f for f in spec.features if item.name in (f.name, f.attribute_of)]
         self._item_columns = [column for feature in of_item for column in feature.columns]
         self._crosses = [f for f in spec.features if isinstance(f, Cross) and item.name in f.of]
+        # Whether an enricher fills in any other feature, such as a user's history.
         self._has_stored_context = any(
             feature not in of_item for enricher in spec.enrichers for feature in enricher.features
         )
 
+        # If so, item_batch() must look up the items' original strings, and take the general path.
         self._needs_names = _needs_original_id(spec, item)
         # The ID features that are the same for all items of a request.
         self.shared_features = (
@@ -66,6 +69,7 @@ class ContextReader:
         # Held features have a fixed value in every request, so their defaults already apply.
         varying = {feature.name for feature in spec.input_features} - spec.held.keys()
         self._features = [f for f in (*spec.in_dependency_order, *spec.dense) if f.name in varying]
+        # A context that brings its own value for one of these statistics takes the general path.
         self._counted = frozenset(spec.counted_feature_names)
         self._defaults = _extract_empty_context(spec)
 
@@ -162,6 +166,7 @@ def _shared_features(spec: FeatureSpec, item: FidFeature) -> frozenset[str]:
     """Return the ID features that do not depend on the item, directly or through other features."""
     shared = {feature.name for feature in spec.fid_features} - {item.name}
     for feature in spec.in_dependency_order:
+        # A feature stays shared only if its owner, for an attribute, and all that it is computed from are shared.
         sources = (feature.attribute_of or feature.name, *feature.member_names)
         if not shared.issuperset(sources):
             shared.discard(feature.name)
@@ -197,6 +202,7 @@ def _extract_ids(
 
 
 def _exceeds_id_limit(context: Context, extracted: Batch, size: int) -> bool:
+    """Return whether `size` copies of the extracted context have more IDs than a request may have."""
     limit = context.rules.max_ids
     return limit is not None and size * sum(len(c.fids) for c in extracted.columns.values()) > limit
 

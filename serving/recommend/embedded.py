@@ -3,6 +3,10 @@
 The catalog scores an item as bias + embedding . user vector (recommend.factors). A *tower* is a PyTorch module's own
 function for such vectors. A Search lists items by *identity*, the low bits of a feature ID, and `identity |
 self._prefix` is the item's feature ID.
+
+A request takes three steps. shortlists() computes the user vector and the items to exclude. _top_items() searches the
+catalog. _iter_shortlists() has the full model rank the results, and searches again if too few of them were eligible.
+A request for *similar* items searches by cosine instead, and keeps the order of that search.
 """
 
 from __future__ import annotations
@@ -70,6 +74,10 @@ _SPARE = 8
 # A request recomputes the stale vectors of at most this many shortlists, and of at most this share of the catalog.
 _RECOMPUTED_LISTS = 16
 _RECOMPUTED_SHARE = 0.01
+# A search requests one spare item for this many wanted ones, so that one search usually suffices.
+_WANTED_PER_SPARE = 8
+# If a search has too few usable results, the next one requests this many times as many.
+_SEARCH_GROWTH = 4
 
 
 def shortlist_size(settings: RecommendSettings, spec: FeatureSpec) -> int:
@@ -98,13 +106,17 @@ class EmbeddingRetriever(Retriever):
             feature for feature in spec.fid_features if feature.name == spec.recommended
         )
         self._prefix = slot_prefix(self._item.name, self._item.slot)
+        # The features that list items, whether they are stored (History) or sent with requests.
         self._histories = [f for f in spec.fid_features if f.target == self._item.name]
+        # If this is not None, the model scores the context's features once for all items of a shortlist.
         self._fields = predictor.order_fields(self._reader.shared_features)
 
         self._read_rows = partial(read_rows, predictor.weights)
         self._lookups = LookupBuilder({})
         # The lock guards `_factoriser` and `_lookups`, which are not thread-safe.
         self._lock = threading.Lock()
+        # These read the items that a user has had, and the views and clicks of items. Each is None if the job does
+        # not store that state.
         self._user_items = UserItemLog.from_spec(spec)
         self._exposure = Exposure.from_spec(spec)
 
@@ -166,6 +178,7 @@ class EmbeddingRetriever(Retriever):
 
         batch = add_query_histories(self._spec, batch, context, self._predictor.pull)
         with self._lock:
+            # The baseline is the vector of an unknown user, so the difference is the personal part.
             user_vector, baseline = self._factoriser.query_and_baseline(batch)
 
         def explain_items(shown: U64) -> list[str]:
@@ -179,7 +192,12 @@ class EmbeddingRetriever(Retriever):
     def _search(
         self, query: F32, k: int, only: I64 | None, count: int, filters: Sequence[AttributeFilter]
     ) -> U64:
-        """Return the top `count` items, after recomputing the stale vectors that may belong to the top k."""
+        """Return the top `count` items, after recomputing the stale vectors that may belong to the top k.
+
+        The catalog's vectors are stale while it lags behind a new version of the item tower. The search then fetches
+        more than `count` items, so that an item whose vector has improved can move up. Otherwise it fetches `count`
+        items, and returns them as they are.
+        """
         keeper = self.keeper
         weights = np.append(np.float32(1), query)  # the first factor is the item's bias
         most_recomputed = min(
@@ -276,6 +294,7 @@ class EmbeddingRetriever(Retriever):
         size = max(self._shortlist_size, 2 * search.k) if is_ranked else 2 * search.k
         size = min(size, self._max_items)
         exposure = self._exposure if is_ranked else None
+        # Without selection rules, there are no trials of new items.
         new_items = (
             excluded[:0] if exposure is None else self._sample_new_items(exposure, search.seed)
         )
@@ -292,7 +311,8 @@ class EmbeddingRetriever(Retriever):
             kept = search.kept
             filters = search.filters + search.unwanted
             fids = self._top_items(find, filters, size, excluded)
-            searched = len(fids)
+            # The search's results come first. The items of a short slate (`kept`) and the new items follow.
+            result_count = len(fids)
             if len(kept) or len(new_items):
                 more = self._distinct_items(
                     np.sort(np.append(kept, new_items)), np.append(fids, excluded)
@@ -311,7 +331,7 @@ class EmbeddingRetriever(Retriever):
             # The caller resumes this generator only if its slate was short. It may have narrowed `shortlist.allowed`,
             # and it has replaced `search.kept` if a slate with caps has grown. Without either, the next search would
             # be the same.
-            failed = np.setdiff1d(fids[:searched], fids[shortlist.allowed])
+            failed = np.setdiff1d(fids[:result_count], fids[shortlist.allowed])
             can_improve = len(failed) > 0 or search.kept is not kept
             if not can_improve or len(excluded) > _SPARE * self._max_items:
                 return
@@ -320,7 +340,9 @@ class EmbeddingRetriever(Retriever):
     def _sample_new_items(self, exposure: Exposure, seed: U64) -> U64:
         """Return some recently added items, which may get a trial although the search does not find them."""
         pull = self._predictor.pull
-        count = item_arrival_count(pull({OUTCOMES: exposure.global_counter_keys[1:]})[OUTCOMES])
+        # The second global row holds the counter that numbers new items.
+        counter_key = exposure.global_counter_keys[1:]
+        count = item_arrival_count(pull({OUTCOMES: counter_key})[OUTCOMES])
         arrivals = exposure.sample_new_items(seed, count, pull)
         return arrivals[arrivals >= 0].astype(np.uint64) | self._prefix
 
@@ -328,8 +350,7 @@ class EmbeddingRetriever(Retriever):
         self, find: Finder, filters: Sequence[AttributeFilter], wanted: int, excluded: U64
     ) -> U64:
         """Return the top items of a search that the replica still has."""
-        # Request some spare items, so that one search usually suffices.
-        requested = wanted + wanted // 8 + len(excluded)
+        requested = wanted + wanted // _WANTED_PER_SPARE + len(excluded)
         while True:
             # An item that was removed and re-added during the search can appear twice.
             results = find(requested, filters)
@@ -337,15 +358,17 @@ class EmbeddingRetriever(Retriever):
             # A search with fewer results than requested has exhausted the catalog.
             if len(fids) >= wanted or len(results) < requested:
                 return fids[:wanted]
-            requested *= 4
+            requested *= _SEARCH_GROWTH
 
     def _distinct_items(self, fids: U64, excluded: U64) -> U64:
         """Return the items in their order, without repeats, excluded items and those that have no name."""
         with self._lock:
             fids, places = self._lookups.unique(np.concatenate([excluded, fids]))
         if len(excluded):
-            # unique() keeps the order of first occurrence, so the excluded items come first.
-            fids = fids[places[: len(excluded)].max() + 1 :]
+            # unique() keeps the order of first occurrence, so the excluded items come first. `places` has each input's
+            # index in the result.
+            distinct_excluded_count = places[: len(excluded)].max() + 1
+            fids = fids[distinct_excluded_count:]
         return fids[untruncated_name_mask(fids, self._read_rows)]
 
     def _names_to_fids(self, names: Sequence[str]) -> U64:

@@ -110,6 +110,7 @@ class EmbeddedShortlist(Shortlist):
         if rules.user is None:
             return
 
+        # An item's log odds fall by `rules.demotion` for each view that the user has ignored.
         ignored, is_clicked = exposure.user_views_and_clicks(
             self._batch.columns[rules.user].fids[:1], self.fids, pull
         )
@@ -135,11 +136,12 @@ class EmbeddedShortlist(Shortlist):
         request = self._request
         batch = self._batch
         prediction = self._prediction
-        rows = best
+        rows = best  # the rows of `batch` and `prediction` to return, in display order
         fids = self.fids[best]
         names = self._names
 
-        if self._predictor.depends_on_slate and not self._is_chosen and 0 < len(best) < batch.size:
+        is_part_of_shortlist = 0 < len(best) < batch.size
+        if self._predictor.depends_on_slate and not self._is_chosen and is_part_of_shortlist:
             # The user is shown the best items, not the shortlist, so they are scored again as a slate of their own.
             batch = request.build_batch(fids)
             prediction, logits, _ = self._predict_items(batch)
@@ -166,6 +168,7 @@ class EmbeddedShortlist(Shortlist):
         )
 
     def _predict_items(self, batch: Batch) -> tuple[Prediction, F32, Uncertainty | None]:
+        """Return the items' prediction and log odds, and their uncertainty if a policy will choose."""
         prediction, logits, uncertainty = self._predictor.predict_with_uncertainty(
             batch, self._request.fields, explores=self._is_chosen
         )

@@ -17,6 +17,10 @@ _baselines  0   0   0   0   4   4   4   4
 ```
 
 So `_baselines == 0` selects the probes with the context, and `probe - _baselines` indexes `_steps`.
+
+To *mask* a feature is to give it zero embeddings or neutral numbers. A model reads the embedding of an ID as
+rows[place], where a Lookup's `inverse` or the `places` of Candidates gives the place. This module therefore masks or
+replaces an embedding by appending a row and pointing the place at it.
 """
 
 from __future__ import annotations
@@ -111,7 +115,8 @@ def _id_attribute_values(column: FidColumn) -> F64:
     padded = np.full((len(lengths), lengths.max(initial=1)), NO_VALUE)
     # The values overwrite this, except in the rows of empty lists.
     padded[:, 0] = MISSING_IDENTITY
-    padded[np.arange(padded.shape[1]) < lengths[:, None]] = values
+    is_in_list = np.arange(padded.shape[1]) < lengths[:, None]
+    padded[is_in_list] = values
     return padded
 
 
@@ -163,7 +168,8 @@ def _item_feature_names(spec: FeatureSpec, item: str) -> set[str]:
 class _Probes(NamedTuple):
     """The fixed parts of the Candidates by which user_vector() probes a model.
 
-    order, places: See Candidates.
+    order: The field indices in their own order, because no field is shared.
+    places: int64[fields * probes], the index into `rows` of each field's embedding in each probe.
     row_fields: The field of each row.
     rows: An embedding for each field, then zeros for each field, then the steps.
     has_context_number: bool[probes, dense_width], whether a numeric input is taken from the context.
@@ -196,15 +202,18 @@ class Factoriser:
         [self.item] = (field for field in spec.layout.fields if field.name == spec.recommended)
         self.dim = model.width_of(self.item.table) - self._lead
         self._item_features = _item_feature_names(spec, self.item.name)
+        # For each dense input, whether it describes the item.
         self._is_item_input = np.array(
             [f.name in self._item_features for f in spec.dense for _ in f.input_names], np.bool_
         )
         self._unknown_inputs = spec.neutral_inputs
+        # If the model trains on sampled negatives, this restores the popularity that the sampling removes.
         self.shares = SamplingShares.from_spec(spec)
         self._scores_candidates = predictor.order_fields(()) is not None
 
         # A user vector takes 4 * dim probes: a step up and down each axis, with the context and then without it.
-        steps = np.eye(self.dim, self._lead + self.dim, self._lead, np.float32) * _STEP
+        # Step i is a row that is zero except in column i of its embedding.
+        steps = np.eye(self.dim, self._lead + self.dim, k=self._lead, dtype=np.float32) * _STEP
         self._steps = np.concatenate([steps, -steps])
         # For each probe, the index of the first probe of its half.
         self._baselines = np.repeat([0, 2 * self.dim], 2 * self.dim)
@@ -219,16 +228,18 @@ class Factoriser:
         return ItemFactors(factors, extract_item_attributes(self._predictor, batch))
 
     def _factors(self, batch: Batch) -> F32:
+        """Return the bias and embedding of each example's item, as float32[n, 1 + dim]."""
         # Add a no-item example as the baseline, because the shared part of the logit drifts between calls.
         is_item = np.arange(batch.size + 1) < batch.size
         # That last example is a copy of example 0 with the item masked. Its index, -1, is the baseline of all.
-        extended = select_rows(batch, np.arange(len(is_item)) * is_item)
+        extended = select_rows(batch, np.arange(len(is_item)) * is_item)  # rows 0, 1, ..., n - 1, 0
         inputs = self._masked_inputs(extended, item=is_item, context=np.zeros_like(is_item))
         logits = self._scores(self._model.forward(inputs), np.full(extended.size, -1))
         factors = np.zeros((len(is_item), 1 + self.dim), np.float32)
         factors[:, 0] = logits - logits[-1]
 
-        # Sum the embeddings of the item and its attributes, with lists pooled as in the model.
+        # Sum the embeddings of the item and its attributes, with lists pooled as in the model. `owners` has the
+        # example of each ID in a list.
         for field in self._layout.fields:
             # An attribute of another size is not in the item's vector space, so it counts only in the bias.
             has_item_size = inputs.rows[field.table].shape[1] == self._lead + self.dim
@@ -283,7 +294,8 @@ class Factoriser:
         # Append the steps to the table's rows, and point each probe's item to its step.
         rows = inputs.rows[table]
         lookup = inputs.lookups[table]
-        inverse = {**lookup.inverse, self.item.name: len(rows) + indexes - self._baselines}
+        step_places = len(rows) + indexes - self._baselines
+        inverse = {**lookup.inverse, self.item.name: step_places}
         inputs = replace(
             inputs,
             lookups={**inputs.lookups, table: replace(lookup, inverse=inverse)},
@@ -296,6 +308,7 @@ class Factoriser:
         order, places, row_fields, rows, has_context_number = self._probes
         fids = np.concatenate([context.columns[name].fids for name in self._layout.field_names])
         weights = self._predictor.weights.read({self.item.table: fids})
+        # Each field has one ID. Overwrite the cached rows of the last call with this context's embeddings.
         rows[: len(fids)] = weights.rows[self.item.table]
 
         numbers = np.where(has_context_number, context.dense, self._unknown_inputs)
@@ -303,7 +316,7 @@ class Factoriser:
             self._layout,
             len(numbers),
             order,
-            0,
+            0,  # no field is shared
             places,
             fids[row_fields],
             rows,
@@ -319,15 +332,18 @@ class Factoriser:
         order = np.arange(len(names))
         item = names.index(self.item.name)
 
-        # Both are [fields, probes]. A masked field reads its zeros, and the item reads the probe's step.
-        is_masked = (
-            np.array([name in self._item_features for name in names])[:, None] | ~has_context
-        )
-        places = order[:, None] + len(names) * is_masked
-        places[item] = 2 * len(names) + np.arange(len(has_context)) - self._baselines
-
+        # `rows` has three parts: the context's embeddings, a row of zeros for each field, and the steps.
+        first_zeros = len(names)
+        first_step = 2 * len(names)
+        rows = np.pad(self._steps, ((first_step, 0), (0, 0)))
         row_fields = np.concatenate([order, order, np.full(len(self._steps), item)])
-        rows = np.pad(self._steps, ((2 * len(names), 0), (0, 0)))
+
+        # Both are [fields, probes]. A masked field reads its zeros, and the item reads the probe's step.
+        is_item_field = np.array([name in self._item_features for name in names])
+        is_masked = is_item_field[:, None] | ~has_context
+        places = order[:, None] + first_zeros * is_masked
+        places[item] = first_step + np.arange(len(has_context)) - self._baselines
+
         has_context_number = has_context[:, None] & ~self._is_item_input
         return _Probes(order, places.ravel(), row_fields, rows, has_context_number)
 
@@ -355,7 +371,11 @@ class Factoriser:
         return replace(inputs, lookups=lookups, rows=rows)
 
     def _scores(self, logits: F32, baselines: I64) -> F32:
-        """Return the first label's logits, or the result of ValueFormula.on_log_scale()."""
+        """Return the first label's logits, or if the job sets a value, that value on a logarithmic scale.
+
+        baselines: For each example, the index of the example that sets the unit of its scale. Only scores with the
+            same baseline can be compared.
+        """
         logits = logits.reshape(len(baselines), -1)
         if (value := self._predictor.spec.value) is None:
             return logits[:, 0]

@@ -41,7 +41,8 @@ class FeedValue:
         self._pull = predictor.pull
         self._formula = predictor.spec.value
         self._names = [model.affinities.state.click_name, *(label.name for label in model.labels)]
-        # A model version, and the valuable items that were read from it.
+        # A model version, and the valuable items that were read from it. They share one tuple, so that no thread reads
+        # a mismatched pair.
         self._listed: tuple[object, I64] = None, np.empty(0, np.int64)
 
     def candidates(self, requests: Requests, k: int) -> I64:
@@ -55,6 +56,7 @@ class FeedValue:
 
         views = requests.feed.views
         unseen = np.empty_like(items)
+        # The kernel keeps the items' order, and pads the rest of `unseen` with -1.
         write_first_unseen(as_uint32(views), views.shape[1], items, unseen)
         return unseen[unseen >= 0][: max(_VALUABLE, 2 * k)]
 
@@ -66,7 +68,10 @@ class FeedValue:
         weights: ModelWeights,
         scored: F32,
     ) -> F32:
-        """Return the conditional predictions of all labels as float32[n, labels], given the logits of the click model and of a scorer."""
+        """Return the predictions of all labels as float32[n, labels]. A label with conditions assumes that they hold.
+
+        logits: The click model's logits. scored: The logits of a second-stage scorer, which has no columns without one.
+        """
         affinities = self._model.affinities
         pairs = Pairs(
             requests.users[listed.requests],
@@ -83,7 +88,8 @@ class FeedValue:
         """Return the scores and deviations by which a policy chooses, given those of the click.
 
         A score is about the logarithm of the value, in units of the value of an average click. It uses
-        arcsinh(x), which is about log(2x) for a large x, but is also defined for zero and for costs.
+        arcsinh(x), which is about log(2x) for a large x, but is also defined for zero and for costs. The click's
+        logits and deviations are returned unchanged if the job has no value, or too little is known about it.
         """
         if self._formula is None:
             return logits, deviations

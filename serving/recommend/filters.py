@@ -3,6 +3,9 @@
 Only the filter for availability has an `overrule` function (served_items.available_mask). The list of withdrawals may
 know of a sell-out or a restock before the model's stored attribute does, so that function can change an item's result
 either way.
+
+An attribute is float64[items], or float64[items, any] if it has several values. It holds either numbers, with NaN for
+an unknown one, or the 48-bit identities of IDs, which float64 represents exactly.
 """
 
 from __future__ import annotations
@@ -50,7 +53,8 @@ class AttributeFilter(NamedTuple):
 
     `any_of` and `none_of` hold sorted values (NaN: unknown). `at_least` and `at_most` hold one bound each.
     Integers too large for float64 are stored as complex numbers, with the rounding error as imaginary part.
-    `is_positive` requires a number above 0, or none. `overrule` corrects the mask of the given items.
+    `is_positive` requires a number that is above 0 or unknown. `overrule` takes the feature IDs of items and the mask
+    of those that pass by their stored attribute, and returns the corrected mask.
     """
 
     feature: str
@@ -70,7 +74,9 @@ def filter_mask(
 ) -> Bool:
     """Return a mask of the items in `among` that pass all filters. An unknown number fails any bound.
 
-    Without `fids`, all restocked items count as available, which suits a search whose results are checked again.
+    There are two ways to correct the filter for availability. With `fids`, its `overrule` function decides exactly.
+    A search of the whole catalog instead has the attribute RESTOCKED, and counts all such items as available. That
+    suffices, because its results are checked again.
     """
     for condition in filters:
         if condition.overrule is None:
@@ -168,11 +174,13 @@ def availability_filters(settings: RecommendSettings, spec: FeatureSpec) -> list
 
 
 def _parse_filter(message: pb.Filter, feature: Feature, spec: FeatureSpec) -> AttributeFilter:
+    # Each list holds one bound or none.
     least = [message.at_least] if message.HasField("at_least") else []
     most = [message.at_most] if message.HasField("at_most") else []
     if not (least or most or message.any_of or message.none_of):
         raise FeatureValueError(message.feature, "the filter is empty; give a value or remove it")
-    if any(isinstance(feature, FidFeature) or math.isnan(bound) for bound in (*least, *most)):
+    bounds = least + most
+    if bounds and (isinstance(feature, FidFeature) or any(map(math.isnan, bounds))):
         raise FeatureValueError(
             message.feature,
             "at_least and at_most work only on numeric features and must not be NaN; use any_of or "
@@ -208,7 +216,8 @@ def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> 
     columns = pa.RecordBatch.from_pydict({feature.columns[0]: [*texts]})
     rows = InputRows(columns, np.zeros(len(texts), np.int64), spec.missing)
     if isinstance(feature, MultiValued):
-        # Each string is one value, as in a list, unless it holds the separator.
+        # Each string is one value, as in a list, unless it holds the separator. A string without any value selects
+        # the items that have none. Clearing `attribute_of` lifts the limit on the length of an attribute's list.
         extracted = replace(feature, attribute_of=None).extract(rows, {})
         missing = np.full(np.count_nonzero(extracted.lengths == 0), MISSING_IDENTITY)
         return np.append(fids_to_values(extracted.fids), missing).astype(np.float64)
@@ -225,5 +234,5 @@ def filter_values(feature: Feature, texts: Sequence[str], spec: FeatureSpec) -> 
 
 def _are_words(feature: MultiValued, texts: Sequence[str]) -> bool:
     """Return whether no string needs to be split, stripped or parsed as a list."""
-    separator = feature.separator or "["
+    separator = feature.separator or "["  # no string that matches _WORDS contains a bracket
     return all(_WORDS.fullmatch(text) and separator not in text for text in texts)

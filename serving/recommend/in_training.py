@@ -40,9 +40,10 @@ _ROUNDING = 1e-3
 
 
 class _PulledWeights:
-    """A source of weights that pulls from the shards. The dense variables are pulled once for each round."""
+    """A source of weights that pulls from the shards. Call bind_client() before read()."""
 
     def bind_client(self, client: RoutingClient, event_ts_us: int) -> None:
+        """Pull the dense variables for the following reads, whose version only carries this event time."""
         self._client = client
         self._dense = client.pull_dense()
         self._version = ModelVersion("", (ShardVersion(0, 0, 0, event_ts_us, 0),))
@@ -85,6 +86,7 @@ class TrainingRecommender:
             feature.name for feature in spec.features if feature.attribute_of == self.item
         }
         self._crosses = [feature for feature in spec.features if isinstance(feature, Cross)]
+        # The histories of the user, as opposed to those of the item or its attributes.
         self._histories = [
             feature.name
             for feature in spec.features
@@ -117,7 +119,8 @@ class TrainingRecommender:
         users = self._factoriser.user_vectors(filled)
 
         self.reranks = True
-        # Begin with the longest history, because a part of forward() may be inactive for a new user.
+        # The first request decides whether the others need the full model. It is the one with the longest history,
+        # because a part of a module's forward() may be inactive for a new user.
         order = sorted(range(len(rows)), key=lambda row: -len(excluded[row]))
         for row in order:
             seen = excluded[row]
@@ -149,14 +152,15 @@ class TrainingRecommender:
         return np.unique(np.concatenate([np.empty(0, np.uint64), *items]))
 
     def _retrieval_factors(self, items: U64) -> tuple[U64, F32]:
-        """Return the items that are not withdrawn, and their retrieval factors."""
+        """Return the items that pass the filter for availability, and their retrieval factors."""
         factors = []
         masks = []
         for start in range(0, len(items), _CHUNK):
             chunk = self._factoriser.item_factors(items[start : start + _CHUNK])
             every = np.ones(len(chunk.factors), np.bool_)
-            masks.append(filter_mask(self._available, chunk.attributes, every))
-            factors.append(chunk.factors[masks[-1]])
+            is_available = filter_mask(self._available, chunk.attributes, every)
+            masks.append(is_available)
+            factors.append(chunk.factors[is_available])
         return items[np.concatenate(masks)], np.concatenate(factors)
 
     def _score_items(self, contexts: Batch, row: int, items: U64) -> F32:
@@ -205,6 +209,7 @@ class TrainingRecommender:
 
     def _varying_features(self, batch: Batch, slates: I64) -> set[str]:
         """Return the features whose values differ between adjacent examples of a slate."""
+        # The examples whose successor is in the same slate. Lists are compared by the sums of their IDs.
         rows = np.flatnonzero(slates[1:] == slates[:-1])
         values: dict[str, U64 | F32] = {
             name: _sum_fids_per_example(column)
@@ -221,7 +226,8 @@ def _sum_fids_per_example(column: FidColumn) -> U64:
     """Return the sum of each example's feature IDs, modulo 2^64."""
     if column.offsets is None:
         return column.fids
-    return np.diff(np.append(np.uint64(0), np.cumsum(column.fids))[column.offsets])
+    prefix_sums = np.append(np.uint64(0), np.cumsum(column.fids))
+    return np.diff(prefix_sums[column.offsets])
 
 
 def _top_k_indices(scores: F32, k: int) -> I64:

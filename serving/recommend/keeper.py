@@ -12,6 +12,10 @@ The writer (keeper_thread) repeats these steps:
 
 The sweep is needed because factors also depend on shared weights, such as a *tower*: the part of a PyTorch module
 that computes item vectors.
+
+Only the writer changes the keeper, except for the cache `_masks`, which any thread may replace as a whole. Request
+threads search without a lock. They read `groups` and `catalog.items` once, because the writer may replace either. A
+result may be slightly out of date, so callers recheck it against the replica.
 """
 
 from __future__ import annotations
@@ -57,8 +61,12 @@ logger = logging.getLogger(__name__)
 _CHUNK = 1_024
 # The IVF index is retrained when the catalog has doubled, or after this many updates per item.
 _MOVES = 8
-# The oversampling factor of an approximate search with filters.
-_SPARE = 8
+# The most chunks that one step adds to an IVF index that is being built, and to the one in use.
+_BUILD_CHUNKS = 16
+_EXTEND_CHUNKS = 2
+# An approximate search fetches this many times k items, with filters and without, because some will be dropped.
+_OVERSAMPLING_WITH_FILTERS = 8
+_OVERSAMPLING = 2
 # The sweep hurries while it changes a tower's vectors by more than this share of their spread.
 _MOST_DRIFT = 0.05
 # The drift is measured on one of this many items.
@@ -97,7 +105,11 @@ class CatalogKeeper:
     def __init__(
         self, predictor: Predictor, exact_up_to: int | None, items: DescribesItems | None = None
     ) -> None:
-        """Create the keeper. By default, the model's factors describe the items."""
+        """Create the keeper.
+
+        exact_up_to: A catalog with more items gets an IVF index. With None, the search is always exact.
+        items: Computes the catalog's entries. By default, they are the model's factors.
+        """
         self.replica = predictor.replica
         self._weights = predictor.weights
         self._factoriser = items or build_factoriser(predictor)
@@ -112,14 +124,19 @@ class CatalogKeeper:
         self._next_index: IvfIndex | None = None
         self._moves = 0
 
+        # A change tracker for each shard's part of the item's table and of the name tables.
         self._watched: dict[RowReader, RowChanges] = {}
+        # The last result of _observe_model().
         self._model_version: object = None
+        # Chunks of feature IDs that wait for catch_up().
         self._new: deque[U64] = deque()
         self._changed: deque[U64] = deque()
         # Whether the item at each position is queued as changed.
         self._is_queued = np.zeros(0, np.bool_)
-        # The sweep's next position, and how many are not refreshed since the model last changed.
-        self._sweep_position = self._stale_count = 0
+        # The sweep's next position in the catalog.
+        self._sweep_position = 0
+        # The number of positions that the sweep has yet to refresh since the model last changed.
+        self._stale_count = 0
         # The number of chunks that the sweep may still refresh before the next scan.
         self._sweep_chunks = math.inf
         # Items of the last scan that the next scan queues once more.
@@ -143,7 +160,8 @@ class CatalogKeeper:
 
         written = np.concatenate([rows.take_changed_fids() for rows in self._watched.values()])
         fids = np.sort(np.append(written, self._rechecked))
-        # An item's attributes may come from another shard than its embedding, and so arrive later.
+        # An item's attributes may come from another shard than its embedding, and so arrive later. The next scan
+        # therefore queues up to a chunk of these items again.
         recheck_count = _CHUNK if self.replica.shard_count > 1 else 0
         self._rechecked = written[:recheck_count].copy()
         duplicates = np.flatnonzero(fids[1:] == fids[:-1])
@@ -165,7 +183,7 @@ class CatalogKeeper:
         places = catalog.indices_of(fids)
 
         size = len(catalog.items.fids)
-        if len(self._is_queued) < size:
+        if len(self._is_queued) < size:  # this at least doubles its length
             self._is_queued = np.append(self._is_queued, np.zeros(size, np.bool_))
         # Newest first, because everything counts as changed after a base snapshot.
         self._new.extendleft(_split_into_chunks(fids[places < 0]))
@@ -180,7 +198,7 @@ class CatalogKeeper:
         readers = item_readers + [
             reader for name in self._state_tables for reader in self.replica.row_readers(name)
         ]
-        # The factors of this fixed ID reveal a change of the tower's layers.
+        # The factors of any fixed ID, here the one with the identity 0, reveal a change of the tower's layers.
         probe = np.array([slot_prefix(item.name, item.slot)], np.uint64)
         return (
             self.replica.version().newest_event_ts_us,
@@ -196,7 +214,12 @@ class CatalogKeeper:
             self._refresh_items(chunk)
 
     def searchable_items(self, only: I64 | None = None) -> CatalogItems:
-        """Return the catalog without the withdrawn items, and with `only`, without all but these identities."""
+        """Return a view of the catalog in which `is_there` is False for withdrawn items.
+
+        If there are withdrawals, the view also has the attribute RESTOCKED.
+
+        only: If given, `is_there` is also False for all items except those with these identities.
+        """
         withdrawals = self._withdrawals.current
         # The version is read before the items, so a concurrent change makes the next call rebuild the masks.
         version = self.catalog.membership_version
@@ -217,6 +240,7 @@ class CatalogKeeper:
         return items._replace(is_there=items.is_there & self._mask_of(only, len(items.fids)))
 
     def _mask_of(self, identities: I64, size: int) -> Bool:
+        """Return which of the first `size` positions hold the items with these identities."""
         item = self._factoriser.item
         mask = np.zeros(size, np.bool_)
         fids = identities.astype(np.uint64) | slot_prefix(item.name, item.slot)
@@ -229,9 +253,11 @@ class CatalogKeeper:
         self, user_vector: F32, k: int, filters: Sequence[AttributeFilter], only: I64 | None = None
     ) -> U64:
         """Return the feature IDs of the top k items that pass the filters, or all if there are fewer."""
-        groups = self.groups
-        if groups is not None:
-            places = groups.top_k(user_vector, k * (_SPARE if filters else 2))
+        index = self.groups
+        if index is not None:
+            oversampling = _OVERSAMPLING_WITH_FILTERS if filters else _OVERSAMPLING
+            places = index.top_k(user_vector, k * oversampling)
+            # The items are read after the search, so that they include every position that the index returned.
             items = self.searchable_items(only)
             attributes = {name: values[places] for name, values in items.attributes.items()}
             places = places[filter_mask(filters, attributes, items.is_there[places])]
@@ -294,7 +320,7 @@ class CatalogKeeper:
     def rebuild_index_step(self) -> bool:
         """Do one step of rebuilding the IVF index in the background. Return False if no rebuild is due."""
         items = self.catalog.items
-        groups = self.groups
+        index = self.groups
         is_large = self._exact_up_to is not None and len(self.catalog) > self._exact_up_to
         if not (is_large and self._factoriser.dim):
             self.groups = self._next_index = None
@@ -302,20 +328,24 @@ class CatalogKeeper:
 
         if self._next_index is None:
             size = len(items.fids)
-            if groups is not None and size < 2 * groups.began_with and self._moves < _MOVES * size:
-                return False
+            if index is not None:
+                has_doubled = size >= 2 * index.began_with
+                has_moved_much = self._moves >= _MOVES * size
+                if not (has_doubled or has_moved_much):
+                    return False
             try:
                 self._next_index = IvfIndex(items)
                 self._moves = 0
             except MissingExtraError as error:
                 logger.warning("using exact search over all %d items: %s", size, error)
                 self._exact_up_to = None
-        elif self._next_index.extend(items, 16 * _CHUNK):
+        elif self._next_index.extend(items, _BUILD_CHUNKS * _CHUNK):  # True once it has all items
             self.groups = self._next_index
             self._next_index = None
         return True
 
     def _refresh_items(self, fids: U64) -> None:
+        """Recompute the entries of distinct items, and remove those that can no longer be recommended."""
         places = self.catalog.indices_of(fids)
         self._is_queued[places[(places >= 0) & (places < len(self._is_queued))]] = False
         eligible = recommendable_mask(fids, self._weights)
@@ -333,11 +363,11 @@ class CatalogKeeper:
 
         places = self.catalog.put(fids[eligible], self._factoriser.item_factors(fids[eligible]))
         self._moves += len(places)
-        for groups in (self.groups, self._next_index):
-            if groups is not None:
-                groups.update(self.catalog.items, places)
+        for index in (self.groups, self._next_index):
+            if index is not None:
+                index.update(self.catalog.items, places)
         if self.groups is not None:
-            self.groups.extend(self.catalog.items, 2 * _CHUNK)
+            self.groups.extend(self.catalog.items, _EXTEND_CHUNKS * _CHUNK)
 
 
 def _split_into_chunks(fids: U64) -> list[U64]:

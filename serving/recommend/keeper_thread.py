@@ -31,6 +31,7 @@ _SWEEP_S = 0.005
 _SCAN_S = 0.5
 # A sweep only follows the drift of shared weights, so it is spread over this time. Changed items do not wait.
 _PASS_S = 5.0
+# The pause after a failed round. close() also waits this long for the thread.
 _AFTER_FAILURE_S = 5.0
 
 

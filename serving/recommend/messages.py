@@ -176,6 +176,7 @@ def set_filter_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
 
     Bounds are sent as doubles. A large integer is rounded outward, and `none_of` excludes the extra integers.
     """
+    # `outward` is the direction in which a bound admits more numbers.
     for side, value, outward in (("at_least", at_least, -1), ("at_most", at_most, 1)):
         if value is None:
             continue
@@ -188,6 +189,7 @@ def set_filter_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
             why = f"the bound {value!r} is not a number; use an integer or a float"
             raise FeatureValueError(message.feature, why) from None
 
+        # Between these two magnitudes, a double may round a 64-bit integer.
         is_exact_type = isinstance(value, int | np.integer | Decimal)
         if is_exact_type and LEAST_ROUNDED <= abs(bound) <= MOST_ROUNDED:
             integer = int(value)

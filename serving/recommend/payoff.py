@@ -1,4 +1,12 @@
-"""Estimate from a feed's views and clicks how much it gains from exploration (docs/design/retrieval.md#feed)."""
+"""Estimate from a feed's views and clicks how much it gains from exploration (docs/design/retrieval.md#feed).
+
+Exploration pays if discovering a good item earns many clicks (traffic), and if items differ in their click rates
+(dispersion). Each condition gives a factor of at most 1, and the payoff is their product.
+
+Every `Outcomes` here has a row for each item and a last row with the totals of all items. So `clicks[:-1]` are the
+items' clicks, and `clicks[-1]` is the feed's total. An item's *events* are all that the recommender has counted for
+it, which includes its clicks in this feed and any events from outside the feed.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +104,8 @@ class ExplorationPayoff:
         promising = feed.promising
         sampled = exposure.arrivals_at_ages(_SAMPLED_AGES, feed.arrivals, self._pull)
         fids = self._retrieval.state.item_fids(np.append(promising, sampled))
-        keys = np.append(fids, exposure.global_counter_keys[:1])
+        totals_key = exposure.global_counter_keys[:1]
+        keys = np.append(fids, totals_key)
         rows = self._pull({OUTCOMES: keys, ITEMS: fids})
         outcomes = Outcomes.from_rows(rows[OUTCOMES])
         if not outcomes.views[-1]:
@@ -107,13 +116,16 @@ class ExplorationPayoff:
         clicks = outcomes.clicks[: len(promising)]
         later_clicks = clicks[clicks > 0] - 1
         item_count = exposure.arrived_item_count(self._pull)
-        clicks_per_find = max(
-            later_clicks.sum() / (len(later_clicks) + 1), outcomes.clicks[-1] / (item_count + 1)
-        )
+        # Each + 1 here and below keeps a ratio defined if there is no data yet.
+        promising_mean = later_clicks.sum() / (len(later_clicks) + 1)
+        catalog_mean = outcomes.clicks[-1] / (item_count + 1)
+        clicks_per_find = max(promising_mean, catalog_mean)
         clicks_per_find += _COMING_VIEWS * outcomes.overall_ctr
 
         # An item that has no events besides its clicks in this feed must have been discovered by the feed's exploration.
-        is_own_find = as_float64(rows[ITEMS])[:, -1] <= outcomes.clicks[:-1]
+        event_counts = as_float64(rows[ITEMS])[:, -1]  # the last count of a row does not decay
+        is_own_find = event_counts <= outcomes.clicks[:-1]
+        # The share of the promising items' clicks that went to such items.
         own_share = (clicks[is_own_find[: len(clicks)]].sum() + 1) / (clicks.sum() + 1)
         traffic_factor = min(clicks_per_find / _FULL_CLICKS + own_share, 1)
 
@@ -122,9 +134,9 @@ class ExplorationPayoff:
             dispersion / _FULL_DISPERSION + clicks_per_find / _ABUNDANT_CLICKS, 1
         )
 
-        outside = self._retrieval.total_event_weight(self._pull) - outcomes.clicks[-1]
+        outside_events = self._retrieval.total_event_weight(self._pull) - outcomes.clicks[-1]
         overall = float(max(traffic_factor * dispersion_factor, LEAST_PAYOFF))
-        return _with_ages(overall, outcomes, outside / (item_count + 1), is_own_find)
+        return _with_ages(overall, outcomes, outside_events / (item_count + 1), is_own_find)
 
 
 def _with_ages(
@@ -140,9 +152,10 @@ def _with_ages(
     outside_per_item: The mean number of events per item, not counting the feed's own clicks.
     is_own_find: Whether each item has no events besides those clicks.
     """
-    # The last row holds the totals, so its times are the feed's latest and first. Old items arrived within `span_s`
-    # before `young_since_s`.
-    young_since_s = outcomes.rows[-1, 0, LATEST] - _YOUNG_S
+    # The last row holds the totals, so its times are the feed's latest and first. Index 0 is the half of a row that
+    # counts views. Old items arrived within `span_s` before `young_since_s`.
+    latest_view_s = outcomes.rows[-1, 0, LATEST]
+    young_since_s = latest_view_s - _YOUNG_S
     span_s = young_since_s - outcomes.first_seen_s[-1]
     if span_s <= 0 or outside_per_item <= 0:
         return Payoff(overall)
@@ -157,9 +170,12 @@ def _with_ages(
     success = min((outcomes.clicks[:-1][is_unproven].sum() + 1) / (expected + 1), 1)
 
     # With a success of 1, a factor is inversely proportional to the certainty. With 0, all factors are equal.
-    of_oldest = min(_MOST_RAISE / certainty[0], 1)
-    factors = of_oldest * (certainty[0] / certainty) ** success
-    return Payoff(overall, (young_since_s - span_s * ages, factors), float(success))
+    # The certainty of a young item is 1, so its factor is at most _MOST_RAISE.
+    oldest_certainty = certainty[0]
+    oldest_factor = min(_MOST_RAISE / oldest_certainty, 1)
+    factors = oldest_factor * (oldest_certainty / certainty) ** success
+    arrivals_s = young_since_s - span_s * ages
+    return Payoff(overall, (arrivals_s, factors), float(success))
 
 
 def rate_dispersion(outcomes: Outcomes) -> float:
@@ -171,7 +187,9 @@ def rate_dispersion(outcomes: Outcomes) -> float:
     expected = outcomes.views[:-1] * outcomes.overall_ctr
     # These weights limit each item's influence, however often it was shown.
     weights = 1 / (1 + expected) ** 2
-    prior = min(_PRIOR_SHARE * (1 / outcomes.overall_ctr - 1), 1)
+    # The dispersion is largest if every item's click rate is either 0 or 1.
+    largest_dispersion = 1 / outcomes.overall_ctr - 1
+    prior = min(_PRIOR_SHARE * largest_dispersion, 1)
     # For a Poisson count with mean m, (clicks - expected)² - clicks has the expectation (m - expected)². Dividing by
     # expected² gives the squared relative difference.
     excess = weights @ ((clicks - expected) ** 2 - clicks) + _PRIOR_ITEMS * prior

@@ -42,7 +42,8 @@ if TYPE_CHECKING:
 
 # The longest wait of a request for a catalog that is loaded on demand.
 _LOADING_S = 2.0
-# Policies hash the request ID with smaller seeds.
+# The seed with which the request ID is hashed for a Search. Policies hash it with smaller seeds, so their draws are
+# independent of the search's.
 _SEED = 4
 
 
@@ -117,6 +118,7 @@ class Recommender:
         """Return the top-k items for a request, whose parsed context is `context`. Raises like predict()."""
         earlier_pages = decode_page_token(request.page, self._max_items)
         search = self._build_search(request, context)
+        # `limits` has the cap of each attribute. `caps` below applies them to the items of one shortlist.
         search.caps = limits = parse_caps(request.max_per, self._spec)
         if len(earlier_pages):
             search.excluded = np.concatenate([search.excluded, earlier_pages])
@@ -154,7 +156,7 @@ class Recommender:
             )
         if request.items:
             return pb.GetItemsResponse(items=self.items.describe(request.items))
-        self.retriever.before_scan()
+        self.retriever.before_scan()  # waits until the catalog has loaded
         return self.items.list_page(self.keeper.searchable_items(), request.page)
 
     def _remove_ineligible(self, shortlist: Shortlist, search: Search) -> None:
@@ -172,12 +174,12 @@ class Recommender:
         filters = parse_filters(request.where, self._spec) + self.items.availability_filters
         on_item = [condition for condition in filters if condition.feature == self._item.name]
         filters = [condition for condition in filters if condition.feature != self._item.name]
-        listed = sum(len(condition.any_of) + len(condition.none_of) for condition in on_item)
+        listed_count = sum(len(condition.any_of) + len(condition.none_of) for condition in on_item)
 
         sizes = {
             "k": k,
             "the length of exclude": len(request.exclude),
-            "the number of items in where": listed,
+            "the number of items in where": listed_count,
         }
         for name, size in sizes.items():
             if size > self._max_items:
@@ -214,7 +216,7 @@ def _build_top_items(
     shortlist: Shortlist, selected: SelectedItems, search: Search, next_page: str
 ) -> TopItems:
     """Return the selected items, with their propensities and the further columns of their impressions."""
-    best, slate, trials = selected
+    best, slate, trial_count = selected
     top = shortlist.build_response(best)
     prediction = top.prediction
     reasons = top.reasons
@@ -224,19 +226,21 @@ def _build_top_items(
 
     if slate is not None and shortlist.outcomes is not None:
         outcomes = shortlist.outcomes.take(best)
-        ranked = len(best) - trials  # the items on trial come last
+        ranked_count = len(best) - trial_count  # the items on trial come last
         now_s = search.context.event_ts_us / 1e6
-        # An item that is shown for the first time logs how long it has waited for that.
+        # An item that is shown for the first time logs how long it has waited for that. Others log NaN, as does an
+        # item whose arrival is unknown, which a negative time stands for.
         waits_s = [
             math.nan if views or first_seen_s < 0 else max(now_s - first_seen_s, 0.0)
             for views, first_seen_s in zip(
                 outcomes.views.tolist(), outcomes.first_seen_s.tolist(), strict=True
             )
         ]
-        reasons = reasons[:ranked] + ["new"] * trials
+        reasons = reasons[:ranked_count] + ["new"] * trial_count
+        ranked_sources = logged.get(SOURCE, ["model"] * ranked_count)[:ranked_count]
         logged = {
             **logged,
-            SOURCE: logged.get(SOURCE, ["model"] * ranked)[:ranked] + ["trial"] * trials,
+            SOURCE: ranked_sources + ["trial"] * trial_count,
             WAIT: waits_s,
             CATALOG: [top.among] * len(best),
         }

@@ -77,7 +77,10 @@ class AttributeCaps:
     """The most items per value of some attributes, among one shortlist. An item without a value is not capped."""
 
     def __init__(self, limits: Mapping[str, int], attributes: Mapping[str, F64]) -> None:
-        """Take the limits, and the attributes of at least one candidate."""
+        """Take the limit of each attribute, and the attributes of at least one candidate.
+
+        Each pair of an attribute and a value gets an integer *key*, so that one array of counters serves all caps.
+        """
         self._names = [*limits]
         columns = []
         for number, name in enumerate(limits):
@@ -90,12 +93,13 @@ class AttributeCaps:
             columns.append(np.where(is_capped, keys, -1))
 
         if columns:
-            # The distinct keys, each candidate's indices into them, and the limit of each key.
+            # `_values` has the distinct keys, and `_limits` the limit of each. Row i of `_places` has candidate i's
+            # indices into them, padded with -1.
             self._values, self._places = distinct_ids(np.concatenate(columns, axis=1))
             self._limits = np.array([*limits.values()])[self._values >> IDENTITY_BITS]
 
     def within_caps(self, order: I64) -> I64:
-        """Return the candidates that fit beside those before them in `order`."""
+        """Go through the candidates in `order`, and keep each that exceeds no cap together with those kept so far."""
         if not self._names:
             return order
         kept = order.copy()
@@ -150,9 +154,10 @@ def select_items(
         allowed = caps.within_caps(np.append(trials, allowed))[len(trials) :]
 
     slate = _NO_SLATE
-    places = search.k - len(trials)
-    if len(allowed) and places:
-        wanted = SlateRequest(Explore(wanted.explore.policy, places), *wanted[1:])
+    open_positions = search.k - len(trials)
+    if len(allowed) and open_positions:
+        # Only the request's first field, `explore`, changes.
+        wanted = SlateRequest(Explore(wanted.explore.policy, open_positions), *wanted[1:])
         allowed_deviations = None if deviations is None else deviations[allowed]
         slate = choose_slate(
             wanted, scores[allowed], allowed_deviations, are_logits=shortlist.are_logits
@@ -191,15 +196,15 @@ def _draw_exploration_items(
     """Draw the items on trial in proportion to their odds of a click, and return them with their propensities."""
     if shortlist.on_trial is None:
         return _NONE, []
-    waiting = caps.within_caps(allowed[shortlist.on_trial[allowed]])
+    waiting = caps.within_caps(allowed[shortlist.on_trial[allowed]])  # the eligible items on trial
     key = search.seed.tobytes()
-    # A fraction of a position goes to a trial in that fraction of the requests.
-    places = min(share * search.k, _MOST_CHANCE * len(waiting))
-    count = min(int(places + xxh3_64_intdigest(key) / 2**64), search.k)
+    # Round the mean count at random, by adding a uniform number: 1.3 gives 2 trials in 30% of the requests.
+    mean_count = min(share * search.k, _MOST_CHANCE * len(waiting))
+    count = min(int(mean_count + xxh3_64_intdigest(key) / 2**64), search.k)
     if not count:
         return _NONE, []
 
-    # If the scores are no logits, all items get the same odds.
+    # If the scores are no logits, the factor False makes them all 0, so all items get the same odds.
     logits = shortlist.scores[waiting].astype(np.float64) * shortlist.are_logits
     odds: F64 = np.exp(np.maximum(logits - logits.max(), _LOWEST_LOG_ODDS))
     # Draw without replacement from the cumulative odds. Hash seed 0 was used for `count` above.

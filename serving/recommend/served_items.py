@@ -43,7 +43,9 @@ _PAGE_CHARACTERS = 900_000
 def available_mask(predictor: Predictor, feature: Feature, fids: U64, in_model: Bool) -> Bool:
     """Return which items are available by the latest value of `feature`, in the model or in the withdrawals.
 
-    in_model: Which items are available by the model's value. At equal times, both values must agree.
+    in_model: Which items are available by the model's value.
+
+    If the two values disagree, the newer one wins. If they also have the same time, the item is unavailable.
     """
     keys = Cause.UNAVAILABLE.keys(fids_to_values(fids))
     is_unavailable, listed_us = predictor.withdrawals.current.look_up(keys)
@@ -72,20 +74,21 @@ class ServedItems:
         self._spec = predictor.spec
         features = filterable_features(self._spec)
         self.availability_filters = [
-            stock._replace(overrule=partial(available_mask, predictor, features[stock.feature]))
-            for stock in availability_filters(settings, self._spec)
+            rule._replace(overrule=partial(available_mask, predictor, features[rule.feature]))
+            for rule in availability_filters(settings, self._spec)
         ]
         [self._item] = (f for f in self._spec.fid_features if f.name == self._spec.recommended)
         self.original_values: Callable[[FidFeature, U64], list[str]] = self._stored_names
 
     def add_availability_rule(self, settings: RecommendSettings) -> None:
         """Also apply a challenger's rule, to its model's values. Call this before serving. Raises SpecError."""
-        shared = {stock.feature: stock.none_of for stock in self.availability_filters}
-        for stock in availability_filters(settings, self._spec):
-            # A value that both rules know must not delay a restock.
-            none_of = np.setdiff1d(stock.none_of, shared.get(stock.feature, ()))
-            if len(none_of) or stock.feature not in shared:
-                self.availability_filters.append(stock._replace(none_of=none_of))
+        excluded_values = {rule.feature: rule.none_of for rule in self.availability_filters}
+        for rule in availability_filters(settings, self._spec):
+            # The added rule has no `overrule` function, so it would keep out a restocked item until the model has
+            # the new value. It therefore omits the values that an existing rule already excludes.
+            none_of = np.setdiff1d(rule.none_of, excluded_values.get(rule.feature, ()))
+            if len(none_of) or rule.feature not in excluded_values:
+                self.availability_filters.append(rule._replace(none_of=none_of))
 
     def describe(self, names: Sequence[str]) -> list[pb.Item]:
         """Return the state and the attributes of one or more items. Raises NotReadyError."""
@@ -99,6 +102,7 @@ class ServedItems:
 
         is_withdrawn = predictor.withdrawals.current.contains(fids_to_values(fids))
         is_available = filter_mask(self.availability_filters, stored, ~is_withdrawn, fids)
+        # An item gets the state of the first condition that it meets.
         states = np.select(
             [is_withdrawn, ~is_available, recommendable_mask(fids, predictor.weights)],
             ["withdrawn", "unavailable", "available"],
@@ -126,7 +130,7 @@ class ServedItems:
     def list_page(self, catalog: CatalogItems, page: str) -> pb.GetItemsResponse:
         """Return the IDs of the catalog's items that follow a page token. Raises BadRequestError."""
         # Pages are in the order of the items' identities, and a token holds the last one of its page.
-        after = decode_page_token(page, 1).max(initial=-1)
+        after = decode_page_token(page, most=1).max(initial=-1)  # -1 for the first page
         fids = catalog.fids[catalog.is_there & (fids_to_values(catalog.fids) > after)]
         remaining = len(fids)
         if remaining > _PAGE_ITEMS:
@@ -134,6 +138,7 @@ class ServedItems:
         fids.sort()
 
         names = self._stored_names(self._item, fids)
+        # The page ends before its names reach _PAGE_CHARACTERS in total.
         count = int(np.searchsorted(np.cumsum([*map(len, names)]), _PAGE_CHARACTERS))
         token = (
             encode_page_token(fids_to_values(fids[count - 1 : count])) if count < remaining else ""

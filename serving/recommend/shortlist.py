@@ -36,7 +36,8 @@ class Search:
     seed: Seeds the random draws of the sources and the trials, as uint64[1].
     only: The identities of the only items to consider, if the request filters by item.
     caps: The most items for each value of some attributes.
-    kept, unwanted: If caps left the last slate short, its items, and filters against the values that are used up.
+    kept: If caps left the last slate short, the feature IDs of its items. The next shortlist includes them.
+    unwanted: In that case, filters against the attribute values that have reached their cap.
     payoff: How much exploration pays. A retriever that estimates it sets it before its first shortlist.
     """
 
@@ -67,7 +68,8 @@ class Search:
 class Shortlist(ABC):
     """The ranked candidates of a request.
 
-    fids: Their feature IDs. allowed: The indices of those that may be shown, best first if no policy chooses.
+    fids: Their feature IDs.
+    allowed: The indices of those that may be shown, best first if no policy chooses.
     scores, are_logits, deviations: The inputs of a policy. The scores include the demotion of ignored items.
     outcomes, on_trial: With selection rules, the candidates' views and clicks, and a mask of those on trial.
     """

@@ -4,6 +4,9 @@ A *source* proposes candidates, for example by popularity or from the user's his
 label: it has a click model (`retrieval.clicks`), and may have a second-stage *scorer*. Items appear as *identities*
 (int64), which are feature IDs without the feature's slot. Retrieval takes batches of requests, so `[None]` turns an
 array into a batch of one.
+
+A *guest* is a further ID of the request's user, such as that of a visit before a login. Its history is merged with
+the user's. The *session* lists the items that the request itself brings, oldest first.
 """
 
 from __future__ import annotations
@@ -69,6 +72,8 @@ _SCANNED = 200
 _SCAN_GROWTH = 4
 # The default number of candidates that a scorer gets.
 _RESCORED = 50
+# The times of a session's items are not known, so they are taken to be this far apart.
+_SESSION_GAP_S = 60
 _NO_ITEMS = np.empty(0, np.int64)
 
 
@@ -76,7 +81,8 @@ class SourcedRetriever(Retriever):
     """Reads only the rows of a request's candidates.
 
     It also keeps a catalog, which it scans if too few candidates are eligible, and searches by the items' vectors.
-    It calls `before_scan` first. If items have no attributes, only the first scan loads the catalog.
+    It calls `before_scan` before each use of the catalog, which waits until the catalog has loaded. If items have no
+    attributes, the catalog starts loading only then.
     """
 
     calls = ("Recommend",)
@@ -110,6 +116,7 @@ class SourcedRetriever(Retriever):
         self._item = features[model.options.item]
         self._guest = features[model.options.guest or model.options.user]
         self._reader = ContextReader(predictor)
+        # The lock lets only one thread at a time run retrieve().
         self._lock = threading.Lock()
         self._payoff = ExplorationPayoff(model.retrieval, predictor.pull)
 
@@ -146,7 +153,10 @@ class SourcedRetriever(Retriever):
         pull = self._predictor.pull
         with self._lock:
             requests = self._build_requests(
-                np.zeros(0, np.uint64), self._names_to_item_ids(["0"]), 0.0, None
+                users=np.zeros(0, np.uint64),
+                session=self._names_to_item_ids(["0"]),
+                now_s=0.0,
+                version=None,
             )
             width = len(retrieval.state.contexts) + MOST_VALUES * len(retrieval.state.context_lists)
             contexts = np.zeros((1, width), np.uint64)
@@ -178,7 +188,7 @@ class SourcedRetriever(Retriever):
 
         batch = self._reader.enrich(context, self._reader.extract(context))
         users = self._user_fids(batch, request.guest)
-        guests = users[1:]
+        guests = users[1:]  # the first ID acts as the user, even if it is a guest's
         similar_to = self._names_to_item_ids(request.similar_to)
         session = self._names_to_item_ids(request.session)
         if len(similar_to):
@@ -235,6 +245,7 @@ class SourcedRetriever(Retriever):
         replica = self._predictor.replica
         count = sum(map(len, replica.row_readers(ITEMS))) - 1  # one row holds totals
         if self._is_catalog_only:
+            # Every name has a row in the first name table, and only long names continue in the others.
             name_table = min(filter_name_tables(replica.store_factories))
             count = min(count, sum(map(len, replica.row_readers(name_table))))
         return count
@@ -242,7 +253,12 @@ class SourcedRetriever(Retriever):
     def _iter_candidates(
         self, requests: Requests, users: U64, search: Search, excluded: I64
     ) -> Iterator[tuple[RetrievedCandidates, U64, Bool]]:
-        """Yield ever more candidates, with their feature IDs and a mask of those that pass the filters and are not hidden."""
+        """Yield candidates, with their feature IDs and a mask of those that pass the filters and are not hidden.
+
+        The first round has the proposals of the sources and `seed_items`. Each later round adds the items of the last
+        slate, and the `scan_size` most popular items of the catalog that pass the filters. The scans grow until one
+        returns fewer items than requested.
+        """
         pull = self._predictor.pull
         include_had = search.request.include_had
 
@@ -279,7 +295,7 @@ class SourcedRetriever(Retriever):
             fids = self._retrieval.state.item_fids(retrieved.listed.items)
             passing = self._filtered.filter_mask(fids, retrieved.listed, search.filters)
             if self._retrieval.state.hides:
-                # Retrieval has checked only the first of the request's user IDs.
+                # Retrieval has checked only the first of the request's user IDs. Each `guest` is a batch of one.
                 for guest in users[users != requests.users, None]:
                     passing &= ~self._retrieval.hidden_mask(guest, retrieved.listed.items, pull)
             yield retrieved, fids, passing
@@ -299,7 +315,7 @@ class SourcedRetriever(Retriever):
             scanned_items = self._filtered.scan(scan_size, search.filters + search.unwanted)
 
     def _add_guest_to_context(self, context: Context, batch: Batch, guest: str) -> Context:
-        """Put a request's `guest` into its context, so that the impressions count for that ID."""
+        """Put a request's `guest` into a context that names none, so that the impressions count for that ID."""
         if not (guest and is_anonymous(batch.columns[self._guest.name].fids)[0]):
             return context
         return context.with_value(self._guest.columns[0], guest)
@@ -321,7 +337,8 @@ class SourcedRetriever(Retriever):
         pull = self._predictor.pull
         if state.guest_slot is None or not len(guests):
             return np.empty(0, np.int64)
-        return guest_items(state, guests, pull({USERS: guests})[USERS], pull)[1]
+        _, items = guest_items(state, guests, pull({USERS: guests})[USERS], pull)
+        return items
 
     def _build_requests(self, users: U64, session: I64, now_s: float, version: object) -> Requests:
         """Return a request whose history joins those of `users`, followed by the items of the session."""
@@ -333,9 +350,11 @@ class SourcedRetriever(Retriever):
             history = np.zeros((1, self._retrieval.state.history_width), np.float32)
 
         if len(session):
-            # The times of a session's items are not known, so they are taken to be a minute apart.
-            times_s = int(now_s) - 60 * np.arange(len(session), 0, -1)
-            times_s = np.maximum(times_s, int(history.view(np.uint32)[0, HISTORY_HEAD]))
+            # The session ends just before the request. None of its items may be older than the newest stored one,
+            # whose time is the first word of the history's entries.
+            times_s = int(now_s) - _SESSION_GAP_S * np.arange(len(session), 0, -1)
+            newest_stored_s = int(history.view(np.uint32)[0, HISTORY_HEAD])
+            times_s = np.maximum(times_s, newest_stored_s)
             entries = history_entries(session, times_s, np.ones(len(session), np.float32))
             AddToHistory().add(history, np.zeros(len(session), np.int64), entries)
         return Requests.from_rows(users[:1], np.array([now_s]), history, version)

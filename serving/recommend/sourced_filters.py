@@ -64,7 +64,10 @@ class FilteredItems:
         self.keeper = CatalogKeeper(predictor, exact_up_to, self)
 
     def item_factors(self, fids: U64) -> ItemFactors:
-        """Return the items' attributes, and a popularity that keeps its order while an item has no events."""
+        """Return the items' catalog entries: a popularity as the bias, then their vectors, and their attributes.
+
+        The popularity does not depend on the current time, so an entry changes only if its item has an event.
+        """
         rows = as_float64(np.ascontiguousarray(self._predictor.pull({ITEMS: fids})[ITEMS]))
         # The count decays from the item's latest event on. So up to a term that all items share, the
         # logarithm of its value at any later time is log2(count) + latest / half-life.
@@ -110,13 +113,19 @@ class FilteredItems:
     def attributes(
         self, names: Collection[str], fids: U64, stored: AttributeValues, places: I64
     ) -> dict[str, F64]:
-        """Return some attributes as factors.extract_item_attributes() does. `places` has the items' indices in `stored`."""
+        """Return the named attributes of n items, as float64[n], or float64[n, any] padded with NO_VALUE for lists.
+
+        A categorical attribute holds identities, and a numeric one also gets an array of its rounding errors.
+
+        stored: The categorical attributes of at least these items. places: Each item's index in `stored`.
+        """
         attributes = {}
         categorical = self._reader.attributes
         for index, attribute in enumerate(categorical):
             if attribute.name in names:
                 # `stored` has the lists of all items for one attribute, then for the next.
-                first_list = index * (len(stored.offsets) - 1) // len(categorical)
+                list_count = len(stored.offsets) - 1
+                first_list = index * list_count // len(categorical)
                 offsets = stored.offsets[first_list:]
                 width = np.diff(offsets)[places].max(initial=1) if attribute.has_many else 1
                 values = np.full((len(places), width), NO_VALUE)

@@ -51,8 +51,11 @@ if TYPE_CHECKING:
 class RequestState:
     """The state that is shared by all shortlists of one request.
 
-    is_similar: Whether the request is for similar items. capped: The attributes in its `max_per`.
-    value: Ranks a feed with several labels. scorer, rescored: A second-stage model, and its number of candidates.
+    is_similar: Whether the request is for similar items.
+    capped: The attributes in the request's `max_per`.
+    requests: The user's history and other inputs of retrieval, as a batch of one request.
+    value: Ranks a feed with several labels.
+    scorer, rescored: A second-stage model, and the number of candidates that it scores.
     """
 
     predictor: Predictor
@@ -85,7 +88,7 @@ class SourcedShortlist(Shortlist):
         listed = retrieved.listed
         dense = state.weights.dense
         self.fids = fids
-        self.scores = retrieval.ranker.scores(dense[RANKER], retrieved.x)
+        self.scores = retrieval.ranker.scores(dense[RANKER], retrieved.x)  # `x` has its inputs
         # The inputs of a feed's click model, float32[candidates, inputs], or None if the ranker alone decides.
         self._inputs: F32 | None = None
 
@@ -97,12 +100,16 @@ class SourcedShortlist(Shortlist):
 
         self._inputs = retrieval.click_inputs(retrieved, self.scores)
         self.allowed = passing.nonzero()[0]
+        # `_click_deviations` stay those of the click's logit. With a value, _score() replaces `deviations`.
         self.outcomes, self._click_deviations, self.on_trial = retrieval.uncertainty(listed)
         self.deviations = self._click_deviations
         self._score(clicks, self._inputs)
 
     def _score(self, clicks: ClickModel, inputs: F32) -> None:
-        """Set the scores and deviations of a feed's candidates."""
+        """Score a feed's candidates by their click logits.
+
+        With several labels, also set `_heads` (float32[candidates, labels]), and rank by the value instead.
+        """
         state = self._state
         self.scores = clicks.logits(state.weights.dense[CLICKS], inputs)
         if state.value is not None:
@@ -115,6 +122,7 @@ class SourcedShortlist(Shortlist):
             )
 
     def rescore(self, search: Search) -> None:
+        """Run the scorer on the candidates with the highest upper bounds, and then the click model again."""
         state = self._state
         clicks = self._retrieval.clicks
         if state.scorer is None or clicks is None or self._inputs is None or not len(self.allowed):
@@ -181,6 +189,7 @@ class SourcedShortlist(Shortlist):
         heads: dict[str, F32] = {}
         values = batch = None
         if clicks is None or self._inputs is None or self.deviations is None:
+            # No click model has scored the candidates, so an item gets its share of the ranker's softmax.
             probabilities = softmax(self.scores, self._retrieved.listed.offsets)[best]
             deviations = None
         else:
@@ -244,6 +253,7 @@ class SourcedShortlist(Shortlist):
         history = self._state.requests.items
         causes = []
         for source, candidate in zip(strongest, best.tolist(), strict=True):
+            # For each candidate, the index of the history item that led to it, if this source uses the history.
             history_places = supports[source].causes
             if history_places is None:
                 causes.append(0)

@@ -57,6 +57,7 @@ class TowerFactoriser(Factoriser):
         return self.user_vectors(context).reshape(-1)
 
     def query_and_baseline(self, context: Batch) -> tuple[F32, F32]:
+        # One call of the tower computes both: example 0 is the context, and example 1 an unknown user.
         columns = {
             name: FidColumn.concatenate([context.columns[name], unknown])
             for name, unknown in self._unknown_columns.items()
@@ -70,7 +71,7 @@ class TowerFactoriser(Factoriser):
 
     def _factors(self, batch: Batch) -> F32:
         """Return the items' vectors, each after a bias of 0."""
-        return np.insert(self._vectors(self._item_tower, batch), 0, 0, axis=1)
+        return np.insert(self._vectors(self._item_tower, batch), 0, values=0, axis=1)
 
     def _vectors(self, tower: Tower, batch: Batch) -> F32:
         inputs, _ = self._predictor.inputs(batch, self._lookups)
