@@ -26,8 +26,9 @@ _FROM_STORE = RetryDelays(first_s=0.2, max_s=5.0)
 class Changeover:
     """A background thread that loads a new set of shards, retrying until it succeeds.
 
-    receiver: The leaders that `load` reads, or None for a checkpoint. load: Yields the set after each shard.
-    take_over: Starts serving the loaded shards. If either function raises, loading starts again.
+    receiver: The leaders that `load` reads, or None for a checkpoint.
+    load: Yields the growing set after each shard that it has loaded.
+    take_over: Starts serving the shards of such a set. If either function raises, loading starts again.
     """
 
     def __init__(

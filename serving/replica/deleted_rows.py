@@ -40,6 +40,7 @@ class DeletedRows:
     """A replica's deleted feature IDs and the keys of their rows. Only the `replace_` methods need no lock."""
 
     def __init__(self) -> None:
+        # Both are sorted. `fids` has the deleted feature IDs, and `_keys` adds the keys of their rows in state tables.
         self._keys: U64 = np.empty(0, np.uint64)
         self.fids = self._keys
         self.deletions = NO_DELETIONS
@@ -65,6 +66,7 @@ class DeletedRows:
             name: replace(column, fids=self.replace_in_fids(column.fids))
             for name, column in batch.columns.items()
         }
+        # An ID that is computed from a deleted one is replaced too. Its `source` has one ID for each example.
         for name, source in computed_id_sources(spec):
             computed = batch.columns[name]
             is_derived = is_among(batch.columns[source].fids, self.fids).repeat(computed.lengths)
@@ -72,6 +74,7 @@ class DeletedRows:
             columns[name].fids[is_derived] = computed.fids[is_derived] ^ np.uint64(STRANGER_SALT)
         crosses = {f.name: f.cross_fids(columns) for f in spec.features if isinstance(f, Cross)}
 
+        # A numeric feature that reads the column of a deleted ID gets its default.
         dense = batch.dense.copy()
         for number, source in ids_read_as_numbers(spec):
             is_deleted = is_among(batch.columns[source].fids, self.fids)
@@ -105,7 +108,8 @@ class DeletedRows:
             is_deleted = is_among(rows.fids, self._keys)
             if is_deleted.any():
                 kept = np.flatnonzero(~is_deleted)
-                tables[name] = select_rows(rows, kept, np.arange(rows.removed.size))
+                all_removals = np.arange(rows.removed.size)
+                tables[name] = select_rows(rows, kept, all_removals)
         return replace(block, tables=tables)
 
     def remove_from(self, shards: ShardSet) -> None:

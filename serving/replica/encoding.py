@@ -18,8 +18,11 @@ from trilith.serving.kernels import layout
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, U32, U64
 
+# In int8, the largest magnitude in a row becomes about this many steps.
 _INT8_STEPS = 127.0
+# The largest finite float16.
 _LARGEST_HALF = 65_504.0
+# A q2.13 value is an int16 that counts steps of 2^-13. The lowest int16 is reserved for NaN.
 _Q2_13_STEPS = 2.0**13
 _Q2_13_LEAST = -32_767.0
 _Q2_13_MOST = 32_767.0
@@ -50,7 +53,7 @@ class Encoding(Enum):
         return math.ceil(width / 2)
 
     def encode(self, weights: F32, fids: U64, last_seen_s: U32) -> U32:
-        """Encode weights (float32[n, width]) as uint32[n, words(width)], preserving NaN.
+        """Encode weights (float32[n, width]) as uint32[n, word_count(width)], preserving NaN.
 
         Values out of range are clipped: to ±65,504 in float16, and to ±4 in q2.13.
         """
@@ -62,7 +65,8 @@ class Encoding(Enum):
         if self is Encoding.FLOAT16:
             words.view(np.float16)[:, :width] = np.clip(weights, -_LARGEST_HALF, _LARGEST_HALF)
         elif self is Encoding.INT8:
-            # A row is its scale as a bfloat16, followed by each weight as a multiple of that scale.
+            # A row is its scale as a bfloat16, followed by each weight as a multiple of that scale. A NaN weight
+            # makes the scale NaN, and so the whole row.
             scales = _round_up_to_bfloat16(np.abs(weights).max(axis=1) / np.float32(_INT8_STEPS))
             words.view(np.uint16)[:, 0] = scales.view(np.uint32) >> 16
             with np.errstate(invalid="ignore"):
@@ -99,5 +103,6 @@ def _hashed_uniforms(fids: U64, last_seen_s: U32, width: int) -> F64:
     mixed = (fids ^ (last_seen_s.astype(np.uint64) * _GOLDEN))[:, None] + columns
     for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
         mixed = (mixed ^ (mixed >> np.uint64(shift))) * np.uint64(factor)
+    # The top 53 bits are as many as a float64 holds exactly.
     draws: F64 = (mixed >> np.uint64(11)).astype(np.float64) * 2.0**-53
     return draws

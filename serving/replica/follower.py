@@ -45,8 +45,10 @@ _MOVED_DELAY_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class FollowerStatus:
-    """The status of the thread that applies model updates. `failures` is the total, excluding failures during
-    leader changes. `failures_in_a_row` is 0 if the last attempt succeeded.
+    """The status of the thread that applies model updates.
+
+    failures: The total number of failed attempts, excluding those during leader changes.
+    failures_in_a_row: The number of such failures since the last successful attempt.
     """
 
     running: bool
@@ -78,15 +80,17 @@ class Follower(StartStopContext):
         self._delays = delays or RetryDelays()
         self._is_current = is_current
 
+        # Other threads set `_woken` and `_stopping` while they hold this condition.
         self._changed = threading.Condition()
         self._woken = False
         self._stopping = False
         self._thread: threading.Thread | None = None
 
+        # Only the thread that catches up writes these. status() reads them without a lock.
         self._bases_read = 0
         self._failures = 0
         self._failures_in_a_row = 0
-        self._moved_in_a_row = 0
+        self._moved_in_a_row = 0  # the attempts since the last success that met a leader change
         self._last_error: str | None = None
 
     def start(self) -> None:

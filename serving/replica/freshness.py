@@ -82,7 +82,11 @@ class StalenessWindow:
 
     def __init__(self, capacity: int = 4_096) -> None:
         self._ring = np.zeros(capacity, dtype=np.float64)
-        self._recorded = self._forgotten = 0
+        # The number of updates ever recorded, and that number at the last clear. The ring is filled from index 0 after
+        # a clear, so its first `_recorded - _forgotten` values are valid, or all once it has wrapped around.
+        self._recorded = 0
+        self._forgotten = 0
+        # For each shard that has had a backfill, how many more of its live updates clear the buffer.
         self._clears_left: dict[int, int] = {}
         self._by_shard: dict[int, float] = {}
         self._summary = StalenessSummary(blocks=0, p50_s=None, p99_s=None, max_s=None)
@@ -110,7 +114,7 @@ class StalenessWindow:
         with self._lock:
             if self._summary.blocks != self._recorded:
                 seen = np.sort(self._ring[: self._recorded - self._forgotten])
-                # This equals np.percentile, which takes several times as long.
+                # The median, the 99th percentile and the maximum. np.percentile takes several times as long.
                 ranks = np.multiply((0.5, 0.99, 1.0), len(seen) - 1)
                 percentiles = np.interp(ranks, np.arange(len(seen)), seen)
                 self._summary = StalenessSummary(self._recorded, *map(float, percentiles))

@@ -10,6 +10,9 @@ block is in one of three states:
 Each shard's newest layers are therefore valid for an interval of seal times. If the intervals of all shards overlap,
 the layers belong to one version and are served together. Otherwise, the previous layers stay in service. Heartbeats
 pass `requests` to the coordinator, to get an early sync of the layers.
+
+For example, shard 0 sends new layers at time 10 and an unchanged version at 20, so they are valid from 10 to 20. By
+their times, they match new layers that shard 1 sends at 20, but not those that it sends at 30.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ class LayerVersions:
     def __init__(self) -> None:
         self.sealed_us: int | None = None
         self.requests = 0
+        # By shard number: the newest layers, and the layers in service.
         self._received: dict[int, _ShardLayers] = {}
         self._served: dict[int, Mapping[str, F32]] = {}
 
@@ -65,6 +69,7 @@ class LayerVersions:
         previous = self._received.get(block.shard)
         if previous is None or block.base or block.lacks_layers:
             return
+        # After a missed version, only a block with all of the shard's layers is usable.
         is_partial = not previous.weights.keys() <= block.dense.keys()
         if previous.is_behind and is_partial:
             raise ForeignBlockError(
@@ -80,15 +85,21 @@ class LayerVersions:
 
         if previous and block.lacks_layers:
             previous.is_behind = True
-            # Only merged updates still have layers here, and their version is unknown.
+            # A block that lacks its layers has `dense` entries only if it was merged from several updates. The version
+            # of those entries is unknown, so they are not used.
             if block.dense:
                 self.requests += 1
         else:
             new = _ShardLayers(
-                shard.dense, block.sealed_us, block.sealed_us, shard.version, block.positions
+                weights=shard.dense,
+                first_us=block.sealed_us,
+                last_us=block.sealed_us,
+                version=shard.version,
+                positions=block.positions,
+                is_restored=has_new_leader,
             )
-            new.is_restored = has_new_leader
             if previous and not block.base:
+                # `shard.dense` is the served layers plus this update, so it lacks any that were held back.
                 if block.dense:  # the update has only the layers that changed
                     new.weights = {
                         **previous.weights,
@@ -116,7 +127,11 @@ class LayerVersions:
         """Serve the layers of a newly loaded set of shards."""
         self._received = {
             number: _ShardLayers(
-                shard.dense, shard.version.sealed_us, shard.version.sealed_us, shard.version, None
+                weights=shard.dense,
+                first_us=shard.version.sealed_us,
+                last_us=shard.version.sealed_us,
+                version=shard.version,
+                positions=None,
             )
             for number, shard in enumerate(shards.loaded_shards())
         }
@@ -135,7 +150,9 @@ class LayerVersions:
         received = list(self._received.values())
         latest_start_us = max(layers.first_us for layers in received)
         earliest_end_us = min(layers.last_us for layers in received)
-        is_partly_restored = len({layers.is_restored for layers in received if layers.weights}) > 1
+        # Restored layers can be older than their times, so the times cannot match them with other layers.
+        restored_flags = {layers.is_restored for layers in received if layers.weights}
+        is_partly_restored = restored_flags == {False, True}
         if latest_start_us <= earliest_end_us and not is_partly_restored:
             return True
 
@@ -143,6 +160,7 @@ class LayerVersions:
         return positions is not None and all(layers.positions == positions for layers in received)
 
     def _with_served(self, shards: ShardSet) -> ShardSet:
+        """Return the shards with the layers in service, or the same object if they already have them."""
         for shard in shards.loaded_shards():
             served = self._served[shard.version.shard]
             if shard.dense is not served:

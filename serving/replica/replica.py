@@ -3,6 +3,10 @@
 Writers hold `_apply_lock`. Readers take no lock: they read `_published` once, and the row stores allow reads during
 writes. A replica is *complete* once it has all shards and dense variables. It becomes *ready* then, or with
 `awaits_catch_up`, once it has also caught up with training.
+
+Every change of the served shards goes through _publish(). It returns the callbacks that wait for readiness, and the
+caller runs them after it has released the lock. *Layers* are the dense variables. If only some updates have them,
+`_layers` holds them back until all shards have sent the same version.
 """
 
 from __future__ import annotations
@@ -132,10 +136,11 @@ class Replica:
         self._layers = LayerVersions() if paces_layers else None
         self.deleted: DeletedRows | None = None
 
-        self._window = StalenessWindow(4_096)
+        self._window = StalenessWindow(capacity=4_096)
         self._apply_lock = threading.Lock()
         self.blocks_applied = 0
-        self._ignored_count = self._loading_rows = 0
+        self._ignored_count = 0
+        self._loading_rows = 0  # of the snapshot that is being read, to show progress
         self.synced = SyncTotals()
 
         self._ready = threading.Event()
@@ -194,11 +199,10 @@ class Replica:
             # The replica is not current until all shards have sent layers of one version.
             if self._layers is not None and self._layers.sealed_us is None:
                 is_current = False
-            if (
-                not is_current
-                and self._clock.monotonic_s() - self._complete_since_s < _CATCH_UP_TIMEOUT_S
-            ):
-                return
+            if not is_current:
+                waited_s = self._clock.monotonic_s() - self._complete_since_s
+                if waited_s < _CATCH_UP_TIMEOUT_S:
+                    return
 
             self._awaits_catch_up = False
             ready_callbacks = self._publish(self._published.shards)
@@ -280,6 +284,7 @@ class Replica:
         return self._apply_block(block, lambda shards: shards.apply(self._without_deleted(block)))
 
     def _without_deleted(self, block: Block) -> Block:
+        """Return the block without deleted rows, and transformed by `prepare`."""
         return self._prepare(block if self.deleted is None else self.deleted.filter_block(block))
 
     def forget(self, features: FeatureSpec, deletions: Deletions) -> None:
@@ -296,6 +301,7 @@ class Replica:
                 self._on_change(self._published.shards)
 
     def _apply_block(self, block: Block, update: Callable[[ShardSet], ShardSet]) -> bool:
+        """Publish update(served shards), which must apply `block`. Return False if the block is a repeat."""
         with self._apply_lock:
             shards = self._published.shards
             if not shards.should_apply(block, self.model):
@@ -340,6 +346,8 @@ class Replica:
 
         A switch frees each old shard early, so a shard that cannot be read would leave a mix of two versions.
         The first shard needs no check, because nothing changes until it has loaded.
+
+        bases: Returns new iterators over the pieces of each shard's snapshot on every call.
         """
         for pieces in bases()[1:] if self.ready else ():
             # This reads the pieces and discards them.
@@ -417,23 +425,25 @@ class Replica:
 
         before = self._published
         present = shards.loaded_shards()
-        held = {key: weights for shard in present for key, weights in shard.dense.items()}
-        dense = join_weights_lazily(held, before.dense)
-        is_whole = len(present) == len(shards) and self._needed <= dense.keys()
-        if is_whole and self._complete_since_s is None:
+        # A large variable is stored as slices on several shards, which are joined when it is first read.
+        slices = {key: weights for shard in present for key, weights in shard.dense.items()}
+        dense = join_weights_lazily(slices, before.dense)
+        is_complete = len(present) == len(shards) and self._needed <= dense.keys()
+        if is_complete and self._complete_since_s is None:
             self._complete_since_s = self._clock.monotonic_s()
 
         after = _PublishedState(
             shards=shards,
             dense=dense,
             version=replace(before.version, shards=tuple(shard.version for shard in present)),
-            ready=before.ready or (is_whole and not self._awaits_catch_up),
+            ready=before.ready or (is_complete and not self._awaits_catch_up),
         )
         self._published = after
 
         if after.ready and self._on_change is not None:
             self._on_change(shards)
-        if before.ready or not after.ready:
+        became_ready = after.ready and not before.ready
+        if not became_ready:
             return []
         self._ready.set()
         ready_callbacks = self._ready_callbacks

@@ -2,7 +2,11 @@
 
 A *receiver* fetches blocks from the leaders, and a *follower* applies them to the replica. A *changeover* loads a
 whole new set of shards in the background, either from leaders with another shard count, or from a checkpoint, in
-which case it has no receiver. While *publishing* is off, updates are *held*: the receivers pause.
+which case it has no receiver. While *publishing* is off, updates are *held*: the receivers pause. The coordinator may
+then *pin* a checkpoint, which the replica serves instead.
+
+The caller of set_routing_table() and the changeover's thread both change the state, while they hold `_lock`. A
+changeover that has been replaced may still be running, so _switch_shards() ignores all but the current one.
 """
 
 from __future__ import annotations
@@ -71,9 +75,12 @@ class LeaderReplication:
         # The checkpoint to serve while updates are held, whether or not it has loaded yet.
         self._held_at: Cursor | None = None
         self._lock = threading.RLock()
-        self._publishing = self._was_publishing = True
+        # The value of `publishing` in the latest call of set_routing_table(), and in the call before it.
+        self._publishing = True
+        self._was_publishing = True
         self._stopped = False
         self._routing_table: RoutingTable | None = None
+        # The receiver of the served shards. That of the shards being loaded is `_changeover.receiver`.
         self._receiver: LeaderReceiver | None = None
         # The object that applies model updates, or None while no leaders are followed.
         self.follower: Follower | None = None
@@ -109,12 +116,14 @@ class LeaderReplication:
                 routing_table = known_table
             self._routing_table = routing_table
 
+            # Only a replica that is held, and that can read checkpoints, pins one.
             checkpoint = None if publishing or self._checkpoints is None else checkpoint
             has_checkpoint_changed = checkpoint != self._held_at
             if has_checkpoint_changed:
                 self._pin_checkpoint(checkpoint)
             # Without a checkpoint to serve, follow the leaders if a pin has just ended or the table is new.
-            if checkpoint is None and (has_checkpoint_changed or routing_table is not known_table):
+            is_table_new = routing_table is not known_table
+            if checkpoint is None and (has_checkpoint_changed or is_table_new):
                 self._apply_routing_table(routing_table)
 
             upcoming = None if self._changeover is None else self._changeover.receiver
@@ -179,6 +188,8 @@ class LeaderReplication:
             self._receiver.set_routing_table(routing_table)
 
     def _new_receiver(self, routing_table: RoutingTable) -> LeaderReceiver:
+        # If a hold has just ended, the receiver starts paused and is resumed at once. Resuming makes it merge each
+        # shard's missed updates into one.
         receiver = LeaderReceiver(
             routing_table,
             self._connect,
@@ -187,7 +198,7 @@ class LeaderReplication:
             paused=not (self._publishing and self._was_publishing),
         )
         if self._publishing:
-            receiver.resume()  # after a pause, this merges the missed updates
+            receiver.resume()
         receiver.on_leader_moved(self._look_up)
         return receiver
 
@@ -233,7 +244,7 @@ class LeaderReplication:
 
             self._replica.switch(shards)  # 2
             self.follower = None
-            if not all(shards.shards):
+            if not all(shards.shards):  # a shard is None until it has loaded
                 return
 
             self._receiver = change.receiver

@@ -56,10 +56,9 @@ class _RegionSizes:
     @classmethod
     def for_capacity(cls, capacity_rows: int, stride: int) -> Self:
         """Compute the sizes for a table of `capacity_rows` rows, with two index buffers and space to grow."""
-        # The outer factor counts the buffers. The inner one lets each hold twice the lines that a full table needs.
-        index = 2 * _round_up_to_huge_pages(
-            2 * index_lines_for_rows(capacity_rows) * PLACES * _ENTRY_BYTES
-        )
+        # Each of the two buffers can hold twice the lines that a full table needs.
+        buffer_lines = 2 * index_lines_for_rows(capacity_rows)
+        index = 2 * _round_up_to_huge_pages(buffer_lines * PLACES * _ENTRY_BYTES)
         # Slot 0 means none, and an update writes one extra slot before it frees the old one.
         rows = _round_up_to_huge_pages((capacity_rows + 2) * stride * _WORD_BYTES)
         return cls(_HUGE_PAGE_BYTES, index, rows, capacity_rows)
@@ -82,6 +81,7 @@ class RowMemory:
         rows_at = areas.header + areas.index
         rows = whole[rows_at : rows_at + areas.rows]
         self.fd = fd
+        # The header's words are int64. The last four arrays are views of the same rows, in different types.
         self.arrays = RowArrays(
             header=whole[: HEADER_WORDS * 8].view(np.int64),
             entries=whole[areas.header : rows_at].view(np.uint64),
@@ -129,7 +129,10 @@ class RowMemory:
         return cls(as_kernel_input(_map_shared(fd, areas.total, mmap.PROT_READ)), areas, fd=None)
 
     def discard(self, area: int, lines: int | None = None) -> None:
-        """Release one of the two index buffers, which then reads as zeros. `lines` of it were in use."""
+        """Release the index buffer number `area` (0 or 1), which then reads as zeros.
+
+        lines: How many of its lines were in use. None releases all of it.
+        """
         used = self.arrays.entries.reshape(2, -1)[area]
         if lines is not None:
             used = used[: _round_up_to_huge_pages(lines * PLACES * _ENTRY_BYTES) // _ENTRY_BYTES]

@@ -4,6 +4,10 @@ A table's memory (row_memory) has a header, a hash index and the rows. The index
 layout.PLACES entries, and is rebuilt into a second buffer when it grows. The header's word layout.INDEX packs the
 number of lines and the buffer in use, so it changes with each rebuild. Rows occupy numbered slots, of which slot 0
 means none, and layout.NEXT_SLOT is the first that was never used.
+
+Reads need no lock, because the writer never changes a row that the index refers to. It writes the new value to an
+unused slot, and then changes the row's index entry with one 64-bit store. A reader checks the entry again after it has
+copied the row, and retries if the entry has changed.
 """
 
 from __future__ import annotations
@@ -36,7 +40,8 @@ if TYPE_CHECKING:
 
 # last_seen_s is an unsigned 32-bit number of seconds.
 _LAST_SECOND = (1 << 32) - 1
-# The spare capacity of a rebuilt index. Rebuilding takes about 20 ns per row.
+# The spare capacity of a rebuilt index as a share of its rows, in general and when a base snapshot announces its size.
+# Rebuilding takes about 20 ns per row.
 _SPARE = 0.3
 _SPARE_AFTER_BASE = 0.05
 
@@ -108,13 +113,14 @@ class ServingTable:
     @property
     def row_bytes(self) -> int:
         """The memory of one row, with its share of an index that is two thirds full."""
-        # A word has 4 bytes, and an index entry has 8.
+        # A word has 4 bytes. An index entry has 8, which makes 12 per row at that load.
         return 4 * self.row_format.stride + 12
 
     @property
     def row_format(self) -> layout.RowFormat:
         """The memory layout of a row."""
-        # A row has its key, then its last event time if it can expire, and then its weights.
+        # A row has its key, then one word with its last event time if it can expire, and then its weights. The
+        # offsets count words, and a `seen_at` of 0 means that there is no time.
         weights_at = layout.KEY_WORDS + self.spec.has_ttl
         return layout.RowFormat(
             stride=weights_at + self.encoding.word_count(self.spec.width),
@@ -194,7 +200,7 @@ class RowReader:
         header = self._arrays.header
         entries = self._arrays.entries
         word = int(header[layout.INDEX])
-        begin = _index_buffer(word) * (entries.size // 2)
+        begin = _index_buffer(word) * (entries.size // 2)  # each buffer is half of `entries`
         return [
             entries[begin : begin + _index_lines(word) * layout.PLACES],
             self._arrays.words[: int(header[layout.NEXT_SLOT]) * self._form.stride],
@@ -213,7 +219,7 @@ class RowReader:
         return int(self._arrays.header[layout.WRITES])
 
     def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
-        # A request makes many small reads, so the usual case skips this call.
+        # A request makes many small reads, so an array that is already in the kernel's form skips as_fids().
         if fids.dtype is not UINT64 or fids.ndim != 1 or not fids.flags.carray:
             fids = as_fids(fids)
         if out is None:
@@ -223,6 +229,8 @@ class RowReader:
 
 
 class _Scan(NamedTuple):
+    """The header's words layout.INDEX and layout.WRITES at the start of a scan."""
+
     index_word: int
     write_count: int
 
@@ -235,6 +243,7 @@ class RowChanges:
         # This is the feature's slot, which is the high bits of its IDs, and not the slot of a row.
         self._slot = slot
         self._form = reader.table.row_format
+        # The copy of the index, which each scan updates. An entry changes whenever its row is written.
         self._seen: U64 = np.empty(0, np.uint64)
         # The last two scans, oldest first. No table matches -1, so the first scan counts as a rebuild.
         self._last_scans = [_Scan(-1, -1)] * 2
@@ -245,7 +254,8 @@ class RowChanges:
         form = self._form
         word = int(arrays.header[layout.INDEX])
         now = _Scan(word, self._reader.write_count)
-        # Require two equal scans, because a write is counted before it becomes visible.
+        # Skip the scan if nothing was written. One equal scan does not prove that, because a write is counted before
+        # it becomes visible, so that scan may have missed it.
         if self._last_scans == [now, now]:
             return self._seen[:0]
 
@@ -269,6 +279,7 @@ class TableStore(RowReader):
         memory = memory or RowMemory.create_private(table.capacity_rows, table.row_format.stride)
         super().__init__(table, memory)
         header = memory.arrays.header
+        # A secret salt keeps clients from crafting IDs that share a line. 63 bits fit the header's int64.
         header[layout.SALT] = secrets.randbits(63)
         header[layout.NEXT_SLOT] = 1
         header[layout.INDEX] = index_lines_for_rows(0)
@@ -280,7 +291,7 @@ class TableStore(RowReader):
         encoded = as_kernel_input(table.encoding.encode(weights, fids, last_seen_s).reshape(-1))
         fids = as_fids(fids)
 
-        # The kernel stops when the index is full, and resumes after it has grown.
+        # The kernel starts at row `done`, and returns how far it got. It stops early if the index or the table is full.
         done = 0
         while True:
             max_entries = max_index_entries(_index_lines(int(header[layout.INDEX])))
@@ -319,12 +330,12 @@ class TableStore(RowReader):
 
     def _grow_index(self, rows: int, spare: float = _SPARE) -> None:
         """Rebuild the index in its spare buffer, sized for `rows` rows and without tombstones."""
-        old = int(self._arrays.header[layout.INDEX])
+        old_word = int(self._arrays.header[layout.INDEX])
         rows = min(rows, self.memory.capacity_rows)
         writing.rebuild_index(
             self._arrays, self._form, index_lines_for_rows(int(rows * (1 + spare)))
         )
-        self.memory.discard(_index_buffer(old), _index_lines(old))
+        self.memory.discard(_index_buffer(old_word), _index_lines(old_word))
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,9 @@
-"""The set of shards that a replica reads from, and the mapping of feature IDs to shards."""
+"""The set of shards that a replica reads from, and the mapping of feature IDs to shards.
+
+Each shard owns a consecutive range of the 1,024 hash buckets. Holding two whole sets would double the memory, so a new
+set replaces the old one shard by shard. Meanwhile, the replica serves an *interim* mix: the new shards that have
+loaded answer for the low buckets, and the remaining old shards for the rest.
+"""
 
 from __future__ import annotations
 
@@ -45,8 +50,9 @@ class ShardSet:
     """An immutable tuple of a replica's shards by number, with None for a shard that is not loaded yet.
 
     stores: Factories for empty tables. owner: Maps feature IDs to shards. Required with several shards.
-    interim: While another set is loading, the new and old shards that hold the rows, by the end of their hash
-        buckets in ascending order. `shards` then have only dense weights and versions, and take no updates.
+    interim: Empty unless another set is loading. It then holds the new and old shards that have the rows, in
+        ascending order of their keys. A key is the end of the shard's range of buckets. `shards` then have only dense
+        weights and versions, and take no updates.
     """
 
     shards: tuple[ReplicaShard | None, ...]
@@ -67,7 +73,8 @@ class ShardSet:
 
     def tables(self) -> list[TableReaders]:
         """Return the tables of each shard that holds rows."""
-        return [shard.tables for shard in self.interim.values() or self.loaded_shards()]
+        holders = self.interim.values() if self.interim else self.loaded_shards()
+        return [shard.tables for shard in holders]
 
     def should_apply(self, block: Block, model: str) -> bool:
         """Return True if a block (a model update) should be applied, or False if it was already applied.
@@ -84,17 +91,18 @@ class ShardSet:
 
         current = self.shards[block.shard]
         if current is None:
-            # A shard's very first block needs no base.
+            # An empty shard needs a base snapshot, unless the block is the very first that the shard has sealed.
             if not block.base and block.previous_cursor.epoch != 0:
                 raise BlockGapError(block.shard, 1, block.epoch)
             return True
 
         cursor = current.version
         is_same_leader = block.generation == cursor.generation
-        if is_same_leader and block.epoch <= cursor.epoch:
+        if is_same_leader and block.epoch <= cursor.epoch:  # a repeat
             return False
         if block.base and block.generation >= cursor.generation:
             return True
+        # A block that directly follows the served version applies even if it comes from a new leader.
         if block.previous_cursor == (cursor.epoch, cursor.generation):
             return True
         if is_same_leader:
@@ -141,11 +149,12 @@ class ShardSet:
         0.
         """
         loaded = _shards_by_end_bucket(new)
-        kept = {
-            end: shard for end, shard in _shards_by_end_bucket(self).items() if end > max(loaded)
-        }
+        loaded_end = max(loaded)
+        old = _shards_by_end_bucket(self)
+        kept = {end: shard for end, shard in old.items() if end > loaded_end}
 
-        # If the layout stays, each shard reports the version of its rows, so that a mix of versions shows.
+        # The old shards keep their dense weights, but give up their tables. If the shard count stays, a shard whose
+        # successor (`other`) has loaded reports that version, so that a mix of versions shows.
         successors = new.shards if len(new) == len(self) else (None,) * len(self)
         emptied = tuple(
             replace(shard, tables=TableReaders({}), version=(other or shard).version)

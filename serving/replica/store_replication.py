@@ -87,7 +87,8 @@ class StoreReplication:
         if not self._replica.has_shard_count(shards):
             stored = _StoreReceiver(self._replica, self._stored, shards)
             replica.reshard(replica.verify_snapshots(lambda: list(map(stored.base, range(shards)))))
-        if not self._follower.catch_up():
+        applied_count = self._follower.catch_up()
+        if not applied_count:
             # A checkpoint can hold its shards at different versions, and no later one may follow.
             replica.serve_checkpoint_layers()
 
@@ -120,13 +121,12 @@ class _StoreReceiver:
         """Return a shard's next model updates. Raises ForeignBlockError if only a newer snapshot is stored."""
         cursor = Cursor(after_epoch, generation)
         blocks = self._stored.read(shard, self._replica.shard_count, cursor)
-        if (
-            not blocks
-            and self._stored.base(shard, self._replica.shard_count, beyond=cursor) is not None
-        ):
-            raise ForeignBlockError(
-                f"shard {shard}: no stored update follows version {after_epoch}"
-            )
+        if not blocks:
+            newer_base = self._stored.base(shard, self._replica.shard_count, beyond=cursor)
+            if newer_base is not None:  # the error makes the follower load it
+                raise ForeignBlockError(
+                    f"shard {shard}: no stored update follows version {after_epoch}"
+                )
         return blocks
 
     def base(self, shard: int) -> Iterator[Block]:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, U64
+    from trilith.serving.client.service_client import InFlightCall
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
     from trilith.serving.sharded.part_client import PartClient
@@ -72,7 +73,7 @@ class OtherParts:
         }
 
         # Start the remote reads first, so that they overlap with the local one.
-        requested = []
+        requested: list[tuple[int, PartClient, dict[str, U64], InFlightCall]] = []
         for part, client in enumerate(self._parts):
             if client is not None:
                 owned = {
@@ -91,6 +92,8 @@ class OtherParts:
             }
         held = self.held.read(local_fids)
         self._check_version(held.version)
+
+        # Scatter the local rows, and then each response's, to the positions of their IDs in `fids`.
         rows: dict[str, F32] = {}
         unknown = dict(held.unknown)
         for name, route in routes.items():
@@ -106,6 +109,7 @@ class OtherParts:
             except PredictError as error:
                 raise _part_error(client, error) from error
             versions.append(response.version)
+            # A response lists its tables in the order of the request, each as the bytes of float32[IDs, width].
             for name, weights, missing in zip(
                 owned, response.weights, response.unknown, strict=True
             ):
@@ -132,10 +136,9 @@ class OtherParts:
         then: Callable[[], object],
         silent_tries: int = 0,
     ) -> bool:
-        """Wait until all model partitions are reachable, then call `then`. Return False if `stop` is set
-        first.
+        """Wait until all model partitions are reachable, and call `then`. Return False if `stop` is set first.
 
-        `then` is retried if a partition fails. After `silent_tries` attempts, `notify` gets the reason.
+        `then` is retried if a partition fails. After `silent_tries` attempts, `notify` gets each new reason.
         """
         reported = ""
         tries = 0
@@ -185,7 +188,7 @@ class OtherParts:
 
     def _oldest_version(self, versions: tuple[ModelVersion, ...]) -> ModelVersion:
         """Return the oldest version, reusing the same object so that its serialized form stays cached."""
-        last = self._cached_version
+        last = self._cached_version  # the last input and its result, which threads replace together
         if last is not None and last[0] == versions:
             return last[1]
         oldest = oldest_version(versions)

@@ -49,7 +49,7 @@ class _NewestGeneration(NamedTuple):
 class SpreadingVersions:
     """A rule that lets the parts of a split model serve different versions, unless one missed a rollback.
 
-    A rollback or failover raises a shard's leadership number. A part that stays at an older number for
+    A rollback or failover raises a shard's generation. A part that stays at an older generation for
     `spreading_s` is rejected. Versions with different shard counts are not compared.
     """
 
@@ -58,7 +58,7 @@ class SpreadingVersions:
         self._clock = clock
         self._spreading_s = spreading_s
         self._lock = threading.Lock()
-        # The key is (shard count, shard).
+        # The key is (shard count, shard). Writers hold the lock, so that a generation never falls. Readers do not.
         self._newest: dict[tuple[int, int], _NewestGeneration] = {}
         self._is_paused = False
 
