@@ -3,6 +3,9 @@
 decode() returns a WireRequest if the *fast path* can parse the bytes, and otherwise a protobuf message for the
 *general path*. An `assignment` holds the impression columns that record a request's arm of an A/B test, and is empty
 outside a test. An empty model name matches any model.
+
+A server has one ModelHandlers for each model, and they share one *compute lock*, which limits how many predictions run
+at once. register_models() may run during requests. It replaces attributes as a whole, and never modifies their values.
 """
 
 from __future__ import annotations
@@ -133,7 +136,7 @@ class ModelHandlers:
             and not predictor.spec.computed
         )
 
-        self._served_names = repr(predictor.name)
+        self._served_names = repr(predictor.name)  # for the error about an unknown model
         # The other served models that fill in features which this model lacks.
         self._other_models: list[ModelHandlers] = []
         self._has_warned = False
@@ -180,6 +183,7 @@ class ModelHandlers:
         columns = {name for rules in all_rules for name in (*rules.fields, *rules.also)}
         histories = frozenset(name for rules in all_rules for name in rules.histories)
         extra_columns = frozenset(columns - self._rules.fields.keys())
+        # A name that another model reads as a column is not read as a history.
         self._rules = replace(self._rules, also=extra_columns, histories=histories - extra_columns)
         if self._fast_path is not None:
             inputs = (field for rules in all_rules for field in rules.fields.values())
@@ -231,6 +235,7 @@ class ModelHandlers:
         if not isinstance(query, WireRequest):
             return predictor.build_batch(ensure_fields(query, predictor.fields))
 
+        # Each model parses its own columns. for_log() has set the time, so it is never None here.
         request = self.decode(query.body)
         time_us = query.event_ts_us or 0
         if self._fast_path is not None and isinstance(request, WireRequest):
@@ -255,7 +260,7 @@ class ModelHandlers:
         self._warm_up_fast_path(predictor, bodies[:-1], wanted)
         # The last request is large, so it skips the layers.
         with predictor.without_layers() as cheap:
-            self._warm_up_fast_path(cheap, bodies[-1:], None)
+            self._warm_up_fast_path(cheap, bodies[-1:], wanted=None)
         if self.recommender is not None:
             with allow_undefined_outputs(predictor.weights):
                 self.recommender.warm_up_model()
@@ -320,8 +325,9 @@ class ModelHandlers:
         self._acquire_compute_lock(request.model, caller, self.compute_lock)
         try:
             # A WireRequest has None for an absent `explore`, but protobuf returns an empty message.
-            is_set = isinstance(request, WireRequest) or request.HasField("explore")
-            explore_message = request.explore if is_set else None
+            can_read_explore = isinstance(request, WireRequest) or request.HasField("explore")
+            explore_message = request.explore if can_read_explore else None
+            # The server chooses a slate if the request sets its size (`places`) or a policy.
             wanted = None
             if request.places or explore_message is not None:
                 # The request ID seeds the random choice, so a retry gets the same response.
@@ -387,7 +393,7 @@ class ModelHandlers:
         if not self.recommender.is_loaded:
             self.recommender.wait_loaded(min(_time_left_s(caller), _LOADING_S))
 
-        self._acquire_compute_lock("", caller, self.compute_lock)
+        self._acquire_compute_lock("", caller, self.compute_lock)  # the model is already checked
         try:
             best = self.recommender.recommend(
                 request, parse_context_query(request, self._rules, self._clock.now_us())
@@ -437,7 +443,10 @@ class ModelHandlers:
         return encode_explanation(explained, request.request_id)
 
     def _acquire_compute_lock(self, model: str, caller: Caller, lock: ComputeLock) -> None:
-        """Check the requested model name and acquire the compute lock, which the caller must release."""
+        """Check the requested model name, and acquire `lock`, which must be released after a normal return.
+
+        Raises TooLateError, without holding the lock, if the client stops waiting first.
+        """
         _check_caller_active(caller)
         self._check_model(model)
         if lock.acquire(blocking=False):
@@ -466,7 +475,7 @@ class ModelHandlers:
 
     def _check_can_predict(self, requested: str) -> None:
         if "Predict" not in self.calls:
-            self._check_model(requested)
+            self._check_model(requested)  # a wrong name is reported first
             raise BadRequestError(
                 f"model {self.name!r} is a recommender, which scores no given candidates; use Recommend"
             )

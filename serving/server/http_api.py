@@ -40,10 +40,12 @@ def build_http_service(
     router: ModelRouter, config: ServingConfig, tokens: TokenChecker | None, rejected: Rejected
 ) -> HttpService:
     """Build the HTTP service. Pass the gRPC server's `tokens`, so that both count toward the same limits."""
-    decode = PredictDecoder(config.max_candidates)
+    json_to_proto = PredictDecoder(config.max_candidates)
 
     def predict(call: HttpCall) -> plain.PredictResponse:
-        model, request = router.decode(decode(call.body).SerializeToString(deterministic=True))
+        # The fast path parses protobuf bytes. They are deterministic, because the traffic split may hash them.
+        body = json_to_proto(call.body).SerializeToString(deterministic=True)
+        model, request = router.decode(body)
         response = pb.PredictResponse.FromString(model.predict(request, call))
         return plain.PredictResponse(**_prediction_json(response))
 
@@ -154,8 +156,8 @@ def _to_recommend_proto(
         build_recommend_request,
         context,
         requested.k,
-        None,
-        requested.exclude,
+        where=None,  # the JSON filters are added below
+        exclude=requested.exclude,
         max_per=max_per,
         page=requested.page,
     )

@@ -3,6 +3,10 @@
 The candidates of a batch's responses are numbered consecutively. For example, responses with `sizes` [3, 2] have the
 `starts` [0, 3], so candidate 1 of the second response has the index 4. A query is a WireRequest (Predict's fast
 path), a Query (its general path) or a Context (Recommend).
+
+A response has a *slate* if a policy on the server chose the items to show. Otherwise, its best candidates count as
+shown. With `will_report`, all candidates are logged, because the client will report which of them it showed. `choices`
+are the columns that describe how each record was chosen, such as its position and propensity.
 """
 
 from __future__ import annotations
@@ -69,10 +73,11 @@ def build_impressions(
     """Yield a record for each shown candidate, best first, batching requests that have the same columns."""
     groups: dict[tuple[object, ...], list[LoggedResponse]] = defaultdict(list)
     for response in responses:
-        explores = response.prediction.slate is not None
+        # A group's key has everything that determines its columns: those that the server adds, and the request's.
+        has_slate = response.prediction.slate is not None
         specs = (id(served.spec) for served in response.known)
         has_values = response.prediction.values is not None
-        added_columns = explores, has_values, response.will_report, *specs, *response.more
+        added_columns = has_slate, has_values, response.will_report, *specs, *response.more
         query = response.query
         if isinstance(query, WireRequest):
             groups[query.columns, added_columns].append(response)
@@ -115,7 +120,7 @@ def _impression_batch(
         rows, choices = _include_all_candidates(rows, choices, sizes)
 
     features = _feature_columns(responses, rows, starts)
-    if settings.item is None:
+    if settings.item is None:  # an item is then identified by its index in the request
         items = rows.candidates - starts[rows.requests]
     else:
         items = features.get(settings.item, pa.nulls(len(rows.requests)))
@@ -123,6 +128,7 @@ def _impression_batch(
     added = _response_columns(responses, rows, items, choices[POSITION]) | choices
     if settings.has_random_share:
         added[SERVED_RANDOMLY] = _served_randomly(slates, rows)
+    # A position that the request gave is kept, unless the server chose the slate and the job ignores such positions.
     overrides_position = bool(slates) and settings.ignores_position
     if POSITION in features and not overrides_position:
         del added[POSITION]
@@ -167,6 +173,7 @@ def _shown_by_rank(
         scores = np.concatenate([response.prediction.ranking_scores for response in responses])
         candidates = np.lexsort((-scores, requests))
 
+    # Each request's candidates stay in its own range, so `requests` also applies to the sorted order.
     positions = np.arange(len(candidates)) - starts[requests]
     if top is not None:
         is_shown = positions < top
@@ -178,7 +185,10 @@ def _shown_by_rank(
 
 
 def _include_all_candidates(shown: _Rows, choices: _Columns, sizes: I64) -> tuple[_Rows, _Columns]:
-    """Return all candidates in request order. Those outside the slate get nulls in the columns `choices`."""
+    """Return all candidates in request order.
+
+    Those outside the slate get nulls in the columns `choices`, and -1 in the added column of planned positions.
+    """
     requests = np.repeat(np.arange(len(sizes)), sizes)
     # Each candidate's row in `choices`. take_rows() turns -1 into null.
     choice_rows = np.full(len(requests), -1)
@@ -193,6 +203,7 @@ def _feature_columns(responses: Sequence[LoggedResponse], rows: _Rows, starts: I
     """Return the values that the requests gave, the features that the server filled in, and the columns `more`."""
     columns: _Columns = _request_columns([response.query for response in responses], rows, starts)
 
+    # Each response has one entry in `known` for each model, so zip() regroups them by model.
     for of_one_model in zip(*(response.known for response in responses), strict=True):
         # Log the values that the model saw, which were computed over all candidates, shown or not.
         served = ServedFeatures.select_rows(of_one_model, rows.candidates).columns()

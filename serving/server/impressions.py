@@ -4,6 +4,11 @@ The server must log the features at prediction time, because counts and prices c
 
 A response goes straight to the writer's queue, unless its client has announced a *receipt*: a later report of whether
 it used the response. Such a response is held until the receipt arrives. If none arrives in time, it is logged anyway.
+
+Request threads add to the queue, and one writer thread empties it. The writer works in rounds, to batch its writes. It
+waits for work, and then until `_write_at_s`, but at least _GATHER_S. It then writes all that is queued, and schedules
+the next round `_interval_s` later. Only the writer changes these two times, `_is_failing`, `_failed_s` and
+`_first_sizes`. Request threads read some of them without a lock, for a hint or a metric's label.
 """
 
 from __future__ import annotations
@@ -95,7 +100,8 @@ class ImpressionLog:
         gather_s: float = 0.0,
     ) -> None:
         """Start the writer thread, which writes a lone request at once, and otherwise every `gather_s`."""
-        self._gather_s = self._interval_s = gather_s
+        self._gather_s = gather_s
+        self._interval_s = gather_s
         self._write_at_s = float("-inf")
         self._settings = sink.settings
         self._append = sink.append
@@ -104,15 +110,18 @@ class ImpressionLog:
         self._queue: deque[LoggedResponse] = deque()
         self._awaited_receipts = AwaitedReceipts[LoggedResponse]()
         self._clock = clock or SystemClock()
-        # A process that was paused has not yet read the receipts that arrived during the pause.
+        # Receipts time out by this stopwatch, which excludes pauses of this process. A process that was paused has
+        # not yet read the receipts that arrived during the pause.
         self._stopwatch = Stopwatch(self._clock)
 
+        # Whether the last write failed, and when a write last failed.
         self._is_failing = False
         self._failed_s = float("-inf")
         # The lock guards `_awaited_receipts` and `_bytes`, the size of all held and queued responses. Only the writer
         # thread removes from `_queue`, so it needs no lock for that.
         self._count_lock = threading.Lock()
         self._bytes = 0
+        # The candidate counts of the first requests.
         self._first_sizes: list[int] = []
 
         self._has_work = threading.Event()
@@ -150,6 +159,7 @@ class ImpressionLog:
             raise TooLateError
 
         receipt = _receipt_id(caller)
+        # Estimate the records' size. `candidate_bytes` covers all candidates, and each record repeats the context.
         context_bytes, candidate_bytes = query.sizes()
         known = tuple(others)
         if prediction.known is not None:
@@ -175,9 +185,10 @@ class ImpressionLog:
                 if receipt is None:
                     self._queue.append(response)
                 else:
-                    self._discard_unused(
-                        self._awaited_receipts.hold(receipt, response, self._stopwatch.elapsed_s())
-                    )
+                    # hold() returns this response if it was already reported as unused, or an earlier response
+                    # with the same receipt.
+                    now_s = self._stopwatch.elapsed_s()
+                    self._discard_unused(self._awaited_receipts.hold(receipt, response, now_s))
 
         if is_full:
             self._metrics.observe_drop(WRITE_FAILED if self._is_failing else QUEUE_FULL, records)
@@ -199,6 +210,7 @@ class ImpressionLog:
                 self._discard_unused(self._awaited_receipts.take(receipt, used=False))
 
         self._has_work.set()
+        # Aim at _GATHER_S before the next write. A client pauses for at least RECEIPT_PAUSE_S.
         left_s = max(self._write_at_s - self._clock.monotonic_s(), 0.0) - _GATHER_S
         if left_s > RECEIPT_PAUSE_S:
             return left_s
@@ -231,7 +243,10 @@ class ImpressionLog:
             )
 
     def _release_overdue_responses(self) -> None:
-        """Queue the responses whose receipt is overdue, or that take more than half of the log's capacity."""
+        """Queue held responses without their receipts, oldest first.
+
+        This continues while a receipt is overdue, the log is more than half full, or the log is closed.
+        """
         with self._count_lock:
             held = self._awaited_receipts
             now_s = self._stopwatch.elapsed_s()
@@ -278,6 +293,7 @@ class ImpressionLog:
         return len(responses)
 
     def _write_all(self, responses: Sequence[LoggedResponse]) -> None:
+        """Write the responses' impressions. Errors are logged and counted, but not raised."""
         unwritten = sum(response.records for response in responses)
         try:
             self._check_slate_sizes(responses)
@@ -342,7 +358,7 @@ def _log_failure(error: Exception) -> None:
 
 def _receipt_id(caller: Caller) -> str | None:
     """Return the ID that a gRPC client will send later to confirm that it used the response, if any."""
-    # An HTTP call has no metadata.
+    # An HTTP call has no such method, and the default tuple() gives it empty metadata.
     metadata: Any = getattr(caller, "invocation_metadata", tuple)()
     receipt: str = next((value for key, value in metadata if key == RECEIPT_KEY), "")
     return receipt if 0 < len(receipt) <= LONGEST_RECEIPT else None

@@ -36,6 +36,8 @@ class PredictDecoder:
 
     def __init__(self, max_candidates: int) -> None:
         self._max_candidates = max_candidates
+        # Threads replace these without a lock. They only affect speed, because a body that does not match the expected
+        # layout is decoded again in the general way.
         self._last_layout: _Layout = ()
         self._expected: tuple[_Layout, msgspec.json.Decoder[Any]] | None = None
 
@@ -61,7 +63,9 @@ class PredictDecoder:
             candidates = requested.candidates
             validate_candidate_count(len(candidates), self._max_candidates)
             check_column_count(len(context) + len(layout))
+            # Transpose the candidates into a tuple of values for each feature, in the order of the layout.
             columns = zip(*map(msgspec.structs.astuple, candidates), strict=True)
+            # The result is None if the values cannot be packed into columns.
             if request := columnar_request(context, zip(layout, columns, strict=True)):
                 return requested, request
         except BadRequestError:
@@ -79,6 +83,7 @@ class PredictDecoder:
         check_column_count(len(context) + max(map(len, candidates)))
 
         first: Any = candidates[0]
+        # If all candidates have as many features as the first, and each of its names, they have the same features.
         if first and set(map(len, candidates)) == {len(first)}:
             with suppress(KeyError):  # the candidates have different features
                 columns = {name: [*map(itemgetter(name), candidates)] for name in sorted(first)}
@@ -108,6 +113,7 @@ def _common_type(values: list[Any]) -> type:
 @lru_cache(_MOST_LAYOUTS)
 def _layout_decoder(layout: _Layout) -> msgspec.json.Decoder[Any]:
     """Return a decoder of the requests whose candidates all have exactly these features."""
+    # A feature's name need not be an identifier, so the struct's fields are numbered, and renamed for JSON.
     fields: list[Any] = [
         (f"f{index}", kind if kind in TRUSTED_TYPES else Any, msgspec.field(name=name))
         for index, (name, kind) in enumerate(layout)

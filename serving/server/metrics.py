@@ -50,7 +50,9 @@ class ServingMetrics:
         # Record in batches, because code that is already in the CPU cache runs five times as fast.
         self._calls: deque[tuple[str, str, float]] = deque()
         self._predictions: deque[tuple[int, Mapping[str, int]]] = deque()
-        self.registry.register(self)  # first, so that it is collected before the others
+        # This object is registered first, so that a scrape calls collect(), which flushes the batches, before it reads
+        # the other metrics.
+        self.registry.register(self)
 
         counter = partial(Counter, registry=self.registry)
         histogram = partial(Histogram, registry=self.registry)
@@ -140,7 +142,7 @@ class ServingMetrics:
         series.inc()
 
     def observe_prediction(self, candidates: int, unknown_fids: Mapping[str, int]) -> None:
-        """Record a prediction's numbers of candidates and unknown feature IDs."""
+        """Record a prediction's numbers of candidates and unknown feature IDs. observe_call() flushes them."""
         self._predictions.append((candidates, unknown_fids))
 
     def observe_drop(self, reason: str, impressions: int) -> None:

@@ -1,4 +1,10 @@
-"""The models that a replica serves: its own job's model, and models read from other jobs' checkpoints."""
+"""The models that a replica serves: its own job's model, and models read from other jobs' checkpoints.
+
+The *live* model gets the main traffic, and a *followed* model is any that is served besides the job's own. A background
+task applies the desired models, one request at a time, and only it writes `_desired_models` and `_followed`. Each
+followed model warms up in another thread, and then sets its own `answers`. `_lock` serializes the switches of traffic
+that both of them cause.
+"""
 
 from __future__ import annotations
 
@@ -73,9 +79,10 @@ class ModelSet:
     def is_loading_external_model(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
         with self._lock:
-            if self._requested_live != self._desired_models.live:
+            if self._requested_live != self._desired_models.live:  # the task has yet to apply it
                 return True
             live = self._followed.get(self._desired_models.live)
+            # The job's own model is not among the followed ones, and a model with `answers` is ready.
             if live is None or live.answers or self._awaited_until_s is None:
                 return False
             is_faulty = live.fault or (live.replication is not None and live.replication.fault)
@@ -95,7 +102,8 @@ class ModelSet:
             # A different `added` means that the model was removed and added again under the same name.
             if state is None or state.wanted.added != model.added:
                 state = self._follow_model(model, wanted)
-                self._followed = {**self._followed, model.name: state}  # in case the next one fails
+                # Record it at once, so that stop() finds it even if a later model raises.
+                self._followed = {**self._followed, model.name: state}
             elif not model.shares_replica and wanted.deletions != self._desired_models.deletions:
                 state.predictor.replica.forget(model.features, wanted.deletions)
             self._apply_pinned_checkpoint(state, wanted)
@@ -143,6 +151,7 @@ class ModelSet:
                 model.replication.stop()
 
     def _follow_model(self, model: FollowedModel, wanted: ServedModels) -> _FollowedModelState:
+        """Start loading a model, which serves once it has warmed up. An invalid store becomes its `fault`."""
         if model.shares_replica:
             return self._share_own_replica(model)
 
@@ -167,6 +176,7 @@ class ModelSet:
         return followed
 
     def _share_own_replica(self, model: FollowedModel) -> _FollowedModelState:
+        """Start serving the job's own weights under another name, ranked by another value formula."""
         own = self._own
         features = replace(own.spec, value=model.features.value)
         predictor = Predictor(features, own.make_model, own.replica, self._clock, name=model.name)
@@ -178,6 +188,7 @@ class ModelSet:
         return followed
 
     def _apply_pinned_checkpoint(self, model: _FollowedModelState, wanted: ServedModels) -> None:
+        """Pause or resume a model's updates. `wanted.held` is None unless they are paused."""
         held = wanted.held
         if model.replication is not None:
             checkpoint = None if held is None else held.get(model.wanted.name)

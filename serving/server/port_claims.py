@@ -52,7 +52,7 @@ def claim_unused_port(host: str, port: int, claims: ExitStack) -> None:
     """Mark an unclaimed port as shared. Raises PortUnavailableError if it is already claimed."""
     shared_name = _socket_name("any", host, port)
     # If two processes race, only one gets the first number.
-    if _is_claimed(shared_name) or not _bind_first_free(shared_name, 1, claims):
+    if _is_claimed(shared_name) or not _bind_first_free(shared_name, numbers=1, claims=claims):
         raise _port_taken_error(host, port)
 
 
@@ -63,6 +63,7 @@ def claim_port_for_job(job: str, key: str, address: tuple[str, int], claims: Exi
     """
     host, port = address
     job_name = _socket_name("own", job, key, port)
+    # First claim the port, either as the job's first process or beside the job's others. Then claim the job's name.
     if not _is_claimed(job_name):
         claim_unused_port(host, port, claims)
         # STARTING lists the addresses that this process's own startup servers hold.
@@ -98,6 +99,7 @@ def _bind_first_free(name: str, numbers: int, claims: ExitStack) -> bool:
 
 
 def _is_claimed(name: str) -> bool:
+    """Return whether any process has bound a socket `name/i`. Connecting succeeds only in that case."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as requesting:
         return any(
             requesting.connect_ex(f"{name}/{number}") == 0 for number in range(_MOST_SHARING)

@@ -1,4 +1,11 @@
-"""Routes each request of a Predict server to exactly one model, even while models are being switched."""
+"""Routes each request of a Predict server to exactly one model, even while models are being switched.
+
+A request that names a model gets that model. Otherwise the traffic split chooses between the *live* model, which gets
+the main traffic, and the challengers. The job's *own* model takes over if the chosen one cannot answer the method.
+
+Handlers know only their name and fingerprint, so the router clears a name that it has resolved, which may be an alias.
+It passes an unknown name on to the live model, which rejects it.
+"""
 
 from __future__ import annotations
 
@@ -136,6 +143,7 @@ class ModelRouter:
         return (named_model or models.live).recommend(request, caller)
 
     def _split_key(self, request: Request | pb.RecommendRequest, split: TrafficSplit) -> str:
+        """Return the string whose hash chooses the model: the user if the job splits by one, or else the request ID."""
         if not (self._split_by and split.shares):
             return request.request_id
         message = request.to_protobuf() if isinstance(request, WireRequest) else request
@@ -161,7 +169,8 @@ class ModelRouter:
 
         shares = {name: models.split.shares.get(name, 0.0) for name in models.by_name}
         shares[models.live.name] = max(0.0, 1.0 - sum(models.split.shares.values()))
-        for name in sorted(shares, key=lambda name: name != models.live.name):
+        live_first = sorted(shares, key=lambda name: name != models.live.name)
+        for name in live_first:
             label = LIVE if name == models.live.name else CANDIDATE
             response.models.add(name=name, label=label, share=shares[name])
         return response

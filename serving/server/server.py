@@ -60,7 +60,7 @@ class PredictServer(ModelServer):
         self.metrics = ServingMetrics(predictor.replica)
         self._predictor = predictor
         self._is_warmed_up = is_warmed_up
-        self._page: WebServer | None = None
+        self._page: WebServer | None = None  # the metrics endpoint
         self._impressions = (
             None
             if impressions is None
@@ -69,7 +69,7 @@ class PredictServer(ModelServer):
         self._clock = clock
         self._while_serving = ExitStack()
 
-        self._own_handlers = self._build_handlers(predictor, lock=None, own=None)
+        self._own_handlers = self._build_handlers(predictor, lock=None, model_settings=None)
         self.router = ModelRouter(
             self._own_handlers, self.config.split_columns, predictor.spec.missing
         )
@@ -206,15 +206,20 @@ class PredictServer(ModelServer):
         return HttpServer(services, SystemClock(), config.tls)
 
     def _build_handlers(
-        self, predictor: Predictor, lock: ComputeLock | None, own: RecommendSettings | None
+        self,
+        predictor: Predictor,
+        lock: ComputeLock | None,
+        model_settings: RecommendSettings | None,
     ) -> ModelHandlers:
+        """Return a model's handlers. `model_settings` is serve.recommend of another job that trains the model."""
         default = RecommendSettings(predictor.spec.recommended or "")
         # The server's settings apply, except for those of the search that the model's own job sets.
         recommend = self.config.recommend or default
-        if own is not None and own.shortlist != default.shortlist:
-            recommend = replace(recommend, shortlist=own.shortlist)
-        if own is not None and own.exact_up_to != default.exact_up_to:
-            recommend = replace(recommend, exact_up_to=own.exact_up_to)
+        if model_settings is not None:
+            if model_settings.shortlist != default.shortlist:
+                recommend = replace(recommend, shortlist=model_settings.shortlist)
+            if model_settings.exact_up_to != default.exact_up_to:
+                recommend = replace(recommend, exact_up_to=model_settings.exact_up_to)
 
         return ModelHandlers(
             predictor,

@@ -23,7 +23,8 @@ LIVE = "live"
 CANDIDATE = "candidate"
 # Impression sampling also hashes the request ID. With the same seed, a sample could contain one model only.
 _SEED = 1
-# A multiple of the number of groups in worker.metrics.traffic.
+# An assignment logs one of this many groups, by the same hash that chooses the model. It is a multiple of the number
+# of groups in worker.metrics.traffic.
 _GROUPS = 100
 
 
@@ -81,6 +82,7 @@ def split_key(
 
 def _first_value(request: pb.PredictRequest | pb.RecommendRequest, column: str) -> object:
     """Return a column's value in the context or the first candidate, or None."""
+    # `sent` lists the places that may have the column, as a Value, a packed Column, or None.
     sent: list[Any] = [request.context.get(column)]
     if isinstance(request, pb.PredictRequest):
         sent += [candidate.features.get(column) for candidate in request.candidates[:1]]
