@@ -49,13 +49,15 @@ class _Estimator(base.Estimator):
 
     @model.setter
     def model(self, model: trilith.Model) -> None:
-        # River adds up all arrays that it reaches outside of functions, even reserved address space.
+        # River measures an estimator's memory by adding up all arrays that it reaches, which would include the
+        # model's reserved address space. It does not look inside functions, so a closure hides the model from it.
         self._model: Callable[[], trilith.Model] = lambda: model
 
     def __sizeof__(self) -> int:
         return len(pickle.dumps(self.model))
 
     def __getstate__(self) -> dict[str, Any]:
+        # The closure cannot be pickled, so the state holds the model itself.
         return {**vars(self), "_model": None, "model": self.model}
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:

@@ -84,9 +84,11 @@ class _Estimator(BaseEstimator):
         if self.shuffle and self.time is None:
             table = table.take(check_random_state(self.random_state).permutation(len(table)))
         model = self._new_model(table).fit(table, shuffle=False)
-        # Statistics and histories, which repeated rows would distort, need a time.
+        # Repeat a small table, unless the user has set `passes`. A model with a time may have statistics and
+        # histories, which repeated rows would distort.
         if "passes" not in model.settings["train"] and not model.settings.get("event_time"):
-            for _ in range(1, min(math.ceil(_MIN_EXAMPLES / len(table)), _MAX_PASSES)):
+            passes = min(math.ceil(_MIN_EXAMPLES / len(table)), _MAX_PASSES)
+            for _ in range(passes - 1):  # fit() has made the first
                 model._train_another_pass(table)  # noqa: SLF001
         self.model_ = model
         return self
@@ -108,6 +110,7 @@ class _Estimator(BaseEstimator):
         return values
 
     def _new_model(self, table: pa.Table) -> trilith.Model:
+        """Return an untrained model, and record in `_weighted` whether its first table has sample weights."""
         seed = self.random_state
         if not isinstance(seed, int | np.integer):
             seed = check_random_state(seed).randint(2**31 - 1)
@@ -140,6 +143,7 @@ class _Estimator(BaseEstimator):
         check_consistent_length(table, y)
         table = table.append_column(_LABEL, pa.array(self._validate_labels(y, classes)))
 
+        # The first call decides whether the model has a weight column. If so, later calls default to weights of 1.
         if sample_weight is None:
             if not (fitted and self._weighted):
                 return table
@@ -151,10 +155,14 @@ class _Estimator(BaseEstimator):
         return table.append_column(_WEIGHT, pa.array(_sample_weights(sample_weight, len(table))))
 
     def _validate_labels(self, y: NDArray[Any], classes: Any) -> NDArray[Any]:
+        """Return the values of the model's label column. Raises ValueError."""
         raise NotImplementedError
 
     def _feature_table(self, X: Any, reset: bool) -> pa.Table:
-        """Validate the features, and return them as a table. A DataFrame keeps its dtypes."""
+        """Validate the features, and return them as a table. A DataFrame keeps its dtypes.
+
+        reset: Whether to record the columns of X, as in the first training call, instead of checking them.
+        """
         if hasattr(X, "columns"):
             validate_data(self, X, reset=reset, skip_check_array=True)
             if 0 in X.shape:

@@ -32,7 +32,7 @@ _COMMIT = re.compile(
 )
 _ROOT = Path(__file__).parents[1]
 _STAMP = Path(__file__).with_name("built.json")
-# The paths that go into a wheel.
+# The paths that go into a wheel. The links in trilith/ are named after the top-level packages that they point to.
 _PACKED = (
     "pyproject.toml",
     "trilith",
@@ -68,35 +68,47 @@ def running_build() -> Build:
 
 def source_tree_build(root: Path) -> Build:
     """Return the version and commit of a source tree. Raises ValueError for an invalid tag or TRILITH_COMMIT."""
+    # The commit's description comes from the environment, or else from git, or else from `git archive`.
     given = os.environ.get(_VARIABLE, "").strip()
     logged = None if given else _run_git(root, "log", "-1", f"--format={_FORMAT}")
-    found = _COMMIT.fullmatch(given or logged or _ARCHIVED.strip())
-    if found is None and given:
+    match = _COMMIT.fullmatch(given or logged or _ARCHIVED.strip())
+    if match is None and given:
         raise ValueError(
             f"{_VARIABLE} has the invalid value {given!r}; set it to the output of: git log -1 "
             f"--format='{_FORMAT}'"
         )
-    if found is None:
+    if match is None:
         return Build(f"{RELEASE}.dev{_format_timestamp(_newest_mtime_s(root))}+unknown", None)
-    commit = found["hash"][:8]
-    time_s = int(found["time_s"])
+
+    commit = match["hash"][:8]
+    time_s = int(match["time_s"])
     changes = ""
     if logged:
-        # Rebased commits share timestamps and clocks differ, so count each commit as later than its parent.
-        times = _run_git(root, "log", "--first-parent", f"-{_RECENT_COMMITS}", "--format=%ct") or ""
-        time_s = max(
-            [time_s, *(int(timestamp) + since for since, timestamp in enumerate(times.split()))]
-        )
+        time_s = _later_than_ancestors(root, time_s)
         if _run_git(root, "status", "--porcelain", "--", *_PACKED):
             changes = f".changed.{_format_timestamp(_newest_mtime_s(root))}"
-    if found["tag"] and not found["since"] and not changes:
-        if found["tag"] != RELEASE:
+
+    last_tag = match["tag"]
+    is_tagged_commit = last_tag and not match["since"]
+    if is_tagged_commit and not changes:
+        if last_tag != RELEASE:
             raise ValueError(
-                f"the commit has the tag v{found['tag']}, but RELEASE in trilith/versioning.py is {RELEASE}; change one of them"
+                f"the commit has the tag v{last_tag}, but RELEASE in trilith/versioning.py is {RELEASE}; change one of them"
             )
         return Build(RELEASE, commit)
-    stage = "post" if found["tag"] == RELEASE else "dev"
+
+    stage = "post" if last_tag == RELEASE else "dev"
     return Build(f"{RELEASE}.{stage}{_format_timestamp(time_s)}+g{commit}{changes}", commit)
+
+
+def _later_than_ancestors(root: Path, time_s: int) -> int:
+    """Return the current commit's time, raised to at least n seconds after that of its nth ancestor.
+
+    Rebased commits share timestamps and clocks differ, but each commit must sort after its parent.
+    """
+    times = _run_git(root, "log", "--first-parent", f"-{_RECENT_COMMITS}", "--format=%ct") or ""
+    bounds_s = (int(timestamp) + n for n, timestamp in enumerate(times.split()))
+    return max([time_s, *bounds_s])
 
 
 def _read_stamp() -> Build:

@@ -3,7 +3,7 @@
 Two opinions are combined. `by_type` is the kind that the column's Arrow type implies, and `guess` is the kind that
 `trilith init` infers from its name and values. The guess wins, unless it is marked as uncertain (`is_guess`) or the
 kind is fixed. A column of numbers that may also be IDs can get two features: a categorical one, and a `second`,
-numeric one.
+numeric one. An *entry* is a dict with the settings of one feature, such as {"kind": "numeric"}.
 """
 
 from __future__ import annotations
@@ -48,11 +48,12 @@ def infer_column_kinds(
     """Return the kinds that `trilith init` infers, or in doubt that of the column's type.
 
     taken: The names that a second feature must avoid, or None if the column can have only one.
+    labels: Each row's label as a number, or None if it is unknown.
     are_texts: Whether the data stores all numbers as strings, as a CSV file does.
     is_fixed: Whether other settings may rely on the kind of the column's type.
     """
     by_type, is_decided = kind_from_type(column)
-    if is_decided:
+    if is_decided:  # the column holds lists, fractions or dictionary codes
         return ColumnKinds([by_type])
     profile = ColumnProfile(name, column)
     if profile.is_id and by_type["kind"] != "numeric":
@@ -60,15 +61,20 @@ def infer_column_kinds(
 
     feature = infer_feature(profile)
     if taken is not None:
+        # The values of a column that is not of floats may recur as IDs in later data, even if the sample shows no
+        # sign of that. For such a column, the labels help to choose between an ID, a number and both.
         may_recur = by_type["kind"] != "numeric"
         feature, *second = infer_features(
             profile, taken, labels if may_recur else None, may_recur=may_recur
         )
         if second and (are_texts or _may_hold_numbers(profile, column)):
-            second[0].entry.pop("transform", None)
-            return ColumnKinds([{"kind": "categorical"}, second[0].entry])
+            numeric_entry = second[0].entry
+            numeric_entry.pop("transform", None)
+            return ColumnKinds([{"kind": "categorical"}, numeric_entry])
 
     guess = {key: value for key, value in feature.entry.items() if key in _INFERRED_SETTINGS}
+    # Strings that read as numbers keep the kind of their type if the table could have stored them as numbers.
+    # Otherwise, any fraction shows that they are numbers.
     if guess["kind"] == "numeric" and pt.is_string(profile.column.type):
         numbers = parse_numbers(column)
         if not are_texts and numbers.unreadable is None:
@@ -76,7 +82,8 @@ def infer_column_kinds(
         elif _has_fractions(numbers.values):
             return ColumnKinds([guess])
 
-    if feature.is_guess or (is_fixed and guess != by_type):
+    is_overruled = is_fixed and guess != by_type
+    if feature.is_guess or is_overruled:
         return ColumnKinds([by_type], _doubt_warning(profile, by_type, guess))
     if guess == by_type:
         return ColumnKinds([guess])
@@ -84,24 +91,30 @@ def infer_column_kinds(
 
 
 def _may_hold_numbers(profile: ColumnProfile, column: Any) -> bool:
-    """Return False for digits that a table stores as strings, unless a bad cell explains that. They are IDs."""
+    """Return whether a column has a numeric type, or has an unreadable cell that explains why it holds strings.
+
+    If a table stores nothing but digits as strings, they are IDs.
+    """
     return profile.is_typed_number or parse_numbers(column).unreadable is not None
 
 
 def _has_fractions(numbers: np.ndarray[Any, Any]) -> bool:
     fractions, _ = np.modf(numbers)
-    return bool((fractions % 1 > 0).any())
+    return bool((fractions % 1 > 0).any())  # `% 1` makes negative fractions positive
 
 
 def _doubt_warning(profile: ColumnProfile, by_type: Keys, guess: Keys) -> str:
-    """Return the warning for a column that keeps the kind of its type. A flag works as either kind."""
+    """Return the warning for a column that keeps the kind of its type, or "" for a flag, which works as either kind."""
     other = guess["kind"] if guess != by_type else "categorical"
     is_flag = len(profile.values) <= 2 and other != "numeric"
     return "" if is_flag else f"treated as {by_type['kind']}, but may be {other}"
 
 
 def earlier_kinds(name: str, earlier: Keys) -> ColumnKinds | None:
-    """Return an earlier model's plain ID or number of this name, followed by its other numbers of that column."""
+    """Return an earlier model's feature of this name, followed by its other numeric features of that column.
+
+    Only features with no settings beyond _PLAIN_SETTINGS count. Return None if none has this name.
+    """
     plain = {
         entry["name"]: entry
         for entry in earlier["features"]
@@ -128,7 +141,8 @@ def _looks_like_times(name: str, column: Any) -> bool:
     if is_decided or by_type != {"kind": "categorical"}:
         return False
 
-    # Large IDs look like times too. A single number counts as one only under a name such as `ts`.
+    # Large IDs look like times too. So test one value alone first: parse_times() takes a single number for a time
+    # only if the column has a name such as `ts`.
     head = ColumnProfile(name, column.drop_null()[:_TIME_SAMPLE_ROWS])
     first_value = ColumnProfile(name, pa.array(head.values[:1], pa.string()))
     if not parse_times(first_value):

@@ -23,6 +23,7 @@ class DataWarning(UserWarning):
 
 def warn(message: str) -> None:
     """Issue a DataWarning that points at the caller's own code."""
+    # Skip all frames of Trilith's own modules.
     level = 1
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__name__", "").startswith("trilith."):

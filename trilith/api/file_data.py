@@ -48,6 +48,7 @@ class FileData:
             inferred = sample.source
             self._first = sample.records
 
+        # The `source` section of the job that reads these files.
         self._section = {**inferred, **configured, "path": path}
         self._keys = keys
         self._folder = folder
@@ -58,6 +59,11 @@ class FileData:
             self._section["shuffle"] = False
 
     def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
+        """Return the job's keys with a kind for every feature, inferred from the first records.
+
+        varies: For each column whose role is known, whether it describes a bandit's item.
+        earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
+        """
         first = self._first
         if first is None:
             # A job needs a feature before it can open a reader, so a placeholder stands in for the real ones.
@@ -108,5 +114,6 @@ class FileData:
         return reader, file.reader(reader.columns).read(file.file, 0)
 
     def _load_job(self, keys: Keys) -> LoadedJob:
+        """Return the job that has these keys, but reads these files."""
         require_keys({"source": self._section}, "Model", SourceSpecError)
         return job_from_keys({**keys, "source": self._section}, self._folder)

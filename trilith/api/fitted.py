@@ -60,7 +60,9 @@ if TYPE_CHECKING:
 # Features and pairs are inferred again within the first single records. Each revision retrains on them.
 _FIRST_RECORDS = 1_000
 _MOST_REVISIONS = 10
+# The keys that inference may change.
 _INFERRED = ("features", "pairs", "bandit")
+# learn_one() checks the memory limit once in this many calls.
 _MEMORY_CHECK_CALLS = 256
 # After this many single records, their IDs are compared with the imported ones.
 _MATCHED_RECORDS = 100
@@ -92,11 +94,14 @@ class Fitted:
 
         # Whether a column of choose() varied among the candidates, or else was in the context.
         self.varies: Keys = {}
+        # The column of each feature of a bandit that the user has not assigned to the item or the context.
         self._undecided = unassigned_bandit_columns(given, keys["features"])
 
         label = engine.spec.examples.label
         reader = engine.spec.examples.impressions
+        # The name of the label's column. For a feed, it is that of the click.
         self.label = (getattr(label, "click", None) or label).columns[0]
+        # For a feed, the inputs with which it has scored the items that it served. They are added to its records.
         self._served: ServedInputs | None = None
         if reader is not None and reader.inputs:
             from trilith.api.inline.served_inputs import ServedInputs
@@ -105,7 +110,7 @@ class Fitted:
 
         self._single: SingleRecords | None = None
         engine.ledger.warn = warn
-        self.single_calls = 0
+        self.single_calls = 0  # of learn_one()
         self._warned = set[str]()
         self._checked_uses: set[tuple[str, ...]] = set()
         self._unfinished: _UnfinishedTable | None = None
@@ -115,6 +120,7 @@ class Fitted:
         cls, opened: TableData | FileData, given: Keys, folder: Path, varies: Keys
     ) -> Fitted:
         """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
+        # `earlier` has the keys of the base model, or of the model to start from. It is empty if there is neither.
         path = (given.get("base") or {}).get("job") or (given.get("init_from") or {}).get("store")
         earlier: Keys = {}
         if path:
@@ -193,6 +199,7 @@ class Fitted:
         return InlineChooser(self.engine, self.job.settings.serve)
 
     def flushed_engine(self) -> Engine:
+        """Return the engine, with the pending records of learn_one() added to its offsets and metrics."""
         if self._single is not None:
             self._single.flush()
         return self.engine
@@ -204,9 +211,11 @@ class Fitted:
         examples = self.engine.spec.examples
         events = self.engine.spec.task.outside_events
         if events is not None and self.label not in record:
+            # A feed accepts a record without a label, so check that the label's name is not merely misspelled.
             unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
             TableData([record], self._given, self.job.document.folder).check_label(events, unread)
 
+        # A revision may replace `fitted`. `records` and `guesses` stay those of this model.
         fitted = self
         records = self._first_records
         guesses = self.guesses
@@ -215,11 +224,14 @@ class Fitted:
         is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
         if records is not None and guesses.revisions < _MOST_REVISIONS:
             shows_encoding = self._shows_label_encoding(record)
-            if shows_encoding or (records and (contradicted or is_last)):
+            # Features that were inferred from this very record need no revision, so `records` must not be empty.
+            may_have_other_features = records and (contradicted or is_last)
+            if shows_encoding or may_have_other_features:
                 guesses.revisions += 1
                 # If the revision fails, the features stay, and warn_contradicted() warns.
                 with suppress(TrilithError):
-                    fitted = self._revise_features(records, record, is_new=shows_encoding)
+                    fitted = self._revise_features(records, record, must_rebuild=shows_encoding)
+                    # The revision has seen these fractions, so they must not trigger another one.
                     fitted.guesses.ids -= contradicted & guesses.ids
                     contradicted = set()
         if contradicted:
@@ -253,7 +265,7 @@ class Fitted:
             self._warn_once(warning)
 
     def _shows_label_encoding(self, record: Keys) -> bool:
-        """Return whether a binary label is -1 or a string, and the first to show its column's encoding."""
+        """Return whether a record's binary label is -1 or a string, while the model still assumes 0 and 1."""
         examples = self.engine.spec.examples
         label = examples.label
         if examples.encodings or label.loss.of_numbers or getattr(label, "positive_if", None):
@@ -267,18 +279,21 @@ class Fitted:
         for note in check_rounded_ids(self.engine.spec.examples.features, pa.table(floats)):
             warn(note)
 
-    def _revise_features(self, trained: list[Keys], record: Keys, *, is_new: bool) -> Fitted:
-        """Return a model that has trained on `trained`, with features that also suit the next record."""
+    def _revise_features(self, trained: list[Keys], record: Keys, *, must_rebuild: bool) -> Fitted:
+        """Return a model that has trained on `trained`, with features that also suit the next record.
+
+        It is this model if inference gives the same keys as before, unless `must_rebuild` is set.
+        """
         fitted = self
         folder = self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
         keys = data.keys_with_feature_kinds(self.varies)
-        if is_new or any(keys.get(name) != self.keys.get(name) for name in _INFERRED):
+        if must_rebuild or any(keys.get(name) != self.keys.get(name) for name in _INFERRED):
             fitted = Fitted.create_untrained(data, self._given, folder, self.varies)
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored
-            for earlier in trained:
-                fitted.single_record_runner.train_one(earlier)
+            for kept_record in trained:
+                fitted.single_record_runner.train_one(kept_record)
         fitted.guesses.names |= {*data.frame.names}
         return fitted
 
@@ -301,6 +316,7 @@ class Fitted:
 
     def _served_inputs_column(self, frame: Frame) -> dict[str, Column]:
         """Return the column with the inputs that a feed has served for some records, if they have request IDs."""
+        # The first column that a feed's label reads is the item.
         names = REQUEST, self.engine.spec.examples.label.columns[0]
         if not self._served or not {*names} <= {*frame.names} or self._served.column in frame.names:
             return {}
@@ -309,7 +325,11 @@ class Fitted:
         return {self._served.column: self._served.lookup(requests, items)}
 
     def _check_settings(self, *uses: str) -> None:
-        """Warn once of each ignored setting. The deployment keys of a loaded job are not reported."""
+        """Warn once of each setting that is ignored in these uses, such as "DataFrame".
+
+        The use "Model" reports keys for a deployment. It applies only to a new model, whose features are not yet
+        final, so that a loaded job gets no warnings about them.
+        """
         uses = uses if self._first_records is None else (*uses, "Model")
         if uses not in self._checked_uses:
             for warning in setting_warnings(replace(self.job.document, root=self.keys), *uses):
@@ -347,24 +367,28 @@ class Fitted:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
         engine = self.flushed_engine()
         shard = engine.shards[0]
-        examples = engine.ledger.examples
-        records = shard.trained.records
+        examples_before = engine.ledger.examples
+        records_before = shard.trained.records
         try:
             with deferred_interrupts() as interrupt:
                 self._train(data, interrupt, is_first=is_first)
         except BaseException as error:
-            if not is_first and shard.trained.records == records:
+            if not is_first and shard.trained.records == records_before:
                 error.add_note("The model is unchanged.")
             elif not is_first:
+                trained_count = engine.ledger.examples - examples_before
                 error.add_note(
-                    f"The model has already trained on {engine.ledger.examples - examples:,} examples of "
+                    f"The model has already trained on {trained_count:,} examples of "
                     "this call. Repeat the call with the same rows in the same order to train on the rest."
                 )
             raise
         self._unfinished = None
 
     def _table_as_source(self, data: TableData, suffix: str) -> tuple[Source, int]:
-        """Return a table as a source, with the number of passes to reach."""
+        """Return a table as a source, with the total number of passes that the model will have made over it.
+
+        The table counts as unfinished until train() succeeds.
+        """
         engine = self.engine
         unfinished = self._unfinished
         source = None
@@ -405,13 +429,13 @@ class Fitted:
         self._check_settings(*uses)
         self._first_records = None
 
-        records = engine.shards[0].trained.records
+        records_before = engine.shards[0].trained.records
         if isinstance(data, TableData):
             self._prepare_table(data)
             unfinished = self._unfinished
             # A small table may equal an earlier one by chance, so a suffix makes it count as new.
             is_few = not is_first and data.frame.rows < FEW_ROWS
-            source, passes = self._table_as_source(data, f"-{records}" if is_few else "")
+            source, passes = self._table_as_source(data, f"-{records_before}" if is_few else "")
             # _table_as_source() has set `_unfinished` again, to an equal value if it resumes the failed call.
             is_resumed = self._unfinished == unfinished
         else:
@@ -446,7 +470,7 @@ class Fitted:
         self.check_memory()
         _warn_of_retimed(ledger.counters.retimed - retimed_before)
         _warn_of_late(ledger.counters.late - late_before, is_file=rows is None)
-        if engine.shards[0].trained.records == records and not is_resumed:
+        if engine.shards[0].trained.records == records_before and not is_resumed:
             warn(
                 "nothing was trained: the model has already read these records, or has reached "
                 "max_examples"
@@ -460,6 +484,7 @@ class Fitted:
             data.frame.add(name, column)
 
     def _is_shorter_than_delay(self, span_us: int) -> bool:
+        """Return whether a call that advanced the event time by `span_us` is shorter than the job's label delay."""
         delay = self.engine.spec.train.delay
         if delay is None or delay.delay_us is None:
             return False

@@ -40,7 +40,7 @@ def to_plain_value(value: Any) -> Any:
         return to_plain_value(float(value / np.timedelta64(1, "s")))
     if isinstance(value, set | frozenset):
         return sorted(value, key=str)
-    if kind.__name__ in ("NAType", "NaTType"):
+    if kind.__name__ in ("NAType", "NaTType"):  # the missing values of pandas
         return None
     if isinstance(value, time) or _is_instance_if_imported(value, "pandas", "Period", "Interval"):
         return str(value)
@@ -64,6 +64,7 @@ class Frame:
                     f"column {name} has {length:,} values, but the first column has {self.rows:,}"
                 )
 
+        # The columns that may be features by default.
         self.names = [*self._columns]
         if _is_instance_if_imported(data, "pandas", "DataFrame"):
             # A named index, such as the time, can be used as a column but is no feature by default.
@@ -71,7 +72,11 @@ class Frame:
                 self._columns.setdefault(str(name), data.index.get_level_values(name))
 
     def add(self, name: str, values: Any) -> None:
-        """Add or replace the label. A column with the name of a Series in `values` is no feature by default."""
+        """Add or replace a column, such as the label. A new one is not in `names`, and so is no feature by default.
+
+        If `values` is a Series such as df["click"], the column of that name is removed from `names`, because it would
+        reveal the label.
+        """
         has_one_column = getattr(values, "shape", ())[1:] == (1,)
         if has_one_column and is_table(values):
             [(_, values)] = _named_columns(values)
@@ -93,7 +98,7 @@ class Frame:
                 wanted.add(name)
 
         present = self._columns.keys() & wanted
-        # Looking up one column needs no scan.
+        # The result keeps the order of the data's columns. A single column needs no scan for that.
         ordered = self._columns if len(present) > 1 else present
         columns = {name: self._arrow_column(name) for name in ordered if name in present}
         # The placeholder column keeps the row count of a table that has none of the names.
@@ -185,6 +190,7 @@ def _is_arrow(data: object) -> bool:
 
 def _is_instance_if_imported(data: object, module: str, *names: str) -> bool:
     """Return whether `data` has one of a module's classes. It cannot if the module was never imported."""
+    # Without the module, each class is replaced by (), of which nothing is an instance.
     return isinstance(data, tuple(getattr(sys.modules.get(module), name, ()) for name in names))
 
 

@@ -1,4 +1,9 @@
-"""Infer the features of a Model by the rules of `trilith init`, and check them against later data (docs/design/library.md#inference)."""
+"""Infer the features of a Model by the rules of `trilith init`, and check them against later data (docs/design/library.md#inference).
+
+*Keys* are the settings of a job file as a dict. An *entry* is one element of their list `features`, such as
+{"name": "price"}, and inference adds its "kind". A column that acts both as an ID and as a number gets a *second*
+feature. `explode` turns a record with lists into one example for each element.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,8 @@ def infer_kinds(
 ) -> Keys:
     """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
 
-    `pairs: auto` is replaced by the pairs that the data suggests. A bandit gets `attributes`; see Fitted.varies.
+    `pairs: auto` is replaced by the pairs that the data suggests. A bandit without `attributes` gets the features that
+    describe its item.
 
     names: The data's columns.
     varies: For each column whose role is known, True if it describes a bandit's item, and False if it is context.
@@ -76,6 +82,7 @@ def infer_kinds(
     keys = _with_bandit_attributes(keys, features, column_of, varies)
 
     if keys.get("pairs") == "auto":
+        # Pairs are chosen by the label as training reads it, so a binary label becomes 0 or 1.
         if target is not None and not LOSSES[label.get("loss", "logistic")].of_numbers:
             target = binary_labels(labels, label.get("positive_if"))[0]
         keys = {**keys, "pairs": select_feature_crosses(features, column_of, target)}
@@ -139,7 +146,7 @@ class _KindInference:
         if inferred is None:
             return None
 
-        feature = {"name": entry.get("name"), **inferred, **entry}
+        feature = {"name": entry.get("name"), **inferred, **entry}  # the user's settings win
         # A job file expands a range in a name into several features, so a real column with such a name is escaped.
         looks_like_range = escape_ranges(str(name)) != name
         if looks_like_range and "column" not in entry and name in self._names:
@@ -163,6 +170,7 @@ class _KindInference:
         self._record(name, column, kinds)
 
         settings = kinds.entries[0]
+        # A bandit chooses the positions, so requests cannot have one. It scores each item as if at position 0.
         if self._keys.get("bandit") and name == "position" and pt.is_integer(column.type):
             settings["in_requests"] = 0
         return settings
@@ -181,6 +189,7 @@ class _KindInference:
         return column
 
     def _choose_kinds(self, name: str, entry: Keys, column: Any) -> ColumnKinds:
+        """Return the inferred kinds of a column, or those of the earlier model if the entry has only a name."""
         has_settings = bool(entry.keys() - {"name", "column"})
         is_fixed = has_settings or self._is_relied_on(name)
         may_add = not is_fixed and _accepts_second_feature(self._keys, name)
@@ -228,8 +237,11 @@ def _feature_entries(keys: Keys, names: Sequence[str]) -> list[Keys]:
         return listed
 
     lists = _exploded_lists(keys)
-    used = {*_non_feature_columns(keys), *lists.values()} - {*lists}
-    return [{"name": name} for name in dict.fromkeys([*names, *lists]) if name not in used]
+    # The elements of an exploded list are a feature, but the list is not. Both may have the same name.
+    element_columns = [*lists]
+    excluded = {*_non_feature_columns(keys), *lists.values()}.difference(element_columns)
+    columns = dict.fromkeys([*names, *element_columns])
+    return [{"name": name} for name in columns if name not in excluded]
 
 
 def _warn_of_unused_times(keys: Keys, names: Sequence[str], column_of: ColumnOf) -> None:
@@ -253,6 +265,7 @@ def _label_numbers(labels: Column) -> F64:
 
 def _referenced_names(keys: Keys, entries: list[Keys]) -> set[str]:
     """Return all strings in the settings that may refer to a feature and rely on its kind."""
+    # A feature's own name and column are no references to it.
     feature_settings = [
         {**entry, "name": None, "column": None} for entry in entries if len(entry) > 1
     ]
@@ -286,6 +299,7 @@ def _with_bandit_attributes(
     items = None if lists else column_of(item_column)
 
     def describes_item(name: str, column: str) -> bool:
+        """Decide by the column's known role, or else by whether it is exploded, or else by its values."""
         if column in varies:
             return bool(varies[column])
         if items is None:
@@ -324,9 +338,12 @@ class InferenceChecker:
     def __init__(self, given: Keys, keys: Keys) -> None:
         kinds = {feature["name"]: feature["kind"] for feature in keys["features"]}
         stated = {feature["name"] for feature in given.get("features", ()) if "kind" in feature}
-        stated |= {entry.get("column") for entry in keys["features"] if entry["kind"] == "numeric"}
+        # A column with a second, numeric feature may have fractions.
+        also_numeric = {f.get("column") for f in keys["features"] if f["kind"] == "numeric"}
+        categorical = {name for name, kind in kinds.items() if kind == "categorical"}
         # The features that were only guessed to be IDs. A fraction in one of them contradicts that guess.
-        self.ids = {name for name in kinds if kinds[name] == "categorical"} - stated
+        self.ids = categorical - stated - also_numeric
+        # Whether a new column contradicts the inference, because all columns were meant to be features.
         self._takes_all = "features" not in given
         self._used = {*_non_feature_columns(keys), *kinds}
         # The columns that the inference has seen, and how often it was repeated.
@@ -335,6 +352,7 @@ class InferenceChecker:
 
     def contradicted_columns(self, record: Keys) -> set[str]:
         """Return the columns that are new, or that have a fraction but were taken for IDs."""
+        # The columns of the first call count as known, as do all that the job uses.
         self.names = self.names or {*record, *self._used}
         contradicted = record.keys() - self.names if self._takes_all else set()
         for name in self.ids:

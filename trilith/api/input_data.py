@@ -48,10 +48,8 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
         isinstance(data, str | os.PathLike)
         and Path(data).suffix == Path(section.get("path", "")).suffix
     )
-    keys = {
-        **keys,
-        "source": {key: value for key, value in section.items() if has_same_format or key in kept},
-    }
+    source_keys = {key: value for key, value in section.items() if has_same_format or key in kept}
+    keys = {**keys, "source": source_keys}
 
     opened = as_input_data(data, keys, folder)
     job = job_from_keys(with_in_memory_source(keys), folder, "job")
@@ -78,8 +76,10 @@ def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bo
         _, manifest = stored
         rule = shuffle_rule(job, replace(plan, recipe=stored_recipe(manifest.description, job)))
 
-    if rule is None or rule.is_forced:
-        return rule is not None
+    if rule is None:
+        return False
+    if rule.is_forced:
+        return True
     return check_order(table.read, table.partitions(), rule.columns, rule.slate, length).is_ordered
 
 
@@ -95,7 +95,10 @@ def _newest_checkpoint(plan: Plan) -> tuple[Location, Manifest] | None:
 
 
 def with_another_pass(plan: Plan, job: LoadedJob, rows: int) -> Plan:
-    """Return the plan with more passes if its store has trained on its only partition, which has `rows` records."""
+    """Return the plan with its passes added to those that its store has finished, so that equal data trains again.
+
+    The plan's source must have one partition, with `rows` records.
+    """
     from trilith.ps.store.records.retired import load_retired_offsets
 
     stored = _newest_checkpoint(plan)

@@ -85,4 +85,5 @@ class _RenamedSource(WrappedSource):
         return [self._name]
 
     def _locate(self, partition: str) -> tuple[Source, str]:
-        return self._source, self._source.partitions()[0] if partition == self._name else partition
+        original = self._source.partitions()[0] if partition == self._name else partition
+        return self._source, original
