@@ -25,7 +25,7 @@ _DEFAULT_COPY = "Xenova/all-MiniLM-L6-v2"
 _DEFAULT_RECIPE = Recipe(max_tokens=256, pooling=("mean",), steps=(l2_normalize,))
 MODEL = "onnx/model.onnx"
 TOKENIZER = "tokenizer.json"
-# The weights of a model of more than 2 GB.
+# A glob pattern for model.onnx_data or model.onnx.data, which holds the weights of a model of more than 2 GB.
 _EXTERNAL_DATA = f"{MODEL}?data"
 
 
@@ -90,13 +90,17 @@ def locate_encoder_files(spec: EncoderSpec, *, download: bool = True) -> Encoder
         if not download:
             raise _unavailable_error(spec, "it is not in the cache")
         path = _download_from_any(hub, spec, sources)
-    return _read_encoder_files(spec, path, path.name)
+    # The Hub's cache names each snapshot's directory after its commit.
+    return _read_encoder_files(spec, path, revision=path.name)
 
 
 def _cached_snapshot(
     hub: Any, spec: EncoderSpec, sources: Sequence[str], *, download: bool
 ) -> Path | None:
-    """Return the first cached copy of an encoder, after downloading its configuration if that is missing."""
+    """Return the first cached copy of an encoder, after downloading its configuration if that is missing.
+
+    Returns None if no source is cached, or if the configuration is missing and `download` is False.
+    """
     for source in sources:
         path = _find_cached_revision(hub, source, spec.revision)
         if path is None:

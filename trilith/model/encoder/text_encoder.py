@@ -47,12 +47,13 @@ class TextEncoder:
         tokenizer = import_extra("tokenizers", "text", NEEDED_BY).Tokenizer.from_str(
             json.dumps(config)
         )
-        # From version 1 on.
+        # The tokenizers library has compile() from version 1 on.
         self._tokenizer = tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
 
-        # The token that ends every text, if there is one.
+        # `_end_tokens` has the token that ends every text, such as [SEP], or is empty if there is none.
         end = self._tokenize("")[-1:]
         self._end_tokens = end if self._tokenize("a")[-1:] == end else []
+        # The number of leading tokens that pooling skips, because they belong to the prompt.
         self._prompt_tokens = 0
         if files.recipe.prompt and not files.recipe.pools_prompt:
             self._prompt_tokens = len(self._tokenize(files.recipe.prompt)) - len(self._end_tokens)
@@ -63,6 +64,7 @@ class TextEncoder:
             for node in self._session.get_inputs()
         }
         outputs = [node.name for node in self._session.get_outputs()]
+        # The export's own pooling is used, unless the pooling must be a plain mean or must skip the prompt.
         self._is_pooled = _POOLED in outputs and not spec.is_legacy and not self._prompt_tokens
         self._output = _POOLED if self._is_pooled else outputs[0]
         if not (self._is_pooled or files.recipe.pooling):
@@ -72,6 +74,7 @@ class TextEncoder:
                 spec.name,
             )
 
+        # The lock guards changes to the cache. A read is a single dictionary lookup, and takes no lock.
         self._lock = threading.Lock()
         self._cache: OrderedDict[int, F32] = OrderedDict()
         self.size = len(self._encode_one("a"))
@@ -113,7 +116,7 @@ class TextEncoder:
         """Encode one text by itself. Batching would make the rounding errors depend on the other texts."""
         recipe = self._recipe
         tokens = self._tokenize(recipe.prompt + text[: self._max_characters]) or [0]
-        if len(tokens) > recipe.max_tokens:
+        if len(tokens) > recipe.max_tokens:  # truncate, but keep the end token
             end = tokens[-1:] if self._spec.is_legacy else self._end_tokens
             tokens = tokens[: recipe.max_tokens - len(end)] + end
 
@@ -131,6 +134,7 @@ class TextEncoder:
             vector: F32 = vectors[0]
             return l2_normalize(vector) if recipe.steps[-1:] == (l2_normalize,) else vector
 
+        # Pool the tokens after the prompt, or at least the last token. Positions count from 1.
         first = min(self._prompt_tokens, len(vectors) - 1)
         positions = np.arange(first + 1, len(vectors) + 1, dtype=np.float32)
         modes = recipe.pooling or ("mean",)

@@ -82,14 +82,18 @@ class AttributeLists(AttributeEnricher):
             has_values = column.lengths > 0
             column = column.filter_ids(~is_missing(column.fids))
             has_values |= examples.batch.cleared_mask(feature.name)
-            source, new, written = locate_latest_values(examples, places, has_values, rows, updates)
-            _write_lists(updates, new, column.take(written, feature.max_values))
 
-            # Each example takes its own values, those of example source - 1, or a stored row if its source is 0.
-            # A source of -1 means no value, so the example keeps its empty list. `chosen` indexes the `size` lists of
-            # the batch, followed by the stored lists.
-            chosen = np.where(source > 0, source - 1, size + places)
-            chosen = np.where(has_values | (source < 0), np.arange(size), chosen)
+            # The rows `changed` get the lists of the examples `written`. This call also writes their times and sort
+            # keys. An example's `source` is i + 1 for example i of this batch, 0 for its stored row, or -1 for no value.
+            source, changed, written = locate_latest_values(
+                examples, places, has_values, rows, updates
+            )
+            _write_lists(updates, changed, column.take(written, feature.max_values))
+
+            # `chosen` indexes the `size` lists of the batch, followed by the stored lists.
+            latest = np.where(source > 0, source - 1, size + places)
+            keeps_own_list = has_values | (source < 0)
+            chosen = np.where(keeps_own_list, np.arange(size), latest)
             examples.columns[feature.name] = FidColumn.concatenate([column, stored]).take(chosen)
 
         self._recompute_crosses(examples.columns)
@@ -117,8 +121,9 @@ def read_stored_lists(rows: F32, prefix: np.uint64) -> FidColumn:
     """Return the feature IDs that each row holds, given the prefix of their slot."""
     words = rows.view(np.uint32)
     counts = words[:, _COUNT].astype(np.int64)
-    owners, low = _value_positions(counts)
-    fids = words[owners, low + 1].astype(np.uint64) << np.uint64(_HALF_BITS) | words[owners, low]
+    owners, low_at = _value_positions(counts)
+    high_halves = words[owners, low_at + 1].astype(np.uint64)
+    fids = high_halves << np.uint64(_HALF_BITS) | words[owners, low_at]
     return FidColumn(fids | prefix, np.append(0, np.cumsum(counts)))
 
 
@@ -126,15 +131,18 @@ def _write_lists(rows: F32, changed: I64, column: FidColumn) -> None:
     """Store the IDs of example i in the row changed[i]."""
     words = rows.view(np.uint32)
     values = fids_to_values(column.fids)
-    owners, low = _value_positions(column.lengths)
+    owners, low_at = _value_positions(column.lengths)
     words[changed, _COUNT] = column.lengths
     high_halves, low_halves = np.divmod(values, 1 << _HALF_BITS)
-    words[changed[owners], low] = low_halves
-    words[changed[owners], low + 1] = high_halves
+    words[changed[owners], low_at] = low_halves
+    words[changed[owners], low_at + 1] = high_halves
 
 
 def _value_positions(counts: I64) -> tuple[I64, I64]:
-    """Return the row and the first word of each value, given the number of values in each row."""
+    """Return the row of each value and the word of its low half, given the number of values in each row.
+
+    The counts [2, 1] give the rows [0, 0, 1] and the words [2, 4, 2].
+    """
     owners = np.repeat(np.arange(len(counts)), counts)
     index_in_row = np.arange(len(owners)) - (np.cumsum(counts) - counts)[owners]
     return owners, _VALUES + 2 * index_in_row

@@ -114,6 +114,7 @@ class Attributes(AttributeEnricher):
 
     def keys(self, examples: Examples) -> Keys:
         filtered = () if examples.batch.exact is None else self.filtered
+        # A number's first key is that of its model input, which `salted_keys` already has.
         exact = [key for feature in filtered for key in _exact_value_keys(feature)[1:]]
         return examples.keys([*self.salted_keys, *exact])
 
@@ -127,6 +128,7 @@ class Attributes(AttributeEnricher):
 
         stored = _stored_bits(rows, keys.places[: len(self.features)])
         for feature, places, latest in zip(self.features, keys.places, stored, strict=False):
+            # Get the examples' own values as `bits`. `numbers` is a view, so writing to it changes `dense`.
             if isinstance(feature, FidFeature):
                 values = columns[feature.name].fids
                 is_absent = is_missing(values)
@@ -138,13 +140,16 @@ class Attributes(AttributeEnricher):
             if examples.batch.cleared is not None:  # the missing value is then stored
                 is_absent &= ~examples.batch.cleared_mask(feature.name)
 
-            if examples.ticks is not None:  # in training, earlier slates of the batch count too
+            # In training, add the given values to `updates`. A value from an earlier slate of the batch can then
+            # replace the stored one in `latest`. The call changes its rows, so each feature passes a copy.
+            if examples.ticks is not None:
                 entries = SequenceEntries(examples.mask_to_store(~is_absent), bits.view(np.int64))
                 in_batch = latest_list_values(
                     examples, places, entries, rows.copy(), updates, most=1
                 )
                 latest[in_batch.lengths > 0] = in_batch.fids
 
+            # Fill in the absent values. A number that is still missing gets its default.
             filled = is_absent & (latest != _NOT_STORED)
             if isinstance(feature, FidFeature):
                 prefix = slot_prefix(feature.name, feature.slot)
@@ -166,6 +171,7 @@ class Attributes(AttributeEnricher):
             is_stored = examples.mask_to_store(~np.isnan(values))
             for bits in pack_exact_numbers(values, dense[:, self.numbers.index(feature.name)]):
                 entries = SequenceEntries(is_stored, bits.view(np.int64))
+                # This call is made only for its effect on `updates`.
                 latest_list_values(
                     examples, next(part_places), entries, rows.copy(), updates, most=1
                 )
@@ -179,7 +185,7 @@ class Attributes(AttributeEnricher):
         bits = _stored_bits(pull({self.table: fids})[self.table], places)
         # `bits` is [3, n]: the model input, and the two parts of the exact value.
         present = bits != _NOT_STORED
-        bits *= present
+        bits *= present  # an absent part becomes 0, which unpacks to NaN
         inputs = np.where(
             present[0], bits[0].astype(np.uint32).view(np.float32), np.float32(np.nan)
         )
@@ -209,6 +215,7 @@ class Attributes(AttributeEnricher):
         for feature in self.features:
             column = rows.optional_column(feature.name, served_column_name(feature))
             served = np.empty(0) if column is None else parse_numbers(column).values
+            # The log holds the bit patterns of logged_columns(). A null is NaN, which fails both comparisons.
             valid = np.flatnonzero((served >= 0) & (served <= IDENTITY_MASK))
             bits = served[valid].astype(np.uint64)
 
@@ -234,12 +241,11 @@ def _stored_bits(rows: F32, places: I64) -> U64:
 
 
 def attribute_times_us(feature: Feature, owners: U64, pull: Pull) -> I64:
-    """Return the event times of some IDs' stored values of a single-valued attribute, or a negative number."""
+    """Return the event time of each owner's stored value of a single-valued attribute. It is negative if there is none."""
     _, salt = attribute_owner_and_salt(feature)
     rows = pull({Attributes.table: owners ^ salt})[Attributes.table]
-    # Here, `low` and `high` are the two words of the sort key.
-    ticks, *_, low, high = rows.view(np.uint32).astype(np.int64).T
-    return times_of_sort_keys(ticks, low, high)
+    ticks, *_, sort_key_low, sort_key_high = rows.view(np.uint32).astype(np.int64).T
+    return times_of_sort_keys(ticks, sort_key_low, sort_key_high)
 
 
 def crosses_containing(features: Sequence[Feature], spec: FeatureSpec) -> tuple[Cross, ...]:

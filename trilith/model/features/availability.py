@@ -36,7 +36,7 @@ def _with_separators(*phrases: str) -> frozenset[str]:
     )
 
 
-# Both are in lower case.
+# The words of both sets are in lower case. _spellings() adds the other cases.
 UNAVAILABLE_WORDS = _with_separators(
     *("false", "f", "no", "n", "0", "off", "out of stock", "not in stock", "no stock", "sold out"),
     *("unavailable", "not available", "discontinued", "draft", "archived", "inactive", "disabled"),
@@ -89,6 +89,7 @@ class Availability:
 
     @cached_property
     def _identities(self) -> list[I64]:
+        """The low 48 bits of the IDs of the unavailable values, and then those of the available words."""
         return [
             fids_to_values(column_fids(np.uint64(0), pa.array(words), USUAL_MISSING))
             for words in (unavailable_values(self.setting), _spellings(AVAILABLE_WORDS))
@@ -96,7 +97,10 @@ class Availability:
 
 
 def _spellings(words: Iterable[str]) -> list[str]:
-    """Return words in each usual capitalization, because attributes are stored as hashes."""
+    """Return words in each usual capitalization, because attributes are stored as hashes.
+
+    For example, "in stock" also gives "IN STOCK", "In stock", "In Stock", "InStock", "inStock" and schema.org URLs.
+    """
     spellings = set()
     for word in words:
         title = word.title()

@@ -62,8 +62,9 @@ class FieldIds(NamedTuple):
                 if column.weights is not None and not field.weighted:
                     column = FidColumn(column.fids, column.offsets)
             else:
-                begin = begin if offsets is None else offsets.item(begin)
-                column = FidColumn(fids[begin : begin + count])
+                # Each entry of a single-valued field has exactly one ID, so its IDs are adjacent.
+                first_id = begin if offsets is None else offsets.item(begin)
+                column = FidColumn(fids[first_id : first_id + count])
             columns[field.name] = column.repeat(size) if repeat and count < size else column
         return columns
 
@@ -75,6 +76,7 @@ class FieldIds(NamedTuple):
     def without(self, fields: list[int]) -> FieldIds:
         """Return the IDs of all other fields."""
         layout, size, order, shared, entries = self
+        # `is_kept` has a flag for each position in `order`, and `mask` has one for each entry.
         is_kept = np.bincount(fields, minlength=len(layout.fields))[order] == 0
         mask = np.concatenate([is_kept[:shared], is_kept[shared:].repeat(size)])
 
@@ -87,7 +89,10 @@ class FieldIds(NamedTuple):
         return FieldIds(layout, size, order[is_kept], int(is_kept[:shared].sum()), entries)
 
     def with_fields(self, columns: Mapping[int, FidColumn]) -> FieldIds:
-        """Return the IDs with further fields, by index. A column with a single example is shared."""
+        """Return the IDs with further fields, by index. A column with a single example is shared.
+
+        The new shared fields go first and the other new fields last, so all shared fields still come first.
+        """
         shared = {index: column for index, column in columns.items() if has_one_example(column)}
         per_candidate = {index: column for index, column in columns.items() if index not in shared}
         order = np.array([*shared, *self.order.tolist(), *per_candidate], np.int64)
@@ -151,16 +156,18 @@ class Candidates(NamedTuple):
     def fids_of(self, feature: str) -> U64:
         """Return a feature's ID for each candidate, or a single ID if the candidates share it."""
         position = self.order.tolist().index(self.layout.field_names.index(feature))
-        begin = (
-            position
-            if position < self.shared
-            else self.shared + (position - self.shared) * self.size
-        )
+        if position < self.shared:
+            begin = position
+            count = 1
+        else:
+            begin = self.shared + (position - self.shared) * self.size
+            count = self.size
+
         places = self.places
         if self.lists is not None:
             places = self.lists.places
             begin = self.lists.offsets[begin]
-        return self.fids[places[begin : begin + (1 if position < self.shared else self.size)]]
+        return self.fids[places[begin : begin + count]]
 
     def row_indices(self, fields: Iterable[int], *, repeat: bool = False) -> dict[str, FidColumn]:
         """Return FieldIds.columns(), with an index into `fids` and the unpooled rows in place of each ID."""
@@ -206,6 +213,7 @@ class Candidates(NamedTuple):
         return self._replace(places=np.arange(len(rows)), rows=rows, lists=lists)
 
     def _id_factors(self, offsets: I64, weights: F32) -> F32:
+        """Return the factor by which each place's row is scaled before pooling. It is 1 in unweighted fields."""
         entries = FidColumn(self.places.view(np.uint64), offsets, weights)
         factors = np.ones(len(weights), np.float32)
         end = 0
@@ -245,11 +253,13 @@ class Candidates(NamedTuple):
 
         indices = PackedColumns.from_long_column(entries, layout.field_names)
         if entries.offsets is not None:
-            # Mark the single-valued fields as having no lists.
+            # Mark the single-valued fields as having no lists. In PackedColumns, example i of column c begins at
+            # starts[c] + offsets[lines[c], i], and the line 0 stands for one ID per example.
             singles = np.flatnonzero([not field.pooling for field in layout.fields])
             indices.starts[singles] = entries.offsets[singles * n]
             indices.lines[singles] = 0
 
+        # All tables share one Lookup, because `rows` has the rows of all of them.
         places = entries.fids.view(np.int64)
         table = layout.fields[0].table
         counts = np.bincount(places, minlength=len(fids)).astype(np.uint32)

@@ -171,18 +171,23 @@ class MultiValued(ValueFeature):
 
         values, offsets = self._split(rows, self.column, column, values, lists.offsets)
         if self.weights == self.column and pt.is_string(values.type):
+            # Keep the ID of each entry, such as "sports" of "sports:0.7".
             values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\1")
         return column_fids(slot_prefix(self.name, self.slot), values, rows.missing), values, offsets
 
     def _split(
         self, rows: InputRows, name: str, column: Column, values: Column, offsets: I64
     ) -> tuple[Column, I64]:
-        """Split the strings among a column's values, and return the new values and row offsets."""
+        """Split the strings among a column's values, and return the new values and row offsets.
+
+        name, column: The raw column and its name. values, offsets: Its flat values, and where each row starts.
+        """
         if pt.is_string(values.type):
             parts = split_values(values, self.separator, in_lists=is_list(column.type), gaps=True)
             if parts is not None:
                 if parts.broken is not None:
                     self._reject_rows(rows, name, offsets, parts.broken, NO_LIST)
+                # A row now starts at the first part of its first value.
                 offsets = parts.lists.offsets[offsets]
                 values = parts.lists.values
         return values, offsets
@@ -197,11 +202,13 @@ class MultiValued(ValueFeature):
         lists = as_lists(expand_maps(column) if name == self.column else column)
         values, weight_offsets = self._split(rows, name, column, lists.values, lists.offsets)
         if name == self.column and pt.is_string(values.type):
+            # Keep the weight of each entry, such as "0.7" of "sports:0.7".
             values = pc.replace_substring_regex(values, WEIGHTED_ID, r"\2")
 
         # The job's markers of missing values, such as 0 or -1, are valid weights.
-        weights = np.fmin(parse_numbers(values).values, np.inf)  # NaN becomes infinite
-        weights = self._align(rows, name, weights, weight_offsets, offsets, np.inf)
+        # fmin() turns NaN into infinity, which marks a missing weight because _align() can compare it for equality.
+        weights = np.fmin(parse_numbers(values).values, np.inf)
+        weights = self._align(rows, name, weights, weight_offsets, offsets, gap=np.inf)
         is_valid = np.abs(weights) <= _LARGEST_WEIGHT
         problem = f"must have a number from -1e12 to 1e12 for each ID of {self.column!r}"
         self._reject_rows(rows, name, offsets, needed & ~is_valid, problem)
@@ -212,14 +219,15 @@ class MultiValued(ValueFeature):
     ) -> Any:
         """Move the values of the parallel column `name` from their `offsets` to `target_offsets`.
 
-        A row of another length is filled with the missing value `gap`, and is rejected if it had other values.
+        A row whose length differs from its target's is filled with the missing value `gap`. It is also rejected,
+        unless it is empty or all its values are missing.
         """
-        fits = np.diff(offsets) == np.diff(target_offsets)
-        is_kept = fits.repeat(np.diff(offsets))
+        has_target_length = np.diff(offsets) == np.diff(target_offsets)
+        is_kept = has_target_length.repeat(np.diff(offsets))
         aligned = np.full(target_offsets[-1], gap)
         problem = "must have as many values as the list that it describes"
         self._reject_rows(rows, name, offsets, ~is_kept & (values != gap), problem)
-        aligned[fits.repeat(np.diff(target_offsets))] = values[is_kept]
+        aligned[has_target_length.repeat(np.diff(target_offsets))] = values[is_kept]
         return aligned
 
     def _reject_rows(self, rows: InputRows, name: str, offsets: I64, bad: Bool, why: str) -> None:
@@ -292,6 +300,7 @@ class IdSequence(MultiValued):
                 "last": other.last,
                 "oldest_first": other.oldest_first,
                 "padding": other.padding,
+                # The leader uses this feature's slot, so that extract() can compare its IDs with `gap` and the padding.
                 "leader": MultiValued(other.name, other.column, slot, other.separator),
             }
         return replace(self, slot=slot, table=table, **changes)
@@ -308,6 +317,7 @@ class IdSequence(MultiValued):
             fids = self._align(rows, self.column, fids, offsets, leader_offsets, gap)
             offsets = leader_offsets
 
+        # `is_entry` marks the values that take a position in their sequence, which may be missing values.
         is_entry = np.ones(len(fids), np.bool_)
         lengths = np.diff(offsets)
         # A single missing value, such as an empty string, stands for an empty list.
@@ -321,7 +331,8 @@ class IdSequence(MultiValued):
         weights = self._read_weights(rows, offsets, is_entry & (fids != gap))
         column = FidColumn(fids, offsets, weights)
         order = np.arange(rows.size)
-        if self.oldest_first:  # reverse the whole column, and then restore the order of its rows
+        if self.oldest_first:
+            # Reverse the whole column, so that [a b][c] becomes [c][b a]. take() below restores the order of the rows.
             column = column.select_ids(slice(None, None, -1), offsets[-1] - offsets[::-1])
             is_entry = is_entry[::-1]
             order = order[::-1]

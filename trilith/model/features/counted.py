@@ -63,18 +63,20 @@ def read_packed_values(rows: InputRows, names: tuple[str, ...], out: F32) -> Non
     with exactly these names takes precedence.
     """
     # The exact match sorts last, so its values overwrite the others.
-    for name in sorted(rows.names, key=lambda name: packed_statistic_names(name) == names):
-        members = packed_statistic_names(name)
-        if not members or {*members}.isdisjoint(names) or not rows.has_typed_column(name):
+    for column_name in sorted(rows.names, key=lambda name: packed_statistic_names(name) == names):
+        # A packed column's name lists its values. Any other column has no members.
+        members = packed_statistic_names(column_name)
+        if not members or {*members}.isdisjoint(names) or not rows.has_typed_column(column_name):
             continue
 
-        column = rows.column(SUBJECT, name)
+        # `values` has a row only for each valid record.
+        column = rows.column(SUBJECT, column_name)
         values, is_valid = unpack_column(column, len(members))
         is_bad = ~is_valid & ~null_mask(column)
         if np.isinf(values).any():
             is_bad[is_valid] = np.isinf(values).any(axis=1)
         if is_bad.any():
-            rows.reject(is_bad, SUBJECT, name, "lacks a finite number for some statistic")
+            rows.reject(is_bad, SUBJECT, column_name, "lacks a finite number for some statistic")
 
         if members == names:
             out[is_valid] = values

@@ -207,7 +207,9 @@ class Enrichment:
             (enricher, []) for enricher in enrichers
         ]
 
-        # An enricher's rows are pulled at the first step at which all its key features are filled in.
+        # An enricher's rows are pulled at the first step at which all its key features are filled in. For example,
+        # step 0 pulls both attributes and histories, unless a history is keyed by an attribute.
+        # `ready_at` has that first step for each feature that an earlier enricher fills in.
         ready_at: dict[str, int] = {}
         for step, enricher in enumerate(enrichers):
             pull_step = max((ready_at.get(name, 0) for name in enricher.key_features), default=0)

@@ -81,21 +81,24 @@ def locate_latest_values(
     size = examples.batch.size
 
     # Treat each row as a list of one entry. A stored entry has the value 0, and example i appends the value i + 1.
-    last, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
-    last[:, 0] = rows[:, 0]
-    last[:, ENTRY:] = rows[:, -ORDER_WORDS:]
+    stored, added = np.zeros((2, len(rows), ENTRY_WIDTH), np.float32)
+    stored[:, 0] = rows[:, 0]
+    stored[:, ENTRY:] = rows[:, -ORDER_WORDS:]
     entries = SequenceEntries(examples.mask_to_store(given), 1 + np.arange(size))
-    latest = latest_list_values(examples, places, entries, last, added, 1)
+    latest = latest_list_values(examples, places, entries, stored, added, most=1)
 
     read = np.full(size, -1)
     read[latest.lengths > 0] = latest.fids
 
-    # An entry holds its value as two halves of 24 bits.
+    # Copy the time and the sort key of each added entry to `updates`.
     ticks, low, high = added.view(np.uint32).T[:ENTRY]
-    new = np.flatnonzero(ticks)
-    updates[new, 0] = added[new, 0]
-    updates[new, -ORDER_WORDS:] = added[new, ENTRY:]
-    return LatestSources(read, new, (high[new] << 24 | low[new]).astype(np.int64) - 1)
+    changed = np.flatnonzero(ticks)
+    updates[changed, 0] = added[changed, 0]
+    updates[changed, -ORDER_WORDS:] = added[changed, ENTRY:]
+
+    # An added entry holds i + 1 for example i, as two halves of 24 bits.
+    written = (high[changed] << 24 | low[changed]).astype(np.int64) - 1
+    return LatestSources(read, changed, written)
 
 
 def is_missing(fids: U64) -> Bool:

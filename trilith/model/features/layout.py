@@ -107,10 +107,13 @@ class FeatureLayout:
     def dense_slices(self) -> Mapping[str, slice]:
         """The slice of the dense input vector that each numeric feature occupies, by feature name."""
         # A vector's first input has the feature's name. The names of the others end with a tab and that name.
-        names = enumerate(self.numbers)
-        begins = [index for index, name in names if name.partition("\t")[2] not in self.vectors]
-        ends = pairwise([*begins, self.dense_width])
-        return {self.numbers[begin]: slice(begin, end) for begin, end in ends}
+        begins = []
+        for index, name in enumerate(self.numbers):
+            continues_vector = name.partition("\t")[2] in self.vectors
+            if not continues_vector:
+                begins.append(index)
+        spans = pairwise([*begins, self.dense_width])
+        return {self.numbers[begin]: slice(begin, end) for begin, end in spans}
 
     @property
     def has_derived_fields(self) -> bool:
@@ -131,9 +134,12 @@ class FeatureLayout:
     @cached_property
     def ids_per_example(self) -> int:
         """A rough estimate of the number of IDs in an example, which does not depend on any data."""
-        lists = [f.longest if f.is_sequence else None for f in self.fields if f.pooling]
+        lists = [member for member in self.fields if member.pooling]
         singles = len(self.fields) - len(lists)
-        return singles + sum(length or _USUAL_LIST_LENGTH for length in lists)
+        return singles + sum(
+            member.longest if member.is_sequence and member.longest else _USUAL_LIST_LENGTH
+            for member in lists
+        )
 
     @property
     def values_per_example(self) -> int:
@@ -157,6 +163,7 @@ class FeatureLayout:
 
     @cached_property
     def _tables_by_slot(self) -> tuple[list[str], I64]:
+        """The names of the tables, and an array with the index of each slot's table among them."""
         tables = [*self.tables]
         slots = [member.slot for member in self.fields]
         by_slot = np.zeros(max(slots) + 1, np.int64)

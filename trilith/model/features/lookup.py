@@ -40,25 +40,24 @@ class LookupBuilder:
 
     def unique(self, fids: U64) -> tuple[U64, I64]:
         """Return the unique feature IDs in order of first occurrence, and each input's index among them."""
-        u, inverse = self._deduplicate(
-            fids, unique_fids_small if len(fids) <= BRIEF else unique_fids
-        )
-        return self._unique[:u].copy(), inverse
+        kernel = unique_fids_small if len(fids) <= BRIEF else unique_fids
+        distinct, inverse = self._deduplicate(fids, kernel)
+        return self._unique[:distinct].copy(), inverse
 
     def _deduplicate(
-        self, fids: U64, number: Callable[[U64, I32, U64, U32, I64], int] = unique_fids
+        self, fids: U64, kernel: Callable[[U64, I32, U64, U32, I64], int] = unique_fids
     ) -> tuple[int, I64]:
         """Deduplicate fids into scratch memory. Return the unique count and each input's index."""
         if len(fids) > len(self._unique):
             self._reserve(len(fids))
         inverse: I64 = np.empty(len(fids), np.int64)
         hash_table = self._hash_table[: _next_power_of_two(2 * len(fids))]
-        return number(fids, hash_table, self._unique, self._counts, inverse), inverse
+        return kernel(fids, hash_table, self._unique, self._counts, inverse), inverse
 
     def _build_lookup(self, columns: PackedColumns) -> Lookup:
-        u, inverse = self._deduplicate(columns.fids)
+        distinct, inverse = self._deduplicate(columns.fids)
         indices = PackedIndices(columns.with_fids(inverse.view(np.uint64)))
-        return Lookup(self._unique[:u].copy(), self._counts[:u].copy(), indices)
+        return Lookup(self._unique[:distinct].copy(), self._counts[:distinct].copy(), indices)
 
     def _reserve(self, occurrences: int) -> None:
         self._hash_table: I32 = np.empty(_next_power_of_two(2 * occurrences), np.int32)

@@ -60,6 +60,7 @@ _TWO_READINGS = (
 )
 # The largest magnitude of a bucket number, so that it fits an integer identity.
 _LARGEST_BUCKET = 2.0**47
+# Returns bucket boundaries that are rounded like the values, by the job's FractionRules (InputRows.missing).
 _cached_boundaries = cache(lambda rules, boundaries: rules.round(boundaries))
 
 
@@ -232,10 +233,11 @@ class Numeric(DenseFeature):
         """
         numbers = self.numbers(rows)
 
-        # Subtracting a mean uncovers later digits. A plain input is rounded by its conversion to float32.
-        # So the raw values are rounded to float32 only if they have a transform or scale, and no mean. Their 32-bit and
-        # 64-bit forms then give the same input.
-        if not self.mean and (self.transform != "none" or self.scale):
+        # A value's 32-bit and 64-bit forms should give the same input, so the job's rules may round it to float32
+        # first. A value without a transform or scale does not need that, because its input is a float32 anyway.
+        # With a mean, rounding would lose the later digits that the subtraction uncovers.
+        is_transformed = self.transform != "none" or self.scale
+        if is_transformed and not self.mean:
             numbers = replace(numbers, values=rows.missing.round(numbers.values))
         if self.date_format is not None and numbers.unreadable is not None:
             rows.reject(numbers.unreadable, self.name, self.column, "is not a date in date_format")
@@ -258,20 +260,22 @@ class Numeric(DenseFeature):
     def estimate_raw_values(self, inputs: F32) -> F64:
         """Estimate raw values from model inputs, choosing the shortest decimal that gives each input."""
         with np.errstate(all="ignore"):
-            scaled = inputs.astype(np.float64) * (self.scale or 1.0) + (self.mean or 0.0)
-            shortest = estimates = self._invert_transform(scaled)
-            first_place = np.floor(np.log10(np.abs(estimates)))
+            transformed = inputs.astype(np.float64) * (self.scale or 1.0) + (self.mean or 0.0)
+            shortest = estimates = self._invert_transform(transformed)
+            exponents = np.floor(np.log10(np.abs(estimates)))
 
             # Round to ever fewer significant digits. Only positive powers of ten are exact, so use two factors.
             for digits in range(_FLOAT32_DIGITS, -1, -1):
-                places = digits - 1 - first_place
-                up = 10.0 ** np.maximum(places, 0)
-                down = 10.0 ** np.maximum(-places, 0)
+                # For example, 123.456 has the exponent 2, so 4 digits leave it 1 decimal.
+                decimals = digits - 1 - exponents
+                up = 10.0 ** np.maximum(decimals, 0)
+                down = 10.0 ** np.maximum(-decimals, 0)
                 rounded = np.round(estimates * up / down) * down / up
                 shortest = np.where(self.to_model_input(rounded) == inputs, rounded, shortest)
         return shortest
 
     def _invert_transform(self, values: F64) -> F64:
+        """Undo _apply_transform(), including its extensions beyond a transform's domain."""
         if self.transform == "none":
             return values
         if self.transform == "log1p":
@@ -282,6 +286,7 @@ class Numeric(DenseFeature):
         return np.copysign(sizes, values)
 
     def _scale_inputs(self, rows: InputRows, numbers: NumericColumn) -> F32:
+        """Return the inputs of a feature with fixed scaling. Rows with invalid values are rejected and get 0."""
         out = self.to_model_input(numbers.values)
         good = np.abs(out) <= LARGEST_INPUT  # False for NaN
         if good.all():
@@ -327,6 +332,7 @@ class Numeric(DenseFeature):
         edge = _LOG1P_EDGE if self.transform == "log1p" else 0.0
         if not self.normalised or not (values < edge).any():
             return transformed
+        # Below the edge, the curve is mirrored: sqrt gives -sqrt(-x), and log1p falls by log1p(edge - x).
         if self.transform == "sqrt":
             return np.where(values < edge, -np.sqrt(-values), transformed)
         return np.where(values < edge, np.log1p(edge) - np.log1p(edge - values), transformed)
@@ -418,7 +424,10 @@ class Bucketised(FidFeature):
 def _reject_invalid_numbers(
     feature: str, column: str, rows: InputRows, numbers: NumericColumn, bad: Bool, instead: str = ""
 ) -> None:
-    """Reject the rows in `bad`, each with a reason for its invalid number. `instead` suggests a transform."""
+    """Reject the rows in `bad`, each with a reason for its invalid number. `instead` suggests a transform.
+
+    A row keeps the first reason that it gets, so the reasons go from specific to general.
+    """
     if numbers.unreadable is not None:
         unreadable = bad & numbers.unreadable
         if unreadable.any():

@@ -30,9 +30,10 @@ if TYPE_CHECKING:
 
 # The number of pairs that are chosen automatically.
 MOST_PAIRS = 32
-# Each key's inputs: its log odds relative to all examples, and whether it has had a positive and a negative.
+# Each key gives three inputs per label. For a binary label, they are its log odds relative to all examples, and whether
+# it has had a positive and a negative.
 _MEASURES: tuple[Measure, ...] = ("odds", "any positive", "any negative")
-# A numeric label counts as a share of a positive. Its last input has a prior of this many examples.
+# A numeric label counts as a fraction of a positive, and has these inputs. The shrunk odds have a prior of _PRIOR examples.
 _OF_NUMBERS: tuple[Measure, ...] = ("odds", "seen", "shrunk odds")
 _PRIOR = 16.0
 # A late action adds this much to a row's examples, because an update that starts with 0 counts as empty.
@@ -80,7 +81,11 @@ class Ids(NamedTuple):
 
 
 class Buckets(NamedTuple):
-    """The buckets of a column of the dense inputs: between `edges`, or equal except for the low bits."""
+    """The buckets of a column of the dense inputs.
+
+    If `ignored_bits` is set, two float32 values share a bucket if they differ only in that many low bits. Otherwise,
+    `edges` are the boundaries of the buckets.
+    """
 
     name: str
     column: int
@@ -89,7 +94,11 @@ class Buckets(NamedTuple):
 
     @property
     def salt(self) -> int:
-        """The code of the first bucket. Other buckets, or those of another feature, get other rows."""
+        """The number that is added to a bucket's index to give its code.
+
+        It depends on the feature and its bucketing, so different ones get different rows. The shift leaves 62 bits,
+        so that the sum fits an int64.
+        """
         return xxh3_64_intdigest(repr((self.name, self.ignored_bits, self.edges)).encode()) >> 2
 
 
@@ -114,8 +123,11 @@ class KeyRules(NamedTuple):
 class PairCounts(CountingEnricher):
     """A component that counts labels by key, where a key has one member or two.
 
-    labels: The column of each counted label, by its name. first: The dense column of the first input.
-    shares: The conversion of the model's only label, if that is numeric (model.labeling.shares).
+    counted: The members of each key.
+    labels: The column of each counted label in the batch's labels, by its name.
+    first: The dense column of the first input.
+    shares: Set if the model's only label is numeric (model.labeling.shares). Given the labels and the dense variables,
+        it returns the fraction of a positive that each label counts as, and the fraction of the label 0.
     """
 
     counted: tuple[tuple[Member, ...], ...]
@@ -140,7 +152,7 @@ class PairCounts(CountingEnricher):
     @cached_property
     def features(self) -> tuple[PairCount, ...]:
         keys = [CounterKey(tuple(member.name for member in members)) for members in self.counted]
-        # A key that is counted at several resolutions needs several names.
+        # A key that is counted at several resolutions needs several names, so each repetition adds a "finer".
         finer = ["finer " * keys[:index].count(counter) for index, counter in enumerate(keys)]
         return tuple(
             PairCount(counter, measure, (resolution + label).rstrip(" "))
@@ -184,12 +196,13 @@ class PairCounts(CountingEnricher):
             row[: len(bucket.edges)] = bucket.edges
         rules = [(bucket.column, bucket.salt, bucket.ignored_bits) for bucket in buckets]
 
+        # None stands for the code zero, which takes the place of an absent member. The empty key counts all examples.
         codes = [*buckets, *ids, None]
         member_codes = []
         prefixes = []
         for members in [(), *self.counted]:
-            padded = (*members, None, None)
-            member_codes.append([codes.index(padded[0]), codes.index(padded[1])])
+            first, second, *_ = (*members, None, None)
+            member_codes.append([codes.index(first), codes.index(second)])
             prefixes.append(_key_slot_for_features(members) << IDENTITY_BITS)
 
         return KeyRules(
@@ -205,7 +218,8 @@ class PairCounts(CountingEnricher):
         ids, buckets, edges, members, prefixes = self.key_rules
         codes = np.zeros((len(numbers), len(buckets) + len(ids) + 1), np.uint64)
         out = np.empty((len(numbers), len(members)), np.uint64)
-        return codes[:, len(buckets) : -1], (numbers, buckets, edges, codes, members, prefixes, out)
+        id_codes = codes[:, len(buckets) : -1]  # between the codes of the buckets and the zero
+        return id_codes, (numbers, buckets, edges, codes, members, prefixes, out)
 
     def keys(self, examples: Examples) -> Keys:
         ids, arguments = self.key_arguments(np.ascontiguousarray(examples.dense))
@@ -233,14 +247,18 @@ class PairCounts(CountingEnricher):
         return Enriched(keys.fids, rows, added) if is_training else None
 
     def _increments(self, examples: Examples) -> F32:
-        """Return each example as a row. An impression counts as a negative until its action arrives."""
+        """Return the amounts that each example adds to the rows of its keys, float32[n, width].
+
+        An impression counts as a negative until its action arrives.
+        """
         batch = examples.batch
         views = True if examples.views is None else examples.views[:, None]
         labels = np.asarray(batch.labels).reshape(batch.size, -1)[:, [*self.labels.values()]]
         weights = 1 if batch.weights is None else batch.weights[:, None]
 
         if self.shares is not None:
-            # A view has already added the share `pending`, so its action adds only the rest.
+            # A view has already added `pending`, the share of the label 0, so its action adds only the rest.
+            # If labels arrive later, a record counts in full once it has its label. Until then, NaN adds nothing.
             labels, pending = self.shares(labels, examples.variables)
             views = True if examples.awaits_labels else views
             labels = np.where(views, labels, labels - pending)
@@ -258,4 +276,5 @@ class PairCounts(CountingEnricher):
 
 
 def _key_slot_for_features(members: tuple[Member, ...]) -> int:
+    """Return the slot of a key's first ID feature, or PAIR_SLOT if it has none."""
     return next((member.slot for member in members if isinstance(member, Ids)), PAIR_SLOT)

@@ -50,13 +50,18 @@ class InferredSlates:
         return f"records near in {self.column}" if self.is_time else f"runs of {self.column}"
 
     def starts(self, keys: U64, places: I64, times_us: I64) -> I64:
-        """Return the stream position at which each row's slate starts. `keys` are those of `column`."""
+        """Return the stream position at which each row's slate starts.
+
+        keys, places, times_us: Each row's key in `column`, its stream position and its event time.
+        """
         keys = np.zeros_like(keys) if self.is_time else keys
         # A stable sort puts each row directly after the previous row with its key.
         order = np.argsort(keys, kind="stable")
 
+        has_other_key = np.diff(keys[order]) != 0
+        is_out_of_reach = np.diff(order) >= self.reach
         is_new = np.ones(len(keys), np.bool_)
-        is_new[1:] = (np.diff(keys[order]) != 0) | (np.diff(order) >= self.reach)
+        is_new[1:] = has_other_key | is_out_of_reach
         is_new[1:] |= np.diff(places[order]) >= SLATE_REACH  # the stream looks no further ahead
         if self.gap_us is not None:
             is_new[1:] |= np.abs(np.diff(times_us[order])) > self.gap_us
@@ -88,7 +93,10 @@ def is_in_slate(keys: U64) -> Bool:
 
 
 def slate_starts(keys: U64, places: I64) -> I64:
-    """Return the stream position at which each row's slate starts. `places` holds the rows' positions."""
+    """Return the stream position at which each row's slate starts. `places` holds the rows' positions.
+
+    The keys [a, a, b, a] at the positions [10, 11, 12, 13] give [10, 10, 12, 10].
+    """
     if not len(keys):
         return places
 
@@ -96,6 +104,8 @@ def slate_starts(keys: U64, places: I64) -> I64:
     breaks = np.flatnonzero((keys[1:] != keys[:-1]) | (np.diff(places) >= SLATE_REACH)) + 1
     begins = np.append(0, breaks)
     ends = np.append(breaks, len(keys))
+
+    # Sort the runs by key, so that each follows the previous run with its key. `first` and `last` are their rows.
     order = np.argsort(keys[begins], kind="stable")
     first = begins[order]
     last = ends[order] - 1

@@ -75,6 +75,7 @@ class FeatureSpec:
     that cannot be crossed.
     """
 
+    # Pair counts and statistics come last, and have one dense input each.
     features: tuple[Feature, ...]
     missing: MissingStrings = USUAL_MISSING
     computed: tuple[ComputedColumn, ...] = ()
@@ -153,6 +154,7 @@ class FeatureSpec:
         return self._raw_columns_for(f for f in self.features if f.name not in self.held)
 
     def _raw_columns_for(self, features: Iterable[Feature]) -> tuple[str, ...]:
+        """Return the distinct columns that the features read, with each computed column replaced by its inputs."""
         inputs_of = {column.name: tuple(column.of) for column in self.computed}
         read = (name for f in features for name in f.columns)
         return tuple(dict.fromkeys(raw for name in read for raw in inputs_of.get(name, (name,))))
@@ -210,16 +212,17 @@ class FeatureSpec:
     @property
     def counts_actions(self) -> bool:
         """Whether views and actions update count and history features at once, before labels are joined."""
-        # A challenger's selection rules need clicks at once too, and attributes cannot leak a label.
-        logged = (
+        histories_and_attributes = (
             logged_feature
             for enricher in self.enrichers
             if enricher.served_column_names
             for logged_feature in enricher.features
         )
-        # `logged` has the histories and attributes. The test passes if there are none, or if all are attributes and the
-        # job has selection rules.
-        is_safe = all(self.selection is not None and feature.attribute_of for feature in logged)
+        if self.selection is None:
+            is_safe = not any(histories_and_attributes)
+        else:
+            # A challenger's selection rules need clicks at once too, and attributes cannot leak a label.
+            is_safe = all(feature.attribute_of for feature in histories_and_attributes)
         return not self.averaged_columns and (self.is_tallied or is_safe)
 
     @property
@@ -269,6 +272,7 @@ class FeatureSpec:
                 f.name,
                 f.slot,
                 f.table,
+                # A field has lists if its feature has many values, or crosses one that has.
                 pooling=None if multi_valued.isdisjoint((f.name, *f.member_names)) else f.pooling,
                 target=f.target,
                 longest=f.max_ids,
@@ -279,10 +283,10 @@ class FeatureSpec:
         )
         return FeatureLayout(
             fields,
-            tuple(name for f in self.dense for name in f.input_names),
-            tuple(f.name for f in self.dense if f.normalised),
-            0 if self.statistics is None else len(self.statistics.inputs),
-            tuple(f.name for f in self.dense if f.is_vector),
+            numbers=tuple(name for f in self.dense for name in f.input_names),
+            normalised=tuple(f.name for f in self.dense if f.normalised),
+            counted=0 if self.statistics is None else len(self.statistics.inputs),
+            vectors=tuple(f.name for f in self.dense if f.is_vector),
             standardised=tuple(
                 f.name for f in self.dense if isinstance(f, Numeric) and f.standardised
             ),
@@ -372,7 +376,8 @@ class FeatureSpec:
             self._groups.extract(once, grouped)
         ids = self._extract_ids(per_row, once, held, grouped, _IdBudget(max_ids, size))
 
-        # Statistics are many, and records rarely give them one by one. They are skipped if no record does.
+        # Pair counts and statistics are many, and records rarely have a column for each. If the rows have no such
+        # column, these features are not extracted one by one.
         skipped = 0
         if self._counting_enrichers:
             names = set(columns.schema.names)
@@ -421,6 +426,7 @@ class FeatureSpec:
         for feature, span in zip(features, spans.values(), strict=False):
             if feature.name in grouped.valid:
                 continue
+            # Read the feature's fixed value, or the shared row if that has all its columns, or else each row.
             rows = held.get(feature.name, once)
             if rows is None or not _reads_only_columns(rows, feature):
                 rows = per_row
@@ -442,13 +448,16 @@ class FeatureSpec:
     ) -> PackedColumns:
         """Return the IDs of all features: those in `grouped`, and the others extracted one at a time."""
         size = per_row.size
+
+        # A group that was read from the shared row has one example, which is repeated.
         parts = []
         for part in grouped.ids:
             budget.count_columns(part)
             parts.append(part if part.size == size else part.take(np.zeros(size, np.int64)))
 
-        crossed = self._member_names
-        done = {name: part[name] for part in parts for name in crossed.intersection(part.names)}
+        # Crosses and histories find their members in `done`, so it starts with the members that were in groups.
+        members = self._member_names
+        done = {name: part[name] for part in parts for name in members.intersection(part.names)}
         for feature in self.in_dependency_order:
             if feature.name in grouped.valid:
                 continue
@@ -458,6 +467,7 @@ class FeatureSpec:
                 budget.count_ids(feature.name, len(column.fids) * size)
                 done[feature.name] = column.repeat(size)
             elif feature.member_names:
+                # A cross has as many IDs as its largest member, so they are counted before they are allocated.
                 budget.count_ids(
                     feature.name, max(len(done[name].fids) for name in feature.member_names)
                 )
@@ -549,4 +559,5 @@ def describe_features(spec: FeatureSpec) -> Features:
 
 
 def _reads_only_columns(once: InputRows, feature: Feature) -> bool:
+    """Return whether the feature reads any columns, and the single row `once` has all of them."""
     return bool(feature.columns) and all(name in once for name in feature.columns)

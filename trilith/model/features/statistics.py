@@ -142,7 +142,9 @@ class _CounterRead(NamedTuple):
 class Statistics(CountingEnricher):
     """A component that keeps per-ID counters over time windows and derives statistics from them.
 
-    `labels` names the labels that are counted, and `numbers` names the numeric columns that are averaged.
+    counted: The keys by which events are counted. At most one has `after` set.
+    inputs: The statistics that the model gets.
+    labels, numbers: The names of the labels that are counted, and of the numeric columns that are averaged.
     """
 
     counted: tuple[CounterKey, ...]
@@ -211,6 +213,7 @@ class Statistics(CountingEnricher):
         return Keys(unique, places.reshape(fids.shape))
 
     def fill(self, examples: Examples, keys: Keys, rows: F32, pull: Pull) -> Enriched | None:
+        # The kernel inputs are built here only if the keys need them. A small request otherwise needs none.
         events = None
         if self._last_action_key is not None:
             events = self._counter_inputs(examples)
@@ -221,8 +224,9 @@ class Statistics(CountingEnricher):
 
         updates = _NOTHING_COUNTED if examples.ticks is None else np.zeros_like(rows)
         inputs = self._compute_statistics(examples, events, keys.places, as_uint32(rows), updates)
-        if examples.needs_inputs and inputs is not examples.dense:
-            # Values that a record or request provides take precedence.
+        is_written_in_place = inputs is examples.dense
+        if examples.needs_inputs and not is_written_in_place:
+            # Values that a record or request provides take precedence. Scratch memory holds no such values.
             provided = self.dense_input_slice(examples.writable_dense())
             is_unknown = np.isnan(provided)
             if examples.is_scratch or is_unknown.all():
@@ -244,17 +248,23 @@ class Statistics(CountingEnricher):
         words: U32,
         updates: F32,
     ) -> F32:
-        """Return an array whose last columns are the statistics. In training, also update the counts."""
+        """Return an array whose last columns are the statistics. In training, also update the counts.
+
+        The result is examples.dense itself for a request in scratch memory, and otherwise a new array.
+        events: The result of _counter_inputs(), or None if it has not been computed.
+        words: The counter rows that `places` indexes.
+        updates: Gets only this batch's counts. If it is empty, nothing is counted.
+        """
         n = examples.batch.size
         measures = self._counter_read_array if examples.needs_inputs else _NO_MEASURES
 
         # Rows have an odd number of cache lines. Otherwise, an example's values would compete for one cache set.
         cache_lines = ((n + _FLOATS_PER_CACHE_LINE - 1) // _FLOATS_PER_CACHE_LINE) | 1
         measured = np.empty((len(measures), _FLOATS_PER_CACHE_LINE * cache_lines), np.float32)
-        # `ordered` and `outcomes` are scratch memory for the kernels.
+        # `ordered` and `global_means` are scratch memory for the kernels.
         ordered = np.empty(n, np.float32)
-        outcomes = np.zeros(1 + len(self.labels) + len(self.numbers))
-        settings = self.rule.layout, self.rule.window_ticks, measures, outcomes, measured
+        global_means = np.zeros(1 + len(self.labels) + len(self.numbers))
+        settings = self.rule.layout, self.rule.window_ticks, measures, global_means, measured
 
         # Without slates, the batch is one request. A small one takes both steps in a single kernel call.
         is_small = examples.slates is None and examples.dense.size <= BRIEF
@@ -278,6 +288,7 @@ class Statistics(CountingEnricher):
 
     @cached_property
     def _unconditioned_keys(self) -> list[CounterKey]:
+        """The keys that do not depend on the user's last item. They are numbered from 1, after the global row."""
         return [counter for counter in self.counted if not counter.after]
 
     @cached_property
@@ -319,7 +330,8 @@ class Statistics(CountingEnricher):
         n = examples.batch.size
 
         user_places = keys.places[1 + self._unconditioned_keys.index(CounterKey((user,)))]
-        acted = events.happened[1]
+        acted = events.happened[1]  # an action is a positive first label
+        # The kernel copies four values of each row: its last item, that action's time and sort key, and its last time.
         scratch = np.empty((4, len(rows)), np.int64)
         last_items = np.empty(n, np.int64)
         counter_kernels.last_acted_items(
@@ -375,6 +387,10 @@ class Statistics(CountingEnricher):
         return np.array(pairs, np.int64).reshape(-1, 2)
 
     def _counter_read_spec(self, statistic: Statistic) -> _CounterRead:
+        """Return the value of the counters from which a statistic is derived.
+
+        The outcomes are numbered as views, then labels, and then averaged columns.
+        """
         ordered = [*self._unconditioned_keys, *(c for c in self.counted if c.after)]
         outcomes = (VIEW, *self.labels)
         if statistic.measure == "mean":

@@ -52,7 +52,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _LARGEST_SIZE = 4_096
-# NumPy and PyTorch print these around a list of numbers, and around each number.
+# NumPy and PyTorch print _REPR around a list, as in "array([0.1], dtype=float32)", and _SCALAR_REPR around each number,
+# as in "np.float32(0.1)".
 _REPR = r"\b(?:array|tensor)\(|,\s*(?:dtype|device|shape|grad_fn)=[^\[]*$"
 _SCALAR_REPR = r"\b(?:np\.(?:float|u?int)\d+|tensor)\(([^()\[]*)\)"
 _SPARK_VECTOR = {"type", "size", "indices", "values"}
@@ -113,9 +114,9 @@ class Vector(_VectorFeature):
         problem = f"is {phrases.WRONG_VECTOR_SIZE.format(size=self.size)}"
         rows.reject(~has_size & (lengths > 0), self.name, self.column, problem)
 
-        values = (
-            parse_numbers(lists.values).values[np.repeat(has_size, lengths)].reshape(-1, self.size)
-        )
+        # `values` has a row for each record whose list has the right size.
+        all_values = parse_numbers(lists.values).values
+        values = all_values[np.repeat(has_size, lengths)].reshape(-1, self.size)
         usable = has_size.copy()
         usable[has_size] = (np.abs(values) <= LARGEST_INPUT).all(axis=1)
         problem = f"has a {phrases.INVALID_VECTOR_ENTRY}, or beyond {LARGEST_INPUT:g}"
@@ -141,6 +142,7 @@ def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListC
     if is_list(raw.type) and is_list(raw.type.value_type):
         return _unwrap_batches(raw)
 
+    # A string in a list may hold several numbers, so the strings are joined and then split like a printed vector.
     is_list_of_strings = is_list(raw.type) and pt.is_string(raw.type.value_type)
     if is_list_of_strings and not raw.values.null_count:
         raw = pc.binary_join(raw, " ")
@@ -150,7 +152,10 @@ def _parse_vectors(column: Column, size: int, missing: tuple[str, ...]) -> ListC
 
 
 def _unwrap_batches(column: Column) -> ListColumn:
-    """Unwrap the batches of one vector that encoders return. A larger batch becomes [null], which is rejected."""
+    """Unwrap the batches of one vector that encoders return, so that [[0.1, 0.2]] becomes [0.1, 0.2].
+
+    An empty batch becomes an empty list. A batch of several vectors becomes [null], which is rejected.
+    """
     batches = as_lists(column)
     counts = np.diff(batches.offsets)
     vectors = as_lists(take_rows(batches.values, np.where(counts == 1, batches.offsets[:-1], -1)))
@@ -184,8 +189,9 @@ def _spark_vector_to_list(vector: Mapping[str, Any] | None, size: int) -> Any:
     indices = vector["indices"]
     values = vector["values"] or []
     by_index = dict(zip(indices, values, strict=False))
-    fits = vector["size"] == size and len(by_index) == len(indices) == len(values)
-    if not fits or not all(index in range(size) for index in by_index):
+    has_one_value_per_index = len(by_index) == len(indices) == len(values)
+    is_well_formed = vector["size"] == size and has_one_value_per_index
+    if not is_well_formed or not all(index in range(size) for index in by_index):
         return [np.nan]
     return [by_index.get(index, 0.0) for index in range(size)]
 
@@ -281,15 +287,19 @@ class EncodedText(_VectorFeature):
         is_legacy = stored.get("pooling") != "declared"
         commit = stored.get("commit")
         checksum = stored.get("checksum")
-        # The store comparison reports a different encoder. A plan that was never pinned has no checksum.
-        if stored.get("encoder") != self.encoder or not (is_legacy or checksum):
+        has_other_encoder = stored.get("encoder") != self.encoder
+        was_never_pinned = not is_legacy and not checksum
+        # In both cases, there is no version to keep. The comparison with the store reports another encoder.
+        if has_other_encoder or was_never_pinned:
             return self
 
+        # From here on, only a legacy store can lack a checksum. It must keep the default settings.
         pinned = replace(self, commit=commit, checksum=checksum, is_legacy=is_legacy)
         has_default_settings = self.prompt is None and self.max_tokens is None and self.unit_length
         if not checksum and not has_default_settings:
             raise pinned.mismatch_error()
 
+        # Compare the stored version's cached files with the checksum, or those of another revision that the job names.
         if self.revision in (None, commit):
             try:
                 files = locate_encoder_files(pinned.encoder_spec(), download=False)
@@ -344,7 +354,7 @@ class EncodedText(_VectorFeature):
     def read_vectors(self, rows: InputRows) -> F32:
         """Encode the texts. Raises ModelError if the encoder is unavailable or has the wrong output size."""
         distinct, codes = self._distinct_texts(rows)
-        # The last row stays NaN, for examples without a text.
+        # The last row stays NaN. An example without a text has the code -1, which selects that row.
         vectors = np.full((len(distinct) + 1, self.size), np.nan, np.float32)
         for index, text in enumerate(distinct):
             if text not in rows.missing.texts:
@@ -407,6 +417,7 @@ class StoredVectors(AttributeEnricher):
         updates = np.zeros_like(rows)
         views = self._vector_views(examples.writable_dense())
         for feature, vectors, places in zip(self.features, views, keys.places, strict=True):
+            # A cleared vector is stored as zeros, whereas a missing one is NaN and is filled in.
             vectors[examples.batch.cleared_mask(feature.name)] = 0
             lacks = np.isnan(vectors[:, 0])
             # A row holds its time, the vector, and a sort key.

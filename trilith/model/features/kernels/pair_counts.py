@@ -69,7 +69,8 @@ def read_and_count(
     amounts: float32[n, width], each example as a row, or empty to count nothing.
     added: Gets only these amounts.
     out: float32[n, any]. From column `first` on, NaN is replaced with three inputs per label and further key.
-    prior: If not 0, the last two are whether the key was seen, and its odds with a prior of this many examples.
+    prior: If not 0, the second input is instead whether the key was seen, and the third is its log odds with a prior
+        of this many examples at the global rate.
 
     A row holds the number of examples, and then each label's total weight and positive weight. With a key's
     positives p and negatives q in units of the mean sample weight, and the global rate r, the three inputs are:
@@ -78,7 +79,7 @@ def read_and_count(
         whether p > 0
         whether q > 0
     """
-    # Unsigned indexes need no check for negative values.
+    # The casts to uint64 spare numba its check for negative indexes.
     width = rows.shape[1]
     keys = places.shape[1]
     for slate in range(len(slates) - 1):
@@ -96,9 +97,9 @@ def read_and_count(
                 examples = rows[global_row, 0]
                 weight = rows[global_row, label_at]
                 mean_weight = weight / examples if weight > 0 else 1.0
-                rate = (min(rows[global_row, label_at + 1], weight) / mean_weight + 0.5) / (
-                    weight / mean_weight + 1
-                )
+                # The global rate starts from one imaginary example that is half positive, so it is never 0 or 1.
+                positive_weight = min(rows[global_row, label_at + 1], weight)
+                rate = (positive_weight / mean_weight + 0.5) / (weight / mean_weight + 1)
 
                 for key in range(1, keys):
                     row = rows[np.uint64(key_rows[np.uint64(key)])]
@@ -119,7 +120,7 @@ def read_and_count(
                             odds = (prior + positives / rate) / (prior + negatives / (1 - rate))
                             inputs[column + _ONE] = positives + negatives > _ROUNDING
                             inputs[column + _TWO] = math.log(np.float32(odds))
-                    column += _ONE + _TWO
+                    column += _ONE + _TWO  # three inputs per key
 
         # Count the slate only now, so that no input contains a label of its own slate.
         for i in range(slates[slate], min(slates[slate + 1], len(amounts))):
