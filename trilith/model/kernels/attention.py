@@ -8,6 +8,8 @@ For an example with target embedding q and history embeddings h_0 … h_{L-1}, l
 W is float32[3, dim, UNITS]. by_place is float32[PLACES, UNITS]; later positions share its last row. The
 attention weights are not normalized, so many relevant entries count for more than one. All arrays are flat.
 An embedding starts `lead` floats into a row of `width` floats.
+
+add_16_floats(a, i, scale, b, j) adds scale * b[j:j + 16] to a[i:i + 16]. add_scaled() does the same for n floats.
 """
 
 from __future__ import annotations
@@ -120,7 +122,8 @@ def attend_gradient(
 ) -> None:
     """Add the gradients of attend(), summed over examples, to drows, dweight, dby_place and dout.
 
-    Overwrites `units` with its gradient. Scratch: turned, float32[UNITS, dim]; down, float32[dim + 1, UNITS].
+    dX is the gradient of X, and has its shape. `units` and `shares` come from attend(), and `units` is overwritten
+    with its gradient. Scratch: turned, float32[UNITS, dim]; down, float32[dim + 1, UNITS].
     """
     dim = width - lead
     matrix_size = dim * UNITS

@@ -2,7 +2,18 @@
 
 ps.kernels.counters describes a row. `at` is a row's offset in `rows`, or -1 if the ID has none. A window has two
 time buckets (panes) of panes[window] ticks, whose words alternate: the newest bucket, and then the one before it.
-Outcome 0 is a view.
+Outcome 0 is a view, and outcome 1 is an action.
+
+A tick is TICK_S seconds. Ticks count from 1, and 0 means never. The words of a row that these kernels read are:
+
+    LAST               the tick of the last event
+    FIRST, FIRST + 1   the tick of the first event in the newest and in the previous pane of the longest window
+    TIMES + outcome    the tick of the outcome's last event
+    counts_at + 2 * (window * pairs + outcome) + pane    a count, where pane 0 is the newest
+
+In each window, the outcomes are followed by PARTS pairs of words for each numeric column. The first COUNT_PARTS hold
+its count and the others its sum, in parts of PART_BITS bits, lowest first. Because the panes alternate, the parts of
+one number lie two words apart. panes_behind() returns how many panes separate two ticks, or 2 for the tick 0.
 """
 
 from __future__ import annotations
@@ -91,7 +102,8 @@ def last_acted_items(
     rows: uint32[u * width].
     longest: The longest window in 2-second ticks.
     orders: int64[n], tie-breakers for equal times.
-    marks, times, last_orders, lasts: int64[u], scratch.
+    marks, times, last_orders: int64[u], scratch for the item, tick and sort key of each row's last action.
+    lasts: int64[u], scratch for the tick of each row's last event of any kind.
     """
     # Copy each row's last action (item, time and sort key), and the time of its last event.
     for row in range(len(marks)):
@@ -104,9 +116,8 @@ def last_acted_items(
     for slate in range(len(slates) - 1):
         for i in range(slates[slate], slates[slate + 1]):
             row = places[i]
-            is_recent = (
-                panes_behind(max(ticks[slates[slate]], lasts[row]), times[row], longest) <= 1
-            )
+            now = max(ticks[slates[slate]], lasts[row])
+            is_recent = panes_behind(now, times[row], longest) <= 1
             out[i] = marks[row] if is_recent else 0
         for i in range(slates[slate], slates[slate + 1]):
             row = places[i]
@@ -119,10 +130,15 @@ def last_acted_items(
 def _bucket_weights(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
     """Return how much a counter's two latest time buckets contribute to the window that ends at `tick`.
 
-    The current bucket counts fully. The one before it counts by the fraction that the window still overlaps.
+    The pane that contains `tick` counts fully. The one before it counts by the fraction that the window still
+    overlaps. The row's newest bucket is the pane of its last event, so the weights of (newest, previous) are:
+
+        (1, overlap)   if the last event is in the current pane
+        (overlap, 0)   if it is in the pane before
+        (0, 0)         if it is older, or if there is none
     """
     last = np.int64(load(rows, at + LAST))
-    now = max(tick, last) - 1
+    now = max(tick, last) - 1  # counted from 0, so that panes begin at multiples of `pane`
     ticks_into_pane = np.int64(np.uint32(now) % np.uint32(pane))
     behind = now - ticks_into_pane - (last - 1)  # ticks from the last event to the current pane
     overlap: float = 1.0 - ticks_into_pane / pane
@@ -158,11 +174,12 @@ def _read_split_integer(rows: U32, i: Int) -> Int:
 
 @inlined
 def _read_fixed_point_sum(rows: U32, i: Int) -> float:
-    """Decode the signed fixed-point sum that is stored in four words from rows[i] on."""
+    """Decode the signed fixed-point sum whose four parts are rows[i], rows[i + 2], rows[i + 4] and rows[i + 6]."""
     low, high = _read_split_integer(rows, i), _read_split_integer(rows, i + 4)
     high_scale = 2.0 ** (2 * PART_BITS)
     unit = 2.0**-FRACTION_BITS
-    if high >> (2 * PART_BITS - 1) == 0:
+    sign_bit = high >> (2 * PART_BITS - 1)
+    if sign_bit == 0:
         return (float(high) * high_scale + float(low)) * unit
     # Negative sums are stored in two's complement.
     all_ones = (np.int64(1) << 2 * PART_BITS) - 1
@@ -176,13 +193,14 @@ def _count_and_sum(
     """Return the count and sum of a numeric column's values in the sliding window ending at time `tick`."""
     newest, before = _bucket_weights(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + layout.outcomes + PARTS * column)
-    count = newest * float(_read_split_integer(rows, i)) + before * float(
-        _read_split_integer(rows, i + 1)
-    )
-    i += 2 * COUNT_PARTS
-    return count, newest * _read_fixed_point_sum(rows, i) + before * _read_fixed_point_sum(
-        rows, i + 1
-    )
+    newest_count = float(_read_split_integer(rows, i))
+    previous_count = float(_read_split_integer(rows, i + 1))
+    count = newest * newest_count + before * previous_count
+
+    sum_at = i + 2 * COUNT_PARTS
+    newest_sum = _read_fixed_point_sum(rows, sum_at)
+    previous_sum = _read_fixed_point_sum(rows, sum_at + 1)
+    return count, newest * newest_sum + before * previous_sum
 
 
 @inlined
@@ -305,7 +323,7 @@ def _measure_slate(
         )
         usual[layout.outcomes + column] = total / count if count > 0.0 else np.nan
 
-    # Compute the measures in runs [first, last).
+    # Compute the measures in runs [first, last). COUNT and RATE are the kinds <= RATE. Any other kind is a run of one.
     first = 0
     while first < len(measures):
         key = measures[first, _KEY]
@@ -330,6 +348,7 @@ def _measure_slate(
                 newest, before = (
                     _bucket_weights(rows, at, tick, panes[window]) if at >= 0 else (0.0, 0.0)
                 )
+                # An ID without a row reads row 0, with weights of zero.
                 counts_at = max(at, 0) + layout.counts_at + 2 * window * layout.pairs
                 views = _weighted_count(rows, counts_at, newest, before)
                 for m in range(first, last):
@@ -376,7 +395,7 @@ def measure_and_count(
         and items, see last_acted_items().
     measures: int64[m, 4], (key, kind, outcome, window).
     usual: float64[outcomes + columns], scratch.
-    out: float32[m, n], log(1 + count), log(1 + seconds), the log odds of a rate, or a mean.
+    out: float32[m, n], a mean, or the _approximate_log2() of 1 + count, of 1 + seconds, or of a rate's odds.
     """
     keys = len(places)
     width = layout.width

@@ -92,7 +92,7 @@ def scatter(
 def pool_rows(
     rows: F32, width: Int, lead: Int, chosen: I64 | U64, scale: np.float32, out: F32, out_at: Int
 ) -> np.float32:
-    """Write the scaled sum of the chosen rows' embeddings to `out`, and return the sum of their weights."""
+    """Write the scaled sum of the chosen rows' embeddings to `out`, and return the unscaled sum of their linear weights."""
     weight = _ZERO
     if width - lead == 2 * LANES:  # the default size, whose sum stays in registers
         low = high = broadcast(_ZERO)
@@ -131,7 +131,8 @@ def gather_pooled(
 ) -> None:
     """Gather the embeddings of multi-valued features, and pool each list into `out`.
 
-    inverse, starts, lines, offsets: The row of each value, as PackedColumns.
+    inverse, starts, lines, offsets: The row of each value, as PackedColumns. The list of field f and example i begins
+        at inverse[starts[f] + offsets[lines[f], i]], and ends where that of example i + 1 begins.
     poolings: See POOLING_CODES.
     sums: Empty, or float32[n, dim] to also add the terms of a factorization machine, as gather_pairs() does.
     """

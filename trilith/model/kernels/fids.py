@@ -81,7 +81,7 @@ def _resolve_alias(identity: np.uint64, aliases: U64) -> np.uint64:
 
 @inlined
 def _are_digits(digits: np.uint64) -> bool:
-    """Return whether all 8 bytes of a word are at most 9."""
+    """Return whether all 8 bytes of a word are at most 9. The word is text from which _ZEROS was subtracted."""
     return bool((digits | (digits + _ABOVE_NINE)) & _HIGH_BITS == 0)
 
 
@@ -107,7 +107,8 @@ def fid_of_text(
         return missing, False
 
     # Two fast paths parse up to 8 and up to 16 plain digits. The shifts drop the surplus bytes of a word, and
-    # leave leading zeros in their place.
+    # leave leading zeros in their place: load_bytes() is little-endian, so "42" becomes the digits 0 0 0 0 0 0 4 2.
+    # It always reads 8 bytes, which must lie within `text`.
     may_be_number = True
     if end - begin <= 8 <= len(text) - begin:
         # Most IDs fit in a word. Test all its bytes at once, because a loop's exit would be mispredicted.
@@ -117,7 +118,8 @@ def fid_of_text(
         digits = word - zeros
         if _are_digits(digits) and ((text[begin] != ZERO) | (end - begin == 1)):
             return prefix | _parse_eight_digits(digits), False
-        # Signs and the decimal point precede "0" in ASCII.
+        # The string is no plain integer. It can be another number only if it has a sign or a decimal point. Those
+        # precede "0" in ASCII, so the subtraction set the high bit of their byte.
         may_be_number = digits & ~word & _HIGH_BITS != 0
     elif 8 < end - begin <= 16:
         unused_bits = np.uint64(128 - 8 * (end - begin))
@@ -132,6 +134,7 @@ def fid_of_text(
         negative = text[begin] == MINUS
         first = begin + 1 if negative else begin
         value, digits_end, fits = parse_digits(text, first, end)
+        # A number starts with digits, of which the first may be 0 only if it is the only one.
         if digits_end > first and (text[first] != ZERO or digits_end == first + 1):
             has_zero_fraction = digits_end < end and _is_zero_fraction(text, digits_end, end)
             if digits_end == end or has_zero_fraction:
@@ -142,10 +145,11 @@ def fid_of_text(
                     return prefix | integer_identity(value), False
 
             # Python must handle the numbers that may have another canonical spelling.
-            if (has_zero_fraction and not fits) or (
-                end - first > 3 and _has_exponent(text, first, end)
-            ):
+            if has_zero_fraction and not fits:
                 return missing, True
+            if end - first > 3 and _has_exponent(text, first, end):
+                return missing, True
+            # Only a fraction with at least two decimals and at most seven leading digits is tested for shortening.
             if (
                 digits_end + 2 < end
                 and digits_end - first < 8
@@ -222,9 +226,11 @@ def _may_be_shortened(text: U8, begin: int, point: int, end: int) -> bool:
 
     # The rule shortens exact float32 values, tiny numbers, and numbers with many decimals and few leading
     # digits. A fraction is exact in binary only if 5^places divides its decimals.
+    # Examples of the three cases are 123.4375, 0.00001 and 0.1234567.
     is_binary = end - begin > 7 and places < 8 and np.int64(decimals) % divisor == 0
     is_tiny = places > 4 and decimals < 100 and text[begin] == ZERO
-    return bool(is_binary or is_tiny or (places > 6 and point - begin <= 5))
+    is_long = places > 6 and point - begin <= 5
+    return bool(is_binary or is_tiny or is_long)
 
 
 @kernel

@@ -2,6 +2,18 @@
 
 BLAS repacks the weights on every call, which for few rows costs as much as the product. It also spreads the
 work over threads that other requests need.
+
+The tiles multiply_rows() ([ROWS, COLUMNS]) and multiply_row() ([1, MAX_COLUMNS]) compute
+out = max(floor, start + x @ weights). Their arguments, in order, are:
+
+    x, x_at, x_width               the inputs, the offset of the first row, and the distance between rows
+    lines, lines_at, depth         input k < depth is multiplied with the weight row lines[lines_at + k]
+    panel, panel_at, panel_size    the weights, the offset of the first panel, and the distance between panels
+    start, start_at                the values from which each row's sums begin
+    out, out_at, out_width, floor  the outputs, laid out like the inputs, and their lower limit
+
+A layer with `depth` inputs and `width` units takes (depth + 1) * width floats of `packed`. Its weights are
+[width / PANEL, depth, PANEL], so the panel that begins with column c is at c * depth. Its biases follow.
 """
 
 from __future__ import annotations
@@ -60,12 +72,12 @@ def _add_mlp_range(
 ) -> None:
     """Add the MLP output of examples [begin, end) to `logits`, reusing the shared inputs' sums in `base`.
 
-    given: The number of shared inputs. See add_mlp() for the arrays, and tile.make_tile() for multiply_rows().
+    m: The number of rows of x. given: The number of shared inputs. See add_mlp() for the arrays.
     """
     size = end - begin
     depth = x.shape[0] // m
-    layer_at = np.int64(0)
-    identity_at = given + depth
+    layer_at = np.int64(0)  # where the current layer begins in `packed`
+    identity_at = given + depth  # where 0, 1, 2, ... begins in `lines`
 
     # The first layer computes relu(base + x @ weights). A floor of zero is the ReLU.
     for column in range(0, widths[1], COLUMNS):

@@ -29,14 +29,16 @@ def _write_scores(
 
     for c in range(len(columns)):
         column = columns[c]
+        count = quantiles[c, 0]
         knots = quantiles[c, 1:]
-        if quantiles[c, 0] <= 0:
+        if count <= 0:
             for i in range(n):
                 out[i, column] = np.float32(0)
             continue
 
+        # Set level[i] to the score of quantile i. A run of equal quantiles gets the mean of their scores.
         begin = 0
-        while begin < q:  # average the scores that share a quantile
+        while begin < q:
             end = begin + 1
             while end < q and knots[end] <= knots[begin]:
                 end += 1

@@ -21,7 +21,10 @@ _ZERO, _NO_FLOOR = np.float32(0), np.float32(-np.inf)
 def _add_rows(
     out: F32, row: Int, width: Int, matrix: F32, scales: F32, lines: I64, at: Int, count: Int
 ) -> None:
-    """Add scaled rows of `matrix` to out[row]. A line is the offset of a row divided by WIDE."""
+    """For each e in [at, at + count), add scales[e] times the row of `matrix` at lines[e] * WIDE to out[row].
+
+    Each call of the tile sums WIDE columns, beginning with the old values of `out`.
+    """
     for column in range(0, width, WIDE):
         to = row * width + column
         multiply_wide_row(
@@ -49,7 +52,7 @@ def sparse_backward(
     k = len(weight) // m
     n = len(dout) // m
     example_list = m * BLOCK
-    tiles = k // WIDE
+    tiles = k // WIDE  # per row, so row r has the line r * tiles
 
     for begin in range(0, n, BLOCK):
         for i in range(begin, min(begin + BLOCK, n)):

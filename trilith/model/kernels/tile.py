@@ -74,7 +74,8 @@ def _make_codegen(rows: int, columns: int, panels: int) -> Any:
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         x, x_at, x_width, lines, lines_at, depth, panel, panel_at, panel_size = args[:9]
         start, start_at, out, out_at, out_width, floor = args[9:]
-        arg_types = signature.args
+        x_type, _, _, lines_type, _, _, panel_type, _, _ = signature.args[:9]
+        start_type, _, out_type, _, _, _ = signature.args[9:]
 
         def vector_pointers(kind: Any, array: Any, at: Any, step: Any) -> list[Any]:
             # Each panel has one pointer, to array[at + p * step].
@@ -90,7 +91,7 @@ def _make_codegen(rows: int, columns: int, panels: int) -> Any:
         sums = [
             [cgutils.alloca_once(builder, vector_type) for _ in range(panels)] for _ in range(rows)
         ]
-        for p, pointer in enumerate(vector_pointers(arg_types[9], start, start_at, int64(columns))):
+        for p, pointer in enumerate(vector_pointers(start_type, start, start_at, int64(columns))):
             initial = builder.load(pointer, align=4)
             for row in sums:
                 builder.store(initial, row[p])
@@ -105,16 +106,16 @@ def _make_codegen(rows: int, columns: int, panels: int) -> Any:
         # For each k, add x[i, k] times row lines[k] of panel p to sums[i][p].
         with cgutils.for_range(builder, depth) as loop:
             line = builder.load(
-                address_of(context, builder, arg_types[3], lines, builder.add(lines_at, loop.index))
+                address_of(context, builder, lines_type, lines, builder.add(lines_at, loop.index))
             )
             weights_at = builder.add(panel_at, builder.mul(line, int64(columns)))
             vectors = [
                 builder.load(pointer, align=4)
-                for pointer in vector_pointers(arg_types[6], panel, weights_at, panel_size)
+                for pointer in vector_pointers(panel_type, panel, weights_at, panel_size)
             ]
             for i, row in enumerate(sums):
                 at = builder.add(x_at, builder.add(builder.mul(x_width, int64(i)), loop.index))
-                factor = builder.load(address_of(context, builder, arg_types[0], x, at))
+                factor = builder.load(address_of(context, builder, x_type, x, at))
                 factor = splat(builder, factor, columns)
                 for total, weights in zip(row, vectors, strict=True):
                     builder.store(
@@ -126,7 +127,7 @@ def _make_codegen(rows: int, columns: int, panels: int) -> Any:
         for i, row in enumerate(sums):
             at = builder.add(out_at, builder.mul(out_width, int64(i)))
             for total, pointer in zip(
-                row, vector_pointers(arg_types[11], out, at, int64(columns)), strict=True
+                row, vector_pointers(out_type, out, at, int64(columns)), strict=True
             ):
                 result = builder.load(total)
                 result = builder.select(builder.fcmp_ordered("<", result, floors), floors, result)

@@ -79,6 +79,7 @@ def unique_fids(fids: U64, table: I32, unique: U64, counts: U32, inverse: I64) -
     inverse: int64[m], such that unique[inverse[i]] == fids[i].
     """
     # Groups of whole slots share no ID, and the hash table of one group fits in the cache.
+    # With more than 4,096 IDs, `table` also has the 4,096 words that _are_slots_contiguous() needs.
     has_groups = len(fids) > 4 * _GROUP_FIDS and _are_slots_contiguous(fids, table)
     u = np.int64(0)
     begin = 0
