@@ -120,6 +120,7 @@ class HeadsLoss(Loss):
         return stats
 
     def logits(self, scores: F32, known: F32) -> F32:
+        """Turn the model's scores into logits, in place. `known` has each head's stored label statistics."""
         for index, head in enumerate(self._heads):
             head_stats = known[index]
             if not head.loss.of_numbers:
@@ -191,10 +192,12 @@ class HeadLabels(Target):
         """
         labels = np.empty((rows.size, len(self._labels)), np.float32)
         # A condition has a shorter chain than the labels that depend on it, so it is read before them.
-        for index, conditions in sorted(enumerate(self._conditions), key=lambda pair: len(pair[1])):
+        by_chain_length = sorted(enumerate(self._conditions), key=lambda pair: len(pair[1]))
+        for index, conditions in by_chain_length:
             view = rows.isolated_view()
             labels[:, index] = self._labels[index].extract(view)
             if conditions:
+                # The nearest condition suffices, because it is NaN if one of its own conditions is not met.
                 is_unmet = labels[:, conditions[0]] != 1
                 drop_unmet_labels(rows, self.loss.heads[index], labels[:, index], is_unmet)
             # A missing label, or an invalid one whose condition is not met (NaN by now), does not reject its row.

@@ -136,7 +136,7 @@ class LabelSpec(Target):
         positive = np.isin(ids, wanted, invert=rule.sign == "not in")
 
         missing = np.uint64(MISSING_IDENTITY)
-        if missing not in wanted:
+        if missing not in wanted:  # a rule that lists "" accepts missing values
             absent = ids == missing
             rows.reject(absent, _FEATURE, self.column, MISSING)
             positive &= ~absent
@@ -166,6 +166,7 @@ class LabelSpec(Target):
         return values.astype(np.float32)
 
     def _labels_by_encoding(self, rows: InputRows) -> F32:
+        """Return 1 for the rows with the positive value of the column's encoding, and 0 for the others."""
         column = self.column
         encoding = rows.encodings.get(self.column, USUAL_ENCODING)
         negative, positive = _class_masks(rows, column, encoding)
@@ -174,11 +175,12 @@ class LabelSpec(Target):
             numbers = rows.numeric_column(_FEATURE, column)
             rows.reject(numbers.missing_mask, _FEATURE, column, MISSING)
 
-            # With 0/1 or -1/1, this marks the other one's negative value. With any other encoding, it marks all bad
-            # values. They are rejected only if the column's encoding is known.
-            in_other_encoding = bad & (
-                np.isin(numbers.values, (-1, 0)) | (encoding not in STANDARD)
-            )
+            # The stray values are the -1 among 0/1, the 0 among -1/1, and every bad value of any other encoding.
+            in_other_encoding = bad
+            if encoding in STANDARD:
+                in_other_encoding = bad & np.isin(numbers.values, (-1, 0))
+
+            # If the column's encoding is known, they are rejected. Otherwise 0/1 is assumed, and -1 is read like 0.
             if column in rows.encodings:
                 stray = STANDARD.get(encoding, "another value")
                 problem = f"has {stray}, but its first records use {encoding}; {_AS_NUMBER}"
@@ -258,10 +260,11 @@ def _parse_values(text: str) -> tuple[str, ...]:
         match = _VALUE.match(text, position)
         if match is None or match.end() == position:
             return ()
-        quoted = match[1] if match[1] is not None else match[2]
-        if quoted is None and not match[3]:
+        double_quoted, single_quoted, bare = match.groups()
+        quoted = double_quoted if double_quoted is not None else single_quoted
+        if quoted is None and not bare:  # only a quoted value may be empty
             return ()
-        values.append(match[3] if quoted is None else quoted)
+        values.append(bare if quoted is None else quoted)
         position = match.end()
     return tuple(values)
 

@@ -2,6 +2,10 @@
 
 A dense variable keeps the smallest and the largest recent labels. Their order statistics give a range that holds
 nearly all labels, whatever their unit, offset or skew.
+
+The *extremes* are the _PER_SIDE smallest and the _PER_SIDE largest labels, in ascending order. An *outlier* lies
+outside of their _inlier_bounds(), and is clipped to them. A *gross* outlier lies far outside, and is skipped. The
+*label statistics* are another dense variable, in which the loss keeps the count and the mean of the labels, among others.
 """
 
 from __future__ import annotations
@@ -29,9 +33,10 @@ logger = logging.getLogger(__name__)
 # The variable has a row for the current period of labels and one for the previous period. A row holds the number
 # of labels, the number of outliers that were skipped so far, and the sorted extremes.
 SEEN, _LIMITED, _KEPT = range(3)
-_PERIOD = 500_000
+_PERIOD = 500_000  # in labels
 _PER_SIDE = 64
-# Each end of the range leaves out one in this many of the kept labels: at least one, and at most six.
+# The range spans the extremes, except for the outermost ones. Each end leaves out about one in this many: at least one,
+# and at most six.
 _LEFT_OUT = 16
 # An outlier lies more than this many widths of the range outside of it.
 _WIDTHS = 2
@@ -54,7 +59,7 @@ class LabelExtremes(SampleMerger):
 
     def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
         current = weights[0]
-        if current[SEEN] >= _PERIOD:
+        if current[SEEN] >= _PERIOD:  # start a new period, in which a count of 0 means no extremes
             weights[1] = current
             current[SEEN] = 0
         extremes = _select_extremes(_stored_extremes(current), samples[0, _KEPT:])
@@ -124,6 +129,7 @@ def neutralize_outliers(
 
         # Extra passes must not make an outlier look common.
         is_new = is_used if batch.repeats is None else is_used & ~batch.repeats
+        # The bounds come from the extremes of both stored periods and of this batch together.
         old = _select_extremes(*map(_stored_extremes, stored))
         new = _select_extremes(values[is_new])
         extremes = _select_extremes(old, new)
@@ -136,6 +142,7 @@ def neutralize_outliers(
         outliers = values[is_gross & is_new]
         _warn_about_outliers(outliers, int(stored[0, _LIMITED]), low, high)
 
+        # The sample has the layout of a row: SEEN, _LIMITED, and the extremes from _KEPT on.
         sample = np.append((is_new.sum(), len(outliers)), new)
         updates[extremes_variable_name(label)] = sample.astype(np.float32)[None]
 
@@ -150,9 +157,11 @@ def neutralize_outliers(
                 restart[0] = _label_stats(loss, extremes.clip(low, high), seen + sample[SEEN])
             updates[loss.variable + WITH_STATE] = restart
 
+        # Clip the outliers. This and the NaN below change the batch's new labels through the view.
         batch = replace(batch, labels=labels)
-        # With several labels, NaN skips only this one. With a single label, the example gets the weight 0.
         values.clip(low, high, out=values)
+
+        # With several labels, NaN skips only this one. With a single label, the example gets the weight 0.
         if label:
             values[is_gross] = np.nan
         elif is_gross.any():
@@ -170,6 +179,7 @@ def _stats_include_outlier(stats: F32, seen: float, old: F32, low: float, high: 
     if not exceeds_bounds:
         return False
 
+    # Column 0 of the statistics is their count. Mature ones restart only for a gross outlier.
     is_mature = max(seen, stats[..., 0].max()) >= _YOUNG
     margin = _GROSS * (high - low) if is_mature else 0.0
     accepted_low, accepted_high = _inlier_bounds(old)
@@ -192,7 +202,9 @@ def gross_outlier_mask(labels: F32) -> Bool:
 def _warn_about_outliers(outliers: F32, before: int, low: float, high: float) -> None:
     """Warn about the first outlier that is skipped, and again whenever their number gains a digit."""
     total = before + len(outliers)
-    if total > before and (not before or len(str(total)) > len(str(before))):
+    is_first = not before and total > 0
+    gains_digit = len(str(total)) > len(str(before))
+    if is_first or gains_digit:
         logger.warning(
             "the label %g is far outside all others, which lie between %g and %g, so training skips "
             "it (%d so far); check the label column",
@@ -204,7 +216,11 @@ def _warn_about_outliers(outliers: F32, before: int, low: float, high: float) ->
 
 
 def _label_stats(loss: Loss, extremes: F32, count: float) -> F32:
-    """Return the statistics of `count` labels. An outlier stays hidden only while most labels equal the median."""
+    """Estimate the statistics of `count` labels from their sorted extremes.
+
+    All labels that are not among the extremes count as the median. That suffices, because an outlier stays hidden only
+    while most labels equal the median.
+    """
     weights = np.ones_like(extremes)
     weights[len(weights) // 2] += count - len(weights)
     # The first pass finds the mean, and the second the errors of predicting it.
@@ -230,10 +246,12 @@ def _inlier_bounds(extremes: F32) -> tuple[float, float]:
     """Return the smallest and the largest of the sorted labels that are no outliers."""
     values = extremes.astype(np.float64)
     # If most labels are equal, as revenue is mostly 0, only the other labels tell what is usual.
-    differing = len(values) - int(np.unique(values, return_counts=True)[1].max())
+    _, copies = np.unique(values, return_counts=True)
+    differing = len(values) - int(copies.max())
     if differing < 3:
         return values.item(0), values.item(-1)
 
+    # The range runs from the rank-th smallest label to the rank-th largest.
     rank = max(differing // _LEFT_OUT, 2)
     low = values[rank - 1]
     high = values[-rank]

@@ -30,7 +30,8 @@ _FEATURE = "weight"
 # The levels of weight are the powers of two of float32, heaviest first.
 _TOP_EXPONENT = 127
 _LEVELS = 2.0 ** np.arange(_TOP_EXPONENT, -_TOP_EXPONENT - 1, -1)
-# The number of recent examples, then their share at each level of weight, for negatives and for positives.
+# This variable holds the number of recent examples. Their share at each level of weight follows, first for the negatives
+# and then for the positives.
 HISTOGRAM = DenseSpec("labels.weights", (1 + 2 * len(_LEVELS),), RunningMean(1 + 2 * len(_LEVELS)))
 # An outlier counts at most this many times as much as the heaviest common weight of its class.
 _OUTLIER = 16
@@ -40,18 +41,19 @@ _HEAVIEST = 16
 _FOR_METRICS = 2.0**-4, 2.0**14
 LARGEST_COUNT = 2.0**24  # metrics clip larger weights (Batch.example_counts)
 
-# Features have as many positive as negative rows in an aggregated log. Independent rows score above 0.5.
-# Fewer distinct features may be balanced by chance, so their limit is lower.
+# In an aggregated log, a cell has as many positive as negative rows, so its imbalance is 0. That of independent rows is
+# above 0.5. Fewer than _ENOUGH_CELLS cells may be balanced by chance, so their limit is lower.
 _MOST_IMBALANCE = 0.35
 _ENOUGH_CELLS = 20
-# In a log without rows for counts of 0, the rarer outcome is lighter by this factor and these standard errors,
-# and this share of its counts is 1. Without those ones, it must be much lighter.
+# An aggregated log may omit the rows whose count is 0. It is then recognized by its rarer outcome, whose weights must be
+# lighter by the factor _LIGHTER and by _SIGMAS standard errors. If no more than the share _ONES of those weights is 1,
+# the factor is _MUCH_LIGHTER instead.
 _LIGHTER = 1.4
 _SIGMAS = 6
 _ONES = 0.05
 _MUCH_LIGHTER = 4
-# Class weights and sampling rates have few values. Beyond one for each class, counts have this many, or in a
-# short batch, one for every few rows.
+# Class weights and sampling rates have few distinct values. Beyond one value for each class, counts must have
+# _ENOUGH_VALUES more. A short batch needs only one more for every _ROWS_PER_VALUE rows.
 _ENOUGH_VALUES = 6
 _ROWS_PER_VALUE = 4
 # If more than this share of the rows have distinct numeric features, each row is a single event.
@@ -92,13 +94,17 @@ class WeightSpec:
     def example_counts(self, batch: Batch, *, is_block: bool) -> tuple[F64 | None, str | None]:
         """Return the number of examples that each row stands for, or None for relative weights, and any warning.
 
+        Unless `counts` is set, weights with many distinct values are taken as counts in these cases:
+        - The labels are binary, the rows look aggregated, and the weights are integers or the batch is a whole block.
+        - The labels are other numbers, the weights are integers, and the rows do not look like single events.
+
         is_block: Whether the batch is a whole block of a partition, as worker.stream.counts reads it.
         """
         weights = np.asarray(batch.weights, np.float64)
         if self.counts is not None:
             return (weights if self.counts and batch.size else None), None
 
-        first_labels = np.atleast_2d(np.asarray(batch.labels).T)[0]
+        first_labels = np.atleast_2d(np.asarray(batch.labels).T)[0]  # of [n] or [n, heads]
         is_used = (weights > 0) & ~np.isnan(first_labels)
         labels = first_labels[is_used]
         used_weights = weights[is_used]
@@ -109,14 +115,16 @@ class WeightSpec:
         are_integers = used_weights.min() < LARGEST_COUNT and not (used_weights % 1).any()
         is_binary = np.isin(labels, (0, 1)).all()
         if not is_binary:
-            # Rows with continuous features are single events, unless their labels are rates.
+            # Rows with continuous features are single events, unless their labels are rates. The sum of a row's
+            # numeric features stands in for the row.
             distinct_rows = len(np.unique(np.nansum(batch.dense[is_used], axis=1)))
             are_single_events = distinct_rows > _DISTINCT_SHARE * len(labels)
             are_counts = are_integers and (are_rates(labels, used_weights) or not are_single_events)
             return (weights, _GUESSED) if are_counts else (None, None)
 
-        # Only a whole block can tell the unit of fractional counts.
-        cells = np.unique(np.asarray(batch.hashes)[is_used], return_inverse=True)[1]
+        # Rows with equal features have equal hashes, so this gives each row the number of its cell.
+        _, cells = np.unique(np.asarray(batch.hashes)[is_used], return_inverse=True)
+        # The smallest of fractional counts stands for one example. Only a whole block can tell that unit.
         if (are_integers or is_block) and is_aggregated(cells, labels, used_weights):
             unit = (
                 1 if are_integers else max(used_weights.min(), used_weights.max() / LARGEST_COUNT)
@@ -195,7 +203,8 @@ def _is_rarer_outcome_lighter(cells: I64, weights: F64, is_rarer: Bool) -> bool:
     x = is_rarer - (np.bincount(cells, is_rarer) / sizes)[cells]
     y = log_weights - (np.bincount(cells, log_weights) / sizes)[cells]
 
-    # The slope is (x @ y) / (x @ x). `noise` is the standard error of its numerator.
+    # The slope is (x @ y) / (x @ x), and `noise` is the standard error of its numerator. The slope must be below both
+    # -log(factor) and -_SIGMAS standard errors. The test is multiplied by x @ x, which may be 0.
     degrees_of_freedom = max(len(cells) - len(sizes), 1)
     noise = np.sqrt((x @ x) * (y @ y) / degrees_of_freedom)
     factor = _LIGHTER if (weights[is_rarer] == 1).mean() > _ONES else _MUCH_LIGHTER
@@ -221,7 +230,8 @@ def scale_sample_weights(batch: Batch, loss: Loss, dense: Mapping[str, F32]) -> 
     used = weights > 0
     classes = ((batch.labels.reshape(batch.size, -1)[:, 0] > 0) & (not loss.of_numbers)).astype(int)
     exponents = np.rint(np.log2(weights[used])).astype(int)
-    bins = len(_LEVELS) * classes[used] + _TOP_EXPONENT - exponents
+    level_indexes = _TOP_EXPONENT - exponents
+    bins = len(_LEVELS) * classes[used] + level_indexes
     batch_counts = np.bincount(bins, minlength=2 * len(_LEVELS))
     recent_counts = np.rint(histogram[0] * histogram[1:])
     counts = (batch_counts + recent_counts).reshape(2, -1)
@@ -247,13 +257,19 @@ def _heaviest_common_weights(counts: F64) -> F64:
 
 
 def _training_unit(counts: F64, common: F64) -> float:
-    """Return the power of two that is nearest to sum(w² e²) / sum(w e²). e is the error of predicting the base rate."""
+    """Return the power of two by which the weights are divided for training.
+
+    It is the nearest to sum(w² e²) / sum(w e²), where w is an example's limited weight and e is its error if the base
+    rate is predicted. The unit is raised if a class's typical weight would exceed _HEAVIEST units.
+
+    counts: [2, levels], the examples of each class and level. common: The result of _heaviest_common_weights().
+    """
     levels = np.minimum(_LEVELS, _OUTLIER * common[:, None])
     mass = (counts * levels).sum(axis=1)
     typical = (counts * levels**2).sum(axis=1) / np.maximum(mass, _LEVELS[-1])
 
     # A class's error is the other class's share of the mass, so the formula reduces to this mean.
-    # With the masses m = sum(w) and the typical weights t = sum(w²) / m, it is (t0 m0 m1² + t1 m1 m0²) / (m0 m1² + m1
-    # m0²) = (t0 m1 + t1 m0) / (m0 + m1).
+    # With each class's mass m = sum(w) and typical weight t = sum(w²) / m, it is
+    #     (t0 m0 m1² + t1 m1 m0²) / (m0 m1² + m1 m0²) = (t0 m1 + t1 m0) / (m0 + m1).
     unit = typical @ mass[::-1] / mass.sum() if mass.all() else typical.max()
     return float(2 ** np.rint(np.log2(max(unit, typical.max() / _HEAVIEST))))
