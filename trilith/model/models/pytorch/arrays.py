@@ -68,7 +68,9 @@ class InputArrays:
         else:
             places = inputs.place_matrix()[self._is_id_field]
             embedding.forward_pooled(inputs.rows, places, linear, ids)
-            tables = {f.table: (inputs.lists or inputs).rows for f in spec.history_fields}
+            # Candidates keep the rows of all tables in one array. Histories need the rows from before pooling.
+            unpooled_rows = (inputs.lists or inputs).rows
+            tables = {f.table: unpooled_rows for f in spec.history_fields}
 
         # Each table gets a last row of zeros, to which the padding of histories refers.
         dims = {field.table: spec.shapes.dims[field.name] for field in spec.history_fields}
@@ -77,6 +79,7 @@ class InputArrays:
             _row_indices(inputs, f, repeat=f.name not in context) for f in spec.history_fields
         ]
 
+        # An empty batch still yields one chunk.
         for begin in range(0, max(n, 1), size):
             rows = slice(begin, begin + size)
             weights = []
@@ -94,13 +97,15 @@ class InputArrays:
         dids, dlinear, *dhistories = gradients
         rows = self._embedding.backward(inputs, dlinear, dids)
         for field, padded in zip(self.spec.history_fields, dhistories, strict=True):
-            places = history_rows(inputs, field, len(rows[field.table])).reshape(-1)
+            # The padding refers to an extra last row, whose gradient is dropped below.
+            places = history_rows(inputs, field, padding=len(rows[field.table])).reshape(-1)
             grads = _with_zero_row(rows[field.table])
 
             # Each entry counts as an example with one field, whose linear weight gets no gradient.
             no_dlinear = np.zeros(len(places), np.float32)
             columns = np.zeros(1, np.int64)
             width = grads.shape[1]
+            lead = 1
             scatter(
                 no_dlinear,
                 padded.reshape(-1),
@@ -108,7 +113,7 @@ class InputArrays:
                 columns,
                 places,
                 width,
-                1,
+                lead,
                 grads.reshape(-1),
             )
             rows[field.table] = grads[:-1]

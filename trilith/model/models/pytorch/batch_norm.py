@@ -43,7 +43,8 @@ def _batch_norm_mode_class() -> Any:
             kwargs: Mapping[str, Any] | None = None,
         ) -> Any:
             kwargs = kwargs or {}
-            # batch_norm() passes on its first three arguments by position, and the others by name.
+            # batch_norm() passes on its input, running mean and running variance by position, and the other arguments
+            # by name. A layer without running statistics passes None for them.
             updates_statistics = (
                 func is torch.nn.functional.batch_norm
                 and kwargs["training"]

@@ -66,6 +66,7 @@ class CheckedRuntime:
         state: The parameters and buffers, which `run_torch` also uses.
         is_trained: Returns whether training has changed a state.
         """
+        # A batch is trusted if each of its traits has had enough matches.
         traits = self._find_traits(arrays)
         matches = min(self._matches[trait] for trait in traits)
 
@@ -73,6 +74,7 @@ class CheckedRuntime:
         if is_trusted and (logits := self._predict_unchecked(arrays + state)) is not None:
             return logits
 
+        # Matches count only on trained weights, because random ones neither tie nor saturate as those do.
         if self.is_rejected or not is_trained(state):
             return run_torch(arrays, is_synthetic=False)
 
@@ -88,6 +90,7 @@ class CheckedRuntime:
         return expected
 
     def _find_traits(self, arrays: Arrays) -> list[_Trait]:
+        """Describe a batch by its size, its first example's IDs and its longest histories. Unknown IDs are zeros."""
         embeddings = arrays[0]
         traits = [
             _Trait("has one example", len(embeddings) == 1),

@@ -50,9 +50,10 @@ _REARRANGES = re.compile(r"(\w*View|Squeeze|Unsqueeze|Select|Slice|Cat|Stack|Clo
 def validate_spec(spec: ModuleSpec) -> tuple[ModuleSpec, ModuleSpec | None]:
     """Test a PyTorch module, and return its spec with any needed workarounds. Raises ModelOptionsError.
 
-    If the module has encode_context(), the second result is the spec for examples that share their context.
+    The second result is the spec for examples that share their context, or None if the module has no encode_context().
     """
-    if set(spec.shapes.numbers) <= set(spec.layout.normalised):
+    has_fixed_scales = not set(spec.shapes.numbers) <= set(spec.layout.normalised)
+    if not has_fixed_scales:
         return _run_checks(spec)
     # A number with a fixed scale may be an index, a flag or a count, all of which can be 0 or 1.
     binary = replace(spec, has_indexes=True)
@@ -94,6 +95,7 @@ def _run_checks(
 
 
 def unseeded_generator_states() -> object:
+    """Return a comparable snapshot of the global generators of `random` and NumPy, which seeded_rng() does not seed."""
     return random.getstate(), [np.asarray(part).tobytes() for part in np.random.get_state()]  # noqa: NPY002
 
 
@@ -114,12 +116,17 @@ class _ModuleChecker:
         """Check that the module's output is finite for all-zero inputs, such as padding or unknown IDs."""
         padded = self.spec.synthetic_inputs(_EXAMPLES, empty=())
         if not self.is_finite:
+            # The padding is at fault if the outputs become finite without zeros.
             filled = [np.where(array == 0, np.ones_like(array), array) for array in padded]
             if self._has_finite_outputs(filled):
                 raise self.spec.make_error(
                     "returns NaN or infinity for the zeros that pad a history. Use F.normalize, or add an epsilon to the divisor"
                 )
-        elif not self._has_finite_outputs([*map(np.zeros_like, padded[:3]), *padded[3:]]):
+            return
+
+        embeddings, linear, numbers, *histories = padded
+        zeros = [np.zeros_like(array) for array in (embeddings, linear, numbers)]
+        if not self._has_finite_outputs(zeros + histories):
             logger.warning(
                 "%s returns NaN or infinity for inputs of zeros, which stand for unknown IDs and missing vectors. Use F.normalize, "
                 "or add an epsilon to the divisor",
@@ -129,6 +136,7 @@ class _ModuleChecker:
     def check_empty_histories(self) -> None:
         """Check that the module handles empty histories. If not, try giving it one all-zero entry instead."""
         names = tuple(self.spec.shapes.histories)
+        # A module that works with all histories empty needs no test of each one.
         if len(names) > 1 and self._describe_failure(names) is None:
             return
 
@@ -171,6 +179,7 @@ class _ModuleChecker:
         if not persistent_buffers(self._module):
             return
 
+        # Train on two different batches, and record the buffers that no standard batch norm has updated.
         states = []
         for n in (2, _EXAMPLES):
             self._reset_module(training=True)
@@ -225,8 +234,10 @@ class _ModuleChecker:
         slates = rows // 4
         once = self._loss_gradient_size(labels, slates, copies=1)
         repeated = self._loss_gradient_size(labels, slates, copies=4)
-        # In the second batch, all labels are 0, and each example is alone in its slate.
-        if np.isfinite(once) and not np.isfinite(self._loss_gradient_size(0 * labels, rows, 1)):
+        # Try a batch in which all labels are 0, and each example is alone in its slate.
+        if np.isfinite(once) and not np.isfinite(
+            self._loss_gradient_size(0 * labels, slates=rows, copies=1)
+        ):
             raise self.spec.make_error(
                 "has a loss() whose gradient is not finite for a batch without positives or pairs, which is common "
                 "on a stream. Use clamp(min=1) on any count that it divides by"
@@ -267,12 +278,14 @@ class _ModuleChecker:
         arrays = self.spec.synthetic_inputs(_EXAMPLES, empty=())
         x = ContextInputs(self.spec.inputs(self._to_tensors(arrays)))
         self._module.encode_context(x)
-        # Give all examples the context of one of them.
+        # Give all examples the context of one of them. In a synthetic batch, the last but one has histories of up to
+        # three entries.
         for name in x.read:
             for values in self.spec.feature_arrays(arrays, name):
                 values[:] = values[-2]
         expected = self._predict_logits(arrays)
 
+        # Try each way of sharing, cheapest first. The inputs of a shared history then have a single row.
         for sharing in Sharing:
             spec = replace(self.spec, context=frozenset(x.read), sharing=sharing)
             marked = zip(arrays, spec.shared_inputs, strict=True)

@@ -72,6 +72,7 @@ class Runtime:
         self._spec = spec
         with spec.translate_errors("cannot be run by ONNX Runtime"):
             self._session = onnx_session(graph, "torch")
+        # The name "given_3" of inputs_by_name() stands for values[3].
         self._input_indexes = {
             node.name: int(node.name.split("_")[1]) for node in self._session.get_inputs()
         }
@@ -131,7 +132,7 @@ def verify_graph(spec: ModuleSpec, graph: bytes) -> None:
         return np.asarray(logits.detach().numpy())
 
     pair = RuntimePair(spec, run_torch, lambda arrays: runtime(arrays + weights))
-    for examples in (1, 12):
+    for examples in (1, 12):  # both differ from TRACED_EXAMPLES
         pair.compare_with_all_variants(spec.synthetic_inputs(examples), is_synthetic=True)
 
 
@@ -160,7 +161,10 @@ def _patch_for_export(torch: Any) -> ExitStack:
         return torch.where(allowed.any(-1, keepdim=True), attended, 0.0)
 
     def rejecting_negative(select: Any, position: int) -> Any:
-        """Wrap a function that rejects a negative index, which ONNX would count from the end."""
+        """Make ONNX reject a negative index as PyTorch's `select` does, instead of counting it from the end.
+
+        position: The place of the index among the positional arguments of `select`.
+        """
 
         def out_of_range_if_negative(index: Any) -> Any:
             return index.masked_fill(index < 0, torch.iinfo(torch.int32).max)
@@ -178,6 +182,7 @@ def _patch_for_export(torch: Any) -> ExitStack:
     def one_hot_in_range(tensor: Any, num_classes: int = -1) -> Any:
         """Reject a class that is out of range, for which ONNX would return zeros."""
         if num_classes > 0:
+            # A lookup in [0, 1, ...] returns each class unchanged, but fails if it is out of range.
             tensor = torch.embedding(torch.arange(num_classes)[:, None], tensor)[..., 0]
         return one_hot(tensor, num_classes)
 
@@ -192,15 +197,20 @@ def _patch_for_export(torch: Any) -> ExitStack:
     patch(torch.nn.functional, "scaled_dot_product_attention", attend_or_zero)
     patch(torch.nn.functional, "one_hot", one_hot_in_range)
     patch(torch.nn.functional, "logsigmoid", finite_logsigmoid)
-    patch(torch, "embedding", rejecting_negative(torch.embedding, 1))
+    patch(torch, "embedding", rejecting_negative(torch.embedding, position=1))
     for owner in (torch, torch.Tensor):
         patch(owner, "squeeze", squeeze_keeping_batch)
         for name in ("gather", "index_select"):
-            patch(owner, name, rejecting_negative(getattr(owner, name), 2))
+            patch(owner, name, rejecting_negative(getattr(owner, name), position=2))
     return patches
 
 
 def _trace_module(spec: ModuleSpec, module: Any) -> bytes:
+    """Return a serialized ONNX model whose inputs are the module's inputs, then its parameters, and then its buffers.
+
+    WithContext runs the module from a flat list of inputs, including any encode_context(). Stateless runs that
+    wrapper with the parameters and buffers taken from its own inputs.
+    """
     torch = import_torch()
     state = {**dict(module.named_parameters()), **persistent_buffers(module)}
     inputs = [*map(torch.from_numpy, spec.synthetic_inputs(TRACED_EXAMPLES))]
@@ -219,6 +229,7 @@ def _trace_module(spec: ModuleSpec, module: Any) -> bytes:
 
     wrapper = WithContext()
     wrapper.inner = module
+    # Only the batch dimension may vary. A shared input always has one row.
     sizes = [None if shared else {0: torch.export.Dim.DYNAMIC} for shared in spec.shared_inputs]
     weights = [tensor.detach() for tensor in state.values()]
     program = torch.onnx.export(

@@ -50,7 +50,8 @@ def _hash_module(spec: ModuleSpec) -> str:
 def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
     """Run a module, and list its PyTorch calls with their arguments. Only constant tensors are listed by value."""
     torch = import_torch()
-    # The tensors are kept, so that their IDs stay unique.
+    # This maps the id() of each input, weight or computed tensor to its serial number and to the tensor itself. Keeping
+    # the tensor prevents the reuse of its id().
     numbered: dict[int, tuple[int, Any]] = {}
 
     def describe(value: Any, *, is_computed: bool = False) -> Any:
@@ -74,6 +75,7 @@ def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
         return number, value.dtype, value.shape
 
     def is_real(value: Any) -> bool:
+        """Return whether all tensors in a value are plain tensors or parameters that have data."""
         if isinstance(value, dict):
             value = [*value.values()]
         if isinstance(value, list | tuple):
@@ -88,11 +90,12 @@ def _operations(spec: ModuleSpec, module: Any) -> list[Any]:
         if not torch.compiler.is_compiling() and is_real([args, kwargs, result]):
             name = torch.overrides.resolve_name(function)
             calls.append(describe([name or function, args, kwargs]))
-            describe(result, is_computed=True)
+            describe(result, is_computed=True)  # only to number the result's tensors
         return result
 
     tensors = [*map(torch.from_numpy, spec.synthetic_inputs(TRACED_EXAMPLES))]
     state = dict(module.named_parameters()) | persistent_buffers(module)
+    # The list starts with the inputs and weights, which this numbers. record() appends each call.
     calls = describe([tensors, state], is_computed=True)
     with torch.no_grad(), intercept_calls(record):
         spec.logits(module, tensors)

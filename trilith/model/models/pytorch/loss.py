@@ -84,6 +84,7 @@ class ModuleLoss:
 
         # ModuleSpec.outputs() runs a single example twice, so its extras have two rows.
         rows = np.arange(max(n, 2)) % n
+        # Slates are numbered from 0. By default, each row is alone in its slate.
         slates = np.arange(len(rows))
         if n > 1 and targets.slates is not None:
             slates = np.unique(targets.slates, return_inverse=True)[1]
@@ -93,7 +94,7 @@ class ModuleLoss:
         )
 
         logits = logits.repeat(len(rows) // n, 1)
-        if "weights" not in self.arguments:
+        if "weights" not in self.arguments:  # the loss cannot apply them, so scale its gradient
             logits.register_hook(lambda gradient: gradient * weights)
 
         offered = {"weights": weights, "slates": slates, "extras": extras, "items": targets.items}

@@ -70,7 +70,10 @@ def _saved_bytes(spec: ModuleSpec, module: Any, examples: int) -> int:
 
 
 def measure_chunk_size(spec: ModuleSpec, module: Any, run: Callable[[Arrays], object]) -> int:
-    """Return the number of examples to predict in one pass. `run` makes such a pass over synthetic inputs."""
+    """Return the number of examples to predict in one pass. `run` makes such a pass over synthetic inputs.
+
+    The result is at least 2, because ModuleSpec.outputs() runs a single example twice anyway.
+    """
     is_compiled = any(map(has_compiled_code, module.modules()))
     values = None if is_compiled else _measure_values_per_example(spec, run)
     if values is None:
@@ -107,6 +110,7 @@ def _repeat(spec: ModuleSpec, example: Arrays, copies: int) -> Arrays:
 
 
 def _tensor_sizes(run: Callable[[Arrays], object], arrays: Arrays) -> list[int]:
+    """Return the number of values in each input, and in each tensor that a pass creates, in order."""
     torch = import_torch()
     sizes = [array.size for array in arrays]
 
@@ -133,6 +137,7 @@ def _stored_values(tensor: Any) -> int:
 def _attention_scores(function: str, args: Sequence[Any], kwargs: dict[str, Any]) -> int:
     """Return the number of scores that an attention function computes without returning them, or else 0."""
     if function == "multi_head_attention_forward":
+        # The query and the key are [length, batch, size] here, and [..., length, size] in the next case.
         query, key, _, _, heads, *_ = args
         return int(query.shape[:-1].numel() * len(key) * heads)
     if function == "scaled_dot_product_attention":

@@ -77,7 +77,12 @@ class RunOptions(NamedTuple):
 
 
 class _Trace(NamedTuple):
-    """The tensors of a training pass. `leaves` are the embeddings, and `loss` is the module's own, once computed."""
+    """The tensors of a training pass.
+
+    leaves: The input tensors that come from embedding rows, and so need gradients.
+    extras: The module's second result, or None.
+    loss: The module's own loss, once loss_gradients() has computed it.
+    """
 
     leaves: list[Any]
     logits: Any
@@ -91,6 +96,7 @@ class _Method:
 
     run: Takes the input tensors and the keyword `is_synthetic`.
     chunk_size: The examples of one pass, once that is measured.
+    runtime: ONNX Runtime, once the graph has been loaded in the background.
     """
 
     spec: ModuleSpec
@@ -109,6 +115,7 @@ class ModuleModel:
         self._torch = import_torch()
         self._set_thread_count(1)
 
+        # The second spec is for requests whose candidates share a context. It is None without encode_context().
         self._spec, self._shared_spec = validate_spec(spec)
         self._module = self._spec.create_module()
         self._weights = ModuleWeights(self._module)
@@ -203,6 +210,7 @@ class ModuleModel:
         )
         targets = Targets(labels.reshape(shape), weights.reshape(shape), slates, items)
 
+        # The seed differs from that of the forward pass, so that the loss draws other random numbers.
         with (
             seeded_rng(self._batch_seed(inputs) + 1, self._device),
             self._torch.enable_grad(),
@@ -219,7 +227,8 @@ class ModuleModel:
     def backward(self, dlogits: F32) -> Gradients:
         inputs, (leaves, logits, _, loss) = self._pending.take()
 
-        # A scalar needs no output gradients, whose check would make PyTorch import SymPy.
+        # The gradient of logits @ dlogits by the logits is dlogits, so differentiating this scalar backpropagates them.
+        # Passing dlogits as output gradients instead would make PyTorch import SymPy to check them.
         with self._torch.enable_grad():
             objective = logits.reshape(-1) @ self._to_tensor(dlogits.reshape(-1))
             if loss is not None:  # auxiliary terms do not pass through the logits
@@ -236,9 +245,8 @@ class ModuleModel:
         sampled_gradients = gradients[batch_leaves:]
         if self._sampled_arrays and inputs.items and sampled_gradients:
             sampled = inputs.items.inputs(inputs)
-            for table, grads in self._sampled_arrays.row_gradients(
-                sampled, sampled_gradients
-            ).items():
+            sampled_rows = self._sampled_arrays.row_gradients(sampled, sampled_gradients)
+            for table, grads in sampled_rows.items():
                 rows[table] += grads
 
         for gradient in dense.values():
@@ -246,7 +254,8 @@ class ModuleModel:
         for grads in rows.values():
             grads *= np.float32(len(dlogits))
 
-        # A buffer that the forward pass has changed replaces the stored one.
+        # A buffer that the forward pass has changed replaces the stored one. Its variable is a running mean, and a push
+        # to it is a count followed by the values.
         for name in self._buffers:
             now = _to_numpy(self._module.get_buffer(name))
             if not np.array_equal(now, self.variables.buffer_value(name, inputs.dense)):
@@ -278,9 +287,8 @@ class ModuleModel:
     def to_onnx(self, given: GraphInputs) -> Value:
         spec = self._spec
         dims = self._spec.shapes.dims
-        # A module may have no IDs apart from its histories.
-        # So the lists start with an empty matrix [n, 0] and a column of zeros [n, 1]. Column 0 of a row is its linear
-        # weight.
+        # Build the module's flat list of inputs. A row is [linear weight | embedding]. A module may have no IDs apart
+        # from its histories, so `flat` starts with an empty matrix [n, 0], and `linear` with a column of zeros [n, 1].
         flat = [given.numbers.columns(0, 0)]
         linear = [given.numbers.apply("Pad", [0, 1, 0, 0]).columns(0, 1)]
         for name in spec.shapes.ids:
@@ -305,7 +313,7 @@ class ModuleModel:
         useful_threads = max(batch.size * self._weights.size // _WORK_OF_A_THREAD, 1)
         self._set_thread_count(self._options.threads or min(useful_threads, self._cpu_count))
 
-        # A single example has no variance.
+        # A single example has no variance, so a module that keeps its own statistics trains on it in eval() mode.
         self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
         if self._device.type != "cpu" and not self._module.training:
             for layer in self._recurrent:  # cuDNN has no backward pass for them in eval() mode
@@ -314,7 +322,7 @@ class ModuleModel:
         [arrays] = self._arrays.chunks(inputs, max(batch.size, 1))
         tensors = [*map(self._to_tensor, arrays)]
         leaves = self._spec.enable_gradients(tensors)
-        # The context slows every operation down, and a module without buffers does not need it.
+        # This context manager slows every operation down, and a module without buffers does not need it.
         norms = streaming_batch_norm(batch.size) if self._buffers else nullcontext()
         with (
             seeded_rng(self._batch_seed(inputs), self._device),
@@ -339,8 +347,9 @@ class ModuleModel:
         sampled = items.inputs(inputs)
         # ModuleSpec.outputs() runs a single example twice.
         rows = np.arange(max(inputs.batch.size, 2)) % inputs.batch.size
+        # An item's number is the index of its embedding row. Only histories with the item's table and slot hold items.
         histories = {
-            field.name: self._to_tensor(history_rows(inputs, field, -1)[rows])
+            field.name: self._to_tensor(history_rows(inputs, field, padding=-1)[rows])
             for field in self._spec.history_fields
             if (field.table, field.slot) == (item.table, item.slot)
         }
@@ -385,6 +394,7 @@ class ModuleModel:
         return _Method(spec, partial(spec.logits, self._module))
 
     def _predict(self, inputs: Inputs | Candidates, state: Arrays, method: _Method) -> F32:
+        """Predict in chunks, through the checked ONNX runtime if the method has one, and otherwise in PyTorch."""
         if method.runtime is None and self._options.served_by == "onnx":
             method.runtime = get_runtime(method.spec)
         chunks = self._arrays.chunks(inputs, self._chunk_size(method, state), method.spec.context)
@@ -436,9 +446,9 @@ class ModuleModel:
         if any(layer.training != training for layer in (self._module, *self._recurrent)):
             with self._weights.guard():
                 self._module.train(training)
-        count = len(self._weights.initial)
-        self._weights.load(state[:count])
-        for name, values in zip(self._buffers, state[count:], strict=True):
+        parameter_count = len(self._weights.initial)
+        self._weights.load(state[:parameter_count])
+        for name, values in zip(self._buffers, state[parameter_count:], strict=True):
             self._module.get_buffer(name).detach().copy_(self._to_tensor(values))
 
     def _to_tensor(self, array: Any) -> Any:

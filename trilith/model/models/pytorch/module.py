@@ -98,8 +98,13 @@ def _interceptor_class() -> Any:
 class ModuleSpec:
     """The settings needed to create the same PyTorch module in any process.
 
-    Tensors are passed as a flat list: the concatenated embeddings, linear, dense inputs, then each history's
-    embeddings and lengths, and last the weights of sequences. The fields with defaults come from model.models.pytorch.checks.
+    A *history* is a field with a maximum length, which includes sequences. The other fields are *IDs*. The tensors of
+    n examples are passed as a flat list, in this order:
+    - the IDs' concatenated embeddings [n, sum of sizes], the sum of their linear weights [n], and the dense inputs;
+    - for each history, its padded embeddings [n, longest, size] and its lengths [n];
+    - for each weighted history, its padded weights [n, longest].
+
+    The startup checks (model.models.pytorch.checks) set the fields from `never_empty` to `sharing`.
 
     path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
     never_empty: The histories that get one all-zero entry when they are empty.
@@ -214,13 +219,15 @@ class ModuleSpec:
         return module
 
     def inputs(self, tensors: Sequence[Any], *, is_synthetic: bool = True) -> ModuleInputs:
+        """Turn a flat list of tensors into the argument of the module's forward()."""
         flat, linear, dense, *lists = tensors
         spans = self.layout.dense_slices
         shapes = self.shapes
 
-        end = 2 * len(shapes.histories)
-        histories = dict(zip(shapes.histories, lists[:end:2], strict=True))
-        lengths = dict(zip(shapes.histories, lists[1:end:2], strict=True))
+        # The embeddings and lengths of the histories alternate, and the weights follow them.
+        first_weights = 2 * len(shapes.histories)
+        histories = dict(zip(shapes.histories, lists[:first_weights:2], strict=True))
+        lengths = dict(zip(shapes.histories, lists[1:first_weights:2], strict=True))
 
         ids = None
         if not self.has_mixed_dims:
@@ -242,7 +249,7 @@ class ModuleSpec:
         x.flat = flat
         x.shapes = shapes
         x.is_synthetic = is_synthetic
-        x.weights = dict(zip(self.weighted, lists[end:], strict=True))
+        x.weights = dict(zip(self.weighted, lists[first_weights:], strict=True))
         return x
 
     def enable_gradients(self, tensors: Sequence[Any]) -> list[Any]:
@@ -255,8 +262,9 @@ class ModuleSpec:
         self, module: Any, tensors: Sequence[Any], *, is_synthetic: bool = True
     ) -> tuple[Any, Any]:
         """Run the module without checks, and return its logits and any extra output for its loss."""
-        contexts = []
+        contexts = []  # the second argument of forward(), if it takes one
         if encodes_context(module):
+            # With sharing, all examples have the same context, so only the first is encoded.
             rows = [tensor[:1] for tensor in tensors] if self.sharing else tensors
             x = ContextInputs(self.inputs(rows, is_synthetic=is_synthetic))
             contexts = [module.encode_context(x)]
@@ -293,6 +301,7 @@ class ModuleSpec:
 
         n = len(tensors[0])
         shape = [*logits.shape] if torch.is_tensor(logits) else type(logits).__name__
+        # A single label may have the shape [n] or [n, 1].
         wanted = [n] if self.labels == 1 else [n, self.labels]
         if shape not in (wanted, [n, self.labels]):
             raise self.make_error(
@@ -329,6 +338,7 @@ class ModuleSpec:
             if name in self.weighted:
                 weights.append(rng.random((n, longest), np.float32) * mask[..., 0])
 
+        # A shared input keeps only the last example, because the first may have empty histories.
         with_sharing = zip(arrays + weights, self.shared_inputs, strict=True)
         return [array[-1:] if is_shared else array for array, is_shared in with_sharing]
 
@@ -391,6 +401,7 @@ def encodes_context(module: Any) -> bool:
     parameters = [*inspect.signature(uncompiled(module).forward).parameters.values()]
     if len(parameters) < 2:
         return False
+    # A second parameter with a default takes the context only if it is named `context`.
     second = parameters[1]
     is_positional = second.kind <= second.POSITIONAL_OR_KEYWORD
     return is_positional and (second.name == "context" or second.default is second.empty)

@@ -10,9 +10,10 @@ from trilith.model.models.pytorch.module import ModuleSpec, import_torch, seeded
 
 # The batch has four slates, each with one positive example.
 _SLATES, _POSITIONS = np.divmod(np.arange(20), 5)
+# This is the calibrated logit of that batch, which has one positive for every four negatives.
 _LOG_ODDS = np.log(1 / 4)
-# A calibrated loss pulls logits back from this distance, with at least this share of its gradient. The log loss
-# alone has a share of 0.1, so it must supply about a tenth of a mixed loss's gradient.
+# If all logits are shifted by _SHIFT, a calibrated loss pulls them back with at least _LEAST_SHARE of the size of its
+# gradient. The log loss alone has a share of 0.1, so it must supply about a tenth of a mixed loss's gradient.
 _SHIFT = 0.2
 _LEAST_SHARE = 0.01
 _CERTAIN_LOGIT = 10.0
@@ -33,7 +34,10 @@ def find_objective(
         extras = spec.outputs(module, [*map(torch.tensor, spec.synthetic_inputs(len(_SLATES)))])[1]
 
     def evaluate(values: Any, logit: float = _LOG_ODDS) -> tuple[float, Any]:
-        """Return the loss and its gradient by this label's logits, if they all equal `logit`."""
+        """Return the loss and its gradient by this label's logits, if they all equal `logit`.
+
+        values: This label for each example, or one value for all.
+        """
         # Earlier labels are surely 1 and later ones 0, so that a funnel's loss reduces to this label's.
         labels = np.tile(np.arange(spec.labels) < label, (len(_SLATES), 1)).astype(np.float32)
         logits = torch.tensor(_CERTAIN_LOGIT * (2 * labels - 1))

@@ -88,7 +88,8 @@ class PyTorchModel(ModelOptions):
         from trilith.model.models.pytorch.loss import loss_arguments, warn_once
         from trilith.model.models.pytorch.module import import_class
 
-        # `stored` is the stored model's setting, which it keeps by default, or None for a new model.
+        # An explicit setting wins. Otherwise a stored model keeps its setting, `stored`. For a new model, that is None,
+        # and the logits are raw if the class has its own loss.
         if self.raw_logits is not None:
             return self.raw_logits
         if stored:
@@ -96,10 +97,11 @@ class PyTorchModel(ModelOptions):
 
         with suppress(Exception):  # building the model reports why the class cannot be imported
             has_loss = loss_arguments(import_class(self.module, folder)) is not None
-            if has_loss and stored is not None:
+            is_new_model = stored is None
+            if has_loss and not is_new_model:
                 advice = "Set model.raw_logits: false to confirm this, or rename the method"
                 warn_once(f"{self.module} now trains the stored model with its loss(). {advice}")
-            return has_loss and stored is None
+            return has_loss and is_new_model
         return False
 
     def identity_settings(self) -> dict[str, Any]:
@@ -120,6 +122,7 @@ class PyTorchModel(ModelOptions):
         spec = self.module_spec(layout, heads).with_code_digest()
         options = RunOptions(self.device, self.threads, self.served_by)
         model = ModuleModel(spec, options, has_heads=bool(heads))
+        # has_raw_logits() inspects only a class, so it misses the loss of a module that a function creates.
         is_undecided = model.has_own_loss and self.raw_logits is None
         if is_undecided and not self.has_raw_logits(Path(self.folder), stored=None):
             warn_once(

@@ -37,7 +37,12 @@ _modules: dict[ModuleSpec, _ServedModule] = {}
 
 
 class _ServedModule:
-    """The state of one graph in a process. `runtime` is None until the graph is loaded."""
+    """The state of one graph in a process. `runtime` is None until the graph is loaded.
+
+    Only load() changes `runtime` and `_is_settled`, under `_loading`. Request threads read `runtime` without the lock,
+    which is safe because it is assigned only once, to a complete object. The module is *settled* once it has a runtime
+    or a reason that it has no graph. After an error, it stays unsettled, so that a later load() tries again.
+    """
 
     def __init__(self, spec: ModuleSpec) -> None:
         self.runtime: CheckedRuntime | None = None
@@ -74,6 +79,7 @@ class _ServedModule:
         )
 
     def _export(self) -> bytes | str:
+        """Return the graph or the reason that the module has none. Processes that share `_file` export only once."""
         if self._file is None:  # such a system serves from one process
             return export_in_subprocess(self._spec, self._key)
         result: bytes | str
