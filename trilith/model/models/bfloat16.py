@@ -1,4 +1,10 @@
-"""Matrix products in bfloat16 for training, and the choice of the CPUs that use them (docs/design/models.md#bfloat16)."""
+"""Matrix products in bfloat16 for training, and the choice of the CPUs that use them (docs/design/models.md#bfloat16).
+
+The kernels pack their operands into scratch buffers, with two bfloat16 values of the summed axis in each word. A *panel*
+holds COLUMNS columns of a packed matrix, as [depth, COLUMNS] words. A matrix with m columns needs ceil(m / COLUMNS)
+panels, which is less than depth * (m + COLUMNS) words. The kernels need every side of a product to be at least
+COLUMNS long.
+"""
 
 from __future__ import annotations
 
@@ -55,9 +61,12 @@ class Bfloat16Products(LayerProducts):
             return super().weight_gradient(x, dout)
 
         out = np.empty((k, m), np.float32)
-        # The kernels pack two bfloat16 values into each word, which halves the depth of their buffers.
+        # The kernel packs BLOCK examples of x and of dout at a time. A panel has a line for each pair of examples, and
+        # one spare line. The third buffer holds partial sums, and has the size of `out`.
         depth = BLOCK // 2 + 1
-        scratch = self._buffers(depth * (k + COLUMNS), depth * (m + COLUMNS), out.size)
+        x_panels_size = depth * (k + COLUMNS)
+        dout_panels_size = depth * (m + COLUMNS)
+        scratch = self._buffers(x_panels_size, dout_panels_size, out.size)
         sum_outer_products(
             _to_flat_kernel_array(x),
             _to_flat_kernel_array(dout),
@@ -72,10 +81,12 @@ class Bfloat16Products(LayerProducts):
         """Write x @ weight, or x @ weight.T, to the first columns of `out`."""
         n, k = x.shape
         m = weight.shape[0] if transposes else weight.shape[1]
-        fits = weight.size == k * m and len(out) == n and out.shape[1] >= m
-        if not (fits and out.flags.carray):
+        # The kernel checks no bounds, and writes to `out` as a flat array.
+        shapes_match = weight.size == k * m and len(out) == n and out.shape[1] >= m
+        if not (shapes_match and out.flags.carray):
             raise ValueError(f"cannot multiply {x.shape} and {weight.shape} into {out.shape}")
 
+        # `left` holds ROWS packed rows of x at a time, and `panels` holds all packed weights.
         depth = (k + 1) // 2
         left, panels = self._buffers(depth * ROWS, depth * (m + COLUMNS))
         flat = out.reshape(-1)
@@ -95,6 +106,7 @@ class Bfloat16Products(LayerProducts):
 
 
 def _is_small_matmul(n: int, k: int, m: int) -> bool:
+    """Return whether [n, k] @ [k, m] has a side that is too short for the kernels, or too little work to gain."""
     return min(n, k, m) < COLUMNS or n * k * m < _LEAST_WORK
 
 
@@ -139,6 +151,7 @@ def _passes_self_test() -> bool:
     n = BLOCK + 3
     k = 77
     m = 69
+    assert not _is_small_matmul(n, k, m), "the self-test must reach the kernels"  # noqa: S101
     x, weight, dout = (
         rng.integers(-9, 10, shape).astype(np.float32) for shape in ((n, k), (k, m), (n, m))
     )

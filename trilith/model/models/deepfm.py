@@ -63,7 +63,7 @@ class DeepFm:
         self.leading_zeros = 1
         self._embedding = PairEmbedding(layout, dim)
         self._scratch = Scratch()
-        self._product = SharedProduct(layout, dim, 1, self._scratch)
+        self._product = SharedProduct(layout, dim, lead=1, scratch=self._scratch)
         self._mlp = Mlp("mlp", layout.input_widths(dim), hidden, self._scratch, self._product)
         self._pending: SavedForward[_Activations] = SavedForward()
         self._packed = self._mlp.to_packed(_OUT)
@@ -120,15 +120,16 @@ class DeepFm:
         return logits
 
     def _weight_rows_for_order(self, order: I64) -> I64:
-        key = order.tobytes()
-        rows = self._input_mappings.get(key)
+        """Return the first layer's weight row for each input, if the fields come in this order. Results are cached."""
+        cache_key = order.tobytes()
+        rows = self._input_mappings.get(cache_key)
         if rows is None:
             if len(self._input_mappings) >= _MOST_ORDERS:
                 self._input_mappings.clear()
             # Field f has the weight rows f * dim to (f + 1) * dim - 1, and the rows of the numbers follow all fields.
             vectors = (order[:, None] * self._dim + np.arange(self._dim)).reshape(-1)
             numbers = len(vectors) + np.arange(self._layout.dense_width)
-            rows = self._input_mappings[key] = self._packed.weight_rows(
+            rows = self._input_mappings[cache_key] = self._packed.weight_rows(
                 np.concatenate([vectors, numbers])
             )
         return rows
@@ -146,7 +147,7 @@ class DeepFm:
         grads[LINEAR] = linear_gradient(dlogits, inputs.batch.dense)
         examples = inputs.batch.size
         rows = self._embedding.backward_pairs(
-            inputs, dlogits, sums, x, dx, columns, max(examples, 1)
+            inputs, dlogits, sums, x, dx, columns, scale=max(examples, 1)
         )
         self._product.add_embedding_gradients(rows, examples)
         return Gradients(rows, grads)

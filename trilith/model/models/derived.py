@@ -95,6 +95,8 @@ class DerivedModel:
             *layout.table_dims,
             *((derived_tables[table], dim) for table, dim in layout.table_dims),
         )
+
+        # The inner model sees each attention field, and each projected vector, as a single-ID field of a derived table.
         fields = [
             FidField(f.name, 0, derived_tables.get(f.table, _TABLE)) if f.uses_attention else f
             for f in layout.fields
@@ -142,9 +144,10 @@ class DerivedModel:
         return self._backpropagate_derived(inputs, self.inner.backward(dlogits))
 
     def to_onnx(self, given: GraphInputs) -> Value:
-        lead = np.array([0, self.leading_zeros, 0, 0])
+        # ONNX's Pad takes (rows before, columns before, rows after, columns after). It adds the linear weights of zero.
+        pads = np.array([0, self.leading_zeros, 0, 0])
         rows = {
-            derivation.name: derivation.to_onnx(given).apply("Pad", lead)
+            derivation.name: derivation.to_onnx(given).apply("Pad", pads)
             for derivation in self._derivations
         }
         return given._replace(rows={**given.rows, **rows}).apply_model(self.inner)
@@ -161,6 +164,7 @@ class DerivedModel:
             for index, derivation in enumerate(derivations):
                 derivation.forward(inputs, rows[index])
                 inverse[derivation.name] = indexes[index * n : (index + 1) * n]
+            # Each row occurs once, and its index serves as its feature ID.
             counts = np.ones(len(indexes), np.uint32)
             lookups[table] = Lookup(indexes.view(np.uint64), counts, inverse, indexes)
             tables[table] = rows.reshape(-1, self._widths[table])
@@ -182,7 +186,9 @@ class DerivedModel:
 class DerivedLayers(DerivedModel):
     """Adds attention-pooled and projected embeddings to a factorization machine that trains per example.
 
-    The per-example kernel only handles IDs, so interactions with these embeddings are trained per batch.
+    The per-example kernel only handles IDs, so interactions with these embeddings are trained per batch. They are added
+    to LayeredOutputs.layers, the part of the logit that trains per batch. A *plain* field is one that is not derived.
+    A row is [linear weight | embedding], and all tables have the same size, so `_TABLE` has all derived fields.
     """
 
     def __init__(self, layout: FeatureLayout, build: Callable[[FeatureLayout], Model]) -> None:
@@ -210,6 +216,7 @@ class DerivedLayers(DerivedModel):
         plain_sum = np.einsum("nfd->nd", plain.reshape(n, -1, self._dim))
 
         # Multiply each derived vector with all other fields. A pair of two derived ones occurs twice, hence the half.
+        # `vectors` and `other_derived` are [derived fields, n, dim], and the sums are [n, dim].
         vectors = inputs.rows[_TABLE].reshape(-1, n, self.row_width)[:, :, 1:]
         derived_sum = vectors.sum(axis=0)
         other_derived = derived_sum - vectors

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
 
 _NO_SUMS = np.empty(0, np.float32)
+# The `columns` of a single field whose embedding begins at offset 0.
 _FIRST = np.zeros(1, np.int64)
 
 
@@ -30,7 +31,7 @@ class FieldGroup(NamedTuple):
 class _ScaledCopies(NamedTuple):
     """The entries of a weighted list. Kernels know no weights, so each entry gets a scaled copy of its row."""
 
-    rows: I64
+    rows: I64  # the table row of each entry
     factors: F32  # [entries, 1]
 
 
@@ -67,8 +68,10 @@ class Embedding:
         dims = np.array([layout.dim_of(field.table, dim) for field in layout.fields], np.int64)
         # The number of output columns that forward() fills.
         self.width = int(dims.sum())
-        self._columns = dims.cumsum() - dims
-        self._fields_by_dim = {dim: np.flatnonzero(dims == dim) for dim in sorted({*dims.tolist()})}
+        self._columns = dims.cumsum() - dims  # where each field begins in the output
+        self._fields_by_dim = {
+            size: np.flatnonzero(dims == size) for size in sorted({*dims.tolist()})
+        }
 
         self._single_fields = group_fields(layout, pooled=False)
         self._pooled_fields = group_fields(layout, pooled=True)
@@ -98,7 +101,10 @@ class Embedding:
             gather(flat, width, self._lead, places[fields].ravel(), columns, linear, x.reshape(-1))
 
     def _gather_lists(self, inputs: Inputs, columns: I64, linear: F32, sums: F32, x: F32) -> None:
-        """Pool all multi-valued fields into `x`, with one kernel call per table. The arrays are flat."""
+        """Pool all multi-valued fields into `x`, with one kernel call per table. The arrays are flat.
+
+        sums: Empty, or float32[n, dim] to also accumulate the pairwise terms of a factorization machine.
+        """
         for table, (names, fields, poolings) in self._pooled_fields.items():
             lists, copies = self._list_indices(inputs, table, names)
             rows = as_kernel_input(inputs.rows[table]).reshape(-1)
@@ -121,15 +127,20 @@ class Embedding:
     def _list_indices(
         self, inputs: Inputs, table: str, names: tuple[str, ...]
     ) -> tuple[tuple[U64, I64, I64, I64], list[_ScaledCopies]]:
-        """Return the row indices of a table's lists, and the rows and factors of each weighted list."""
+        """Return the row indices of a table's lists, and the rows and factors of each weighted list.
+
+        The indices are the four arrays of PackedColumns. Those of weighted lists refer to scaled copies, which the
+        caller appends to the table's rows in order. If a table has 5 rows, a weighted list of the rows [2, 0, 2] gets
+        the indices [5, 6, 7].
+        """
         lists = inputs.lookups[table].packed_inverse(inputs.batch, names)
         copies = []
-        if self._weighted:  # their indices refer to scaled copies, which follow the table's rows
+        if self._weighted:
             lists = lists.with_fids(lists.fids.copy())
             end = len(inputs.rows[table])
             for field in self._weighted:
                 if field.table == table:
-                    indices = lists[field.name].fids
+                    indices = lists[field.name].fids  # a view, which is overwritten below
                     factors = field.id_factors(inputs.batch.columns[field.name])
                     copies.append(_ScaledCopies(indices.astype(np.int64), factors[:, None]))
                     indices[:] = np.arange(end, end + len(indices))
@@ -182,9 +193,9 @@ class Embedding:
             extended = grads[table]
             end, width = grads[table].shape
             if copies:
-                extended = np.pad(
-                    extended, ((0, sum(len(originals) for originals, _ in copies)), (0, 0))
-                )
+                # Append a row of zeros for each scaled copy. The result stays a view of the table's own rows.
+                copied_rows = sum(len(originals) for originals, _ in copies)
+                extended = np.pad(extended, ((0, copied_rows), (0, 0)))
                 grads[table] = extended[:end]
 
             lead = self._lead
@@ -195,7 +206,8 @@ class Embedding:
             for originals, factors in copies:
                 scaled = (extended[end : end + len(originals)] * factors).reshape(-1)
                 end += len(originals)
-                # Without a linear weight, scatter() reads only the length of its first argument.
+                # Each copy counts as an example with one field, whose whole row is its embedding (lead 0).
+                # scatter() then reads only the length of its first argument.
                 scatter(factors.ravel(), scaled, np.float32(1), _FIRST, originals, width, 0, out)
 
 

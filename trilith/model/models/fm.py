@@ -34,6 +34,7 @@ class FactorisationMachine:
 
     def __init__(self, layout: FeatureLayout, dim: int) -> None:
         self._layout = layout
+        # Whether training, too, computes the linear term in float64, as inference always does.
         self._is_precise = bool(layout.standardised)
         self._dim = dim
         self.row_width = 1 + dim
@@ -71,7 +72,7 @@ class FactorisationMachine:
     def backward(self, dlogits: F32) -> Gradients:
         inputs, (x, sums) = self._pending.take()
         dx = self._scratch.matrix("dx", *x.shape)
-        dx[:] = 0
+        dx[:] = 0  # no layers read x, so it gets only the pairwise gradient from backward_pairs()
         rows = self._embedding.backward_pairs(inputs, dlogits, sums, x, dx, self._columns)
         return Gradients(rows, {LINEAR: linear_gradient(dlogits, inputs.batch.dense)})
 

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
     from trilith.model.products import LayerProducts
     from trilith.ps.dense.spec import Parts
 
-# Skipping inactive units beats BLAS up to this share of active ones, if a batch pays for transposing the weights.
+# Skipping inactive units beats BLAS up to this share of active ones. A batch needs _LEAST_EXAMPLES to repay transposing
+# the weights. The share is estimated from about _SAMPLED_EXAMPLES of them.
 _MOST_ACTIVE = 0.25
 _LEAST_EXAMPLES = 256
 _SAMPLED_EXAMPLES = 16
@@ -61,10 +62,15 @@ class MatrixProduct:
 
 
 def _sparse_backward(x: F32, weight: F32, dout: F32, dx: F32) -> F32:
+    """Do the work of Product.backward() with a kernel that skips the zeros of `dout`."""
+    # The kernel takes the weights, and returns their gradient, with one row per unit.
     units = weight.shape[1]
     by_unit, dweight = aligned_empty(2 * weight.size).reshape(2, units, -1)
     by_unit[:] = weight.T
     dweight[:] = 0
+
+    # The kernel lists the nonzero gradients of up to BLOCK examples for each unit, and those of one example for all
+    # units. Its scratch is the length of each unit's list, and the scales and lines of all entries.
     size = units * (BLOCK + 1)
     scratch = np.zeros(units, np.int64), np.empty(size, np.float32), np.empty(size, np.int64)
     sparse_backward(x.ravel(), by_unit.ravel(), dout.ravel(), dx.ravel(), dweight.ravel(), *scratch)

@@ -61,6 +61,7 @@ class MultiHeadDeepFm:
         self._dim = dim
         self.row_width = len(heads) + dim
         self.leading_zeros = len(heads)
+        # Embedding supports only one linear weight, so it treats a whole row as the embedding. forward() splits it.
         self._embedding = Embedding(layout, self.row_width, lead=False)
         self._scratch = Scratch()
 
@@ -151,6 +152,7 @@ class MultiHeadDeepFm:
         dx = np.zeros_like(x)
         dpairs = np.zeros_like(pairs)
         dbottoms = [np.zeros_like(bottom) for bottom in bottoms]
+        # Backpropagate through each head, into its own variables and into the shared dpairs, dbottoms and dx.
         for number, head in enumerate(self._heads):
             errors = np.ascontiguousarray(means[:, number])
             if not errors.any():
@@ -163,6 +165,7 @@ class MultiHeadDeepFm:
             grads[f"{head}.pairs"] = errors @ pairs
             dpairs += errors[:, None] * (np.float32(1) + inputs.dense[f"{head}.pairs"])
 
+            # A share is an expert's weight in each example's mixture.
             shares = gates[number].T if self._has_gates else [np.ones(n, np.float32)]
             dout = np.zeros_like(out)
             for share, bottom, dbottom in zip(shares, bottoms, dbottoms, strict=True):
@@ -182,6 +185,7 @@ class MultiHeadDeepFm:
         for mlp, dbottom in zip(self._mlps, dbottoms, strict=True):
             dx += mlp.backward(dbottom, inputs, grads)
 
+        # Assemble the gradient of each field's row, which is [a weight per head | v].
         drows = self._scratch.matrix("drows", n, self._embedding.width)
         field_grads = drows.reshape(n, fields, self.row_width)
         field_grads[:, :, :heads] = means[:, None, :]

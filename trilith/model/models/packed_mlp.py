@@ -70,6 +70,7 @@ class PackedMlp:
             lines,
             self._widths,
             self._packed,
+            # The kernel's scratch: the first layer's sums of the shared inputs, and the outputs of two layers.
             self._scratch.matrix("base", 1, self._widest).reshape(-1),
             self._scratch.matrix("h", 2 * min(len(x), AT_ONCE), self._widest).reshape(-1),
             logits,
@@ -96,9 +97,9 @@ class PackedMlp:
         weights = variables[:-1:2]
         biases = variables[1::2]
         for (depth, width), weight, bias in zip(shapes, weights, biases, strict=True):
-            panels = packed[offset : offset + depth * width].reshape(-1, depth, PANEL)[
-                :, : len(weight)
-            ]
+            # `depth` and `width` include the padding, which stays zero.
+            padded_panels = packed[offset : offset + depth * width].reshape(-1, depth, PANEL)
+            panels = padded_panels[:, : len(weight)]
             full_panels, rest = divmod(weight.shape[1], PANEL)
             full = weight[:, : full_panels * PANEL].reshape(len(weight), full_panels, PANEL)
             panels[:full_panels] = full.swapaxes(0, 1)

@@ -169,6 +169,7 @@ class RecommenderModel(CandidatesSection, ModelOptions):
             _, salt = attribute_owner_and_salt(feature)
             return ItemAttribute(feature.name, int(salt), has_many, spans.get(feature.name))
 
+        # The items' categorical and vector features are `attributes`, and their other features are `numbers`.
         attributes = []
         numbers = []
         for feature in layout.attributes:
@@ -194,6 +195,7 @@ class RecommenderModel(CandidatesSection, ModelOptions):
 
         # Only a feed has the remaining fields.
         contexts = [f for f in layout.contexts if f.name not in (self.user, self.item, self.guest)]
+        # A context with one ID is given by its name. Lists, vectors and numbers need a description.
         singles = tuple(f.name for f in contexts if f.name in slots and not f.has_many)
         lists = tuple(
             describe(f, has_many=f.is_vector or f.has_many)

@@ -60,16 +60,20 @@ class SharedProduct:
         self._width = len(layout.fields) * dim + layout.dense_width
         self._field_offsets = np.arange(len(layout.fields), dtype=np.int64) * dim
 
-        # The single-valued fields of each table.
+        # For each table, the index in the layout of each single-valued field, by name.
         self._single_fields: dict[str, dict[str, int]] = {}
         for f, field in enumerate(layout.fields):
             if field.pooling is None:
                 self._single_fields.setdefault(field.table, {})[field.name] = f
+
+        # assign_columns() sets these for each batch: the fields that are left out of x, the share of each such field
+        # and example (flat [fields, n]), and the rows of the weight matrix that belong to the inputs in x.
         self._shared: list[_SharedField] = []
         self._share_indexes = np.empty(0, np.int64)
         self._unshared_inputs = np.empty(0, np.int64)
         # The weights of the inputs in x, from the last forward().
         self._unshared_weights: F32 = np.empty((0, 0), np.float32)
+        # The gradient of each shared field's `vectors`, from the last backward().
         self._shared_gradients: list[F32] = []
 
     @property
@@ -96,6 +100,7 @@ class SharedProduct:
                 fields.values(), row_indices, firsts, lasts, strict=True
             ):
                 distinct = last + 1 - first
+                # `cost` is 1 for float32. Cheaper products need more repeats before sharing pays.
                 if distinct * _EXAMPLES_PER_ROW > n * inputs.products.cost:
                     continue
 
@@ -140,15 +145,16 @@ class SharedProduct:
 
         Dense inputs get no gradient. For the low-cardinality fields, which are not in `x`, call add_embedding_gradients().
         """
-        vectors = x.shape[1] - self._dense_width
+        embedding_width = x.shape[1] - self._dense_width
         if not self._shared:
-            products.input_gradient(dout, weight[:vectors], dx)
+            products.input_gradient(dout, weight[:embedding_width], dx)
             return products.weight_gradient(x, dout)
 
-        products.input_gradient(dout, self._unshared_weights[:vectors], dx)
+        products.input_gradient(dout, self._unshared_weights[:embedding_width], dx)
         dweight = np.empty_like(weight)
         dweight[self._unshared_inputs] = products.weight_gradient(x, dout)
 
+        # The gradient of a share is the sum of `dout` over the examples that use it.
         sums = self._shared_products_buffer(weight)
         sum_field_vectors_gradient(
             dout.reshape(-1), self._share_indexes, weight.shape[1], sums.reshape(-1)

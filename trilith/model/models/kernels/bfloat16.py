@@ -3,6 +3,14 @@
 All arrays are flat and contiguous, whatever their documented shape. A word of the scratch arrays `left` and
 `panels` pairs two values that lie half of the summed axis apart, so that packing reads memory in order. A panel
 holds COLUMNS columns. No side of a product may be shorter: the last tile of a side overlaps the one before it.
+That is why a tile or panel that would begin at j begins at min(j, m - COLUMNS).
+
+pack_pairs(out, to, values, at, apart) writes LANES words to out[to:]. Word i pairs values[at + i] with the value
+`apart` later, or with zero if `apart` is 0.
+
+multiply_tile(native, left, row_step, depth_step, panel, depth, start, out, width, adds) sets a [ROWS, COLUMNS] tile:
+out[i, j] is the sum of left[i * row_step + d * depth_step] . panel[d, j] over d < depth, plus start[i, j] unless `adds`
+is 0. The rows of `start` and `out` are `width` apart.
 """
 
 from __future__ import annotations
@@ -93,7 +101,8 @@ def sum_outer_products(
     m = len(y) // n
     for begin in range(0, n, BLOCK):
         # Overlapping tiles would add twice in place, so the sums alternate between two arrays and end in `out`.
-        old, new = (out, spare) if (n - 1 - begin) // BLOCK % 2 else (spare, out)
+        later_blocks = (n - 1 - begin) // BLOCK
+        old, new = (out, spare) if later_blocks % 2 else (spare, out)
 
         rows = min(BLOCK, n - begin)
         depth = (rows + 1) // 2
@@ -105,7 +114,8 @@ def sum_outer_products(
         for first in range(0, k, ROWS):
             i = min(first, k - ROWS)
             panel = first // COLUMNS
-            x_columns = left[panel * pitch + i - min(panel * COLUMNS, k - COLUMNS) :]
+            first_column_of_panel = min(panel * COLUMNS, k - COLUMNS)
+            x_columns = left[panel * pitch + i - first_column_of_panel :]
             for j in range(0, m, COLUMNS):
                 tile_at = i * m + min(j, m - COLUMNS)
                 y_panel = panels[j // COLUMNS * pitch :]

@@ -148,6 +148,7 @@ def multiply_tile(
 
 def _round_to_bfloat16(builder: Any, words: Any) -> Any:
     """Round float32 values to bfloat16 in their high halves, with ties to even. A NaN stays one."""
+    # Adding 0x7FFF carries into the high half if the low half is above one half. `is_odd` makes a tie carry too.
     is_odd = builder.and_(builder.lshr(words, _WORDS(16)), _WORDS(1))
     nearest = builder.add(builder.add(words, _WORDS(0x7FFF)), is_odd)
     values = builder.bitcast(words, _FLOATS)
@@ -159,20 +160,23 @@ def pack_pairs(typingctx: Any, out: Any, to: Any, values: Any, at: Any, apart: A
     """Write LANES words to out[to:]. Each pairs values[at + i] with the value `apart` later, or with zero if that is 0."""
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        def vector_pointer(array: int, index: Any) -> Any:
-            pointer = address_of(context, builder, signature.args[array], args[array], index)
+        out, to, values, at, apart = args
+        out_type, _, values_type, _, _ = signature.args
+
+        def vector_pointer(array_type: Any, array: Any, index: Any) -> Any:
+            pointer = address_of(context, builder, array_type, array, index)
             return builder.bitcast(pointer, _WORDS.as_pointer())
 
-        # `args` is (out, to, values, at, apart).
         low, high = (
-            _round_to_bfloat16(builder, builder.load(vector_pointer(2, index), align=4))
-            for index in (args[3], builder.add(args[3], args[4]))
+            _round_to_bfloat16(
+                builder, builder.load(vector_pointer(values_type, values, index), align=4)
+            )
+            for index in (at, builder.add(at, apart))
         )
-        partner_mask = builder.select(
-            cgutils.is_true(builder, args[4]), _WORDS(_HIGH_HALF), _WORDS(0)
-        )
+        has_partner = cgutils.is_true(builder, apart)
+        partner_mask = builder.select(has_partner, _WORDS(_HIGH_HALF), _WORDS(0))
         words = builder.or_(builder.lshr(low, _WORDS(16)), builder.and_(high, partner_mask))
-        builder.store(words, vector_pointer(0, args[1]), align=4)
+        builder.store(words, vector_pointer(out_type, out, to), align=4)
         return context.get_dummy_value()
 
     return types.void(out, types.int64, values, types.int64, types.int64), codegen
