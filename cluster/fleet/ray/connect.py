@@ -23,13 +23,18 @@ if TYPE_CHECKING:
 CALL_TIMEOUT_S = 10.0
 LOCAL = "local"
 _AUTO = "auto"
-_CLIENT = "ray://"
+_CLIENT_SCHEME = "ray://"
 # Methods of Ray's head and client server that accept an empty request.
 _PING_GCS = "/ray.rpc.NodeInfoGcsService/CheckAlive"
 _PING_CLIENT = "/ray.rpc.RayletDriver/ClusterInfo"
-_NOT_RAY = {grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.INTERNAL}
+# A ping that fails with one of these statuses has reached another service than the expected one.
+_NOT_RAY_CODES = {
+    grpc.StatusCode.UNIMPLEMENTED,
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.INTERNAL,
+}
 # A reachable host accepts the TCP connection at once.
-_DIAL_S = 3.0
+_CONNECT_TIMEOUT_S = 3.0
 
 
 @contextmanager
@@ -68,7 +73,7 @@ def connect_to_cluster(
 
     try:
         with nullcontext() if show_logs else internals.suppress_ray_messages():
-            yield head.removeprefix(_CLIENT)
+            yield head.removeprefix(_CLIENT_SCHEME)
     except (GetTimeoutError, RpcError) as error:
         raise RunError(
             f"the head of the cluster at {head} stopped responding ({_first_line(error)}); restart it "
@@ -111,7 +116,7 @@ def _resolve_address(address: str) -> str:
             address, "only the command that started it can connect; stop that command with Ctrl-C"
         )
     if address != _AUTO:
-        host, _, port = address.removeprefix(_CLIENT).rpartition(":")
+        host, _, port = address.removeprefix(_CLIENT_SCHEME).rpartition(":")
         if not host or not port.isdigit():
             raise ClusterUnreachableError(
                 address,
@@ -135,11 +140,11 @@ def _resolve_address(address: str) -> str:
 
 def _probe_address(address: str, deadline_s: float) -> None:
     """Check that Ray's gRPC service is at the address. ray.init() would take a minute to fail."""
-    host, _, port = address.removeprefix(_CLIENT).rpartition(":")
+    host, _, port = address.removeprefix(_CLIENT_SCHEME).rpartition(":")
     for probed_host in _hosts_to_probe(address, host):
         try:
             with socket.create_connection(
-                (probed_host.strip("[]"), int(port)), min(_DIAL_S, deadline_s)
+                (probed_host.strip("[]"), int(port)), min(_CONNECT_TIMEOUT_S, deadline_s)
             ):
                 pass
         except (OSError, OverflowError) as error:
@@ -152,16 +157,18 @@ def _probe_address(address: str, deadline_s: float) -> None:
                 )
             raise ClusterUnreachableError(address, f"{_first_line(error)}; {advice}") from error
 
-    if not uses_tls():
+    if not uses_tls():  # the ping is unencrypted
         _ping_ray(address, f"{host}:{port}", deadline_s)
 
 
 def _ping_ray(address: str, target: str, deadline_s: float) -> None:
     """Raise ClusterUnreachableError unless Ray responds at `target`, the host:port of `address`."""
-    method = _PING_CLIENT if address.startswith(_CLIENT) else _PING_GCS
+    method = _PING_CLIENT if address.startswith(_CLIENT_SCHEME) else _PING_GCS
     with grpc.insecure_channel(target, options=[("grpc.enable_http_proxy", 0)]) as channel:
         try:
-            ping = channel.unary_unary(method, bytes, bytes)
+            ping = channel.unary_unary(
+                method, request_serializer=bytes, response_deserializer=bytes
+            )
             ping(b"", timeout=deadline_s, wait_for_ready=True)
         except grpc.RpcError as error:
             code = getattr(error, "code", lambda: None)()
@@ -170,7 +177,7 @@ def _ping_ray(address: str, target: str, deadline_s: float) -> None:
                     f"no response in {deadline_s:g} s; the service at that address is not Ray, or it is "
                     "stuck"
                 )
-            elif code in _NOT_RAY:
+            elif code in _NOT_RAY_CODES:
                 why = f"the service at that address is not {_describe_expected_service(address)}"
             else:
                 return  # it is Ray, and ray.init() will report any problem
@@ -179,14 +186,14 @@ def _ping_ray(address: str, target: str, deadline_s: float) -> None:
 
 def _hosts_to_probe(address: str, host: str) -> list[str]:
     """Return the hosts to probe: `host`, and the address that Ray uses in its place if `host` is loopback."""
-    if address.startswith(_CLIENT):
+    if address.startswith(_CLIENT_SCHEME):
         return [host]
     resolved = internals.resolved_host(host)
     return [host] if resolved == host else [host, resolved]
 
 
 def _describe_expected_service(address: str) -> str:
-    if address.startswith(_CLIENT):
+    if address.startswith(_CLIENT_SCHEME):
         return (
             "Ray's client server (port 10001 of the head); without ray://, use the head's port 6379"
         )

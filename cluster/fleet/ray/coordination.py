@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # The deadline of a heartbeat. The next heartbeat makes up for a missed one.
-_REPORT_S = 2.5
+_HEARTBEAT_DEADLINE_S = 2.5
 
 
 class ActorCoordination:
@@ -68,7 +68,9 @@ class ActorCoordination:
         if self._handle is None:
             self._handle = find_coordinator(self._job)
         try:
-            response = call_actor("the coordinator", self._handle, method, _REPORT_S, *report)
+            response = call_actor(
+                "the coordinator", self._handle, method, _HEARTBEAT_DEADLINE_S, *report
+            )
         except JobBusyError:  # it responds, but is starting or has been replaced
             self._record_response()
             raise
@@ -89,23 +91,24 @@ class ActorCoordination:
         return live_actors().get(coordinator_name(self._job))
 
     def _handle_heartbeat_timeout(self, error: ShardUnavailableError) -> None:
-        """After a heartbeat timeout, ping the coordinator, and kill it if the ping also times out."""
+        """Handle a failed heartbeat. If it timed out, ping the coordinator, and kill it if the ping also times out.
+
+        The error's cause is Ray's GetTimeoutError after a timeout, and something else if the process is gone.
+        """
         suspect = self._process
         self._process = None
         if suspect is None or not isinstance(error.__cause__, GetTimeoutError):
             return  # the process is gone, or its successor has not responded yet
 
-        # The heartbeat has already used _REPORT_S of this timeout. Kill only the process that was suspected, because
-        # another client may have had it restarted meanwhile.
-        longest_s = self._timeout.timeout_s(self._hang_s, self._clock.monotonic_s())
+        hang_timeout_s = self._timeout.timeout_s(self._hang_s, self._clock.monotonic_s())
+        remaining_s = hang_timeout_s - _HEARTBEAT_DEADLINE_S  # the heartbeat has used the rest
         try:
-            call_actor("the coordinator", self._handle, "pulse", longest_s - _REPORT_S)
+            call_actor("the coordinator", self._handle, "pulse", remaining_s)
         except ShardUnavailableError as ping_error:
             self._timeout.record_restart(self._clock.monotonic_s())
-            if (
-                isinstance(ping_error.__cause__, GetTimeoutError)
-                and self._current_process() == suspect
-            ):
+            has_timed_out = isinstance(ping_error.__cause__, GetTimeoutError)
+            # Kill only the suspected process, because another client may have had it restarted meanwhile.
+            if has_timed_out and self._current_process() == suspect:
                 logger.warning("the coordinator of %s is hung; restarting it", self._job)
                 kill_hung_actor(self._handle, coordinator_name(self._job))
         else:

@@ -1,4 +1,9 @@
-"""The coordinator's Ray actor, which starts and controls the job's processes and reports progress."""
+"""The coordinator's Ray actor, which starts and controls the job's processes and reports progress.
+
+A *run* is one launch of a job. `trilith serve --replace` makes the old run *hand over* to a new one: it stops, but its
+replicas keep serving. A *successor* is a coordinator process that Ray has restarted within one run. A *follower* is a
+CLI command that monitors the job by polling look().
+"""
 
 from __future__ import annotations
 
@@ -62,6 +67,7 @@ if TYPE_CHECKING:
     from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
     from trilith.worker.reporting.heartbeat_deltas import DesiredDelta, HeartbeatDelta
 
+    # The training progress, which is None during startup, and the workers' seconds per stage.
     _Progress = tuple[RunProgress | None, dict[str, float]]
 
 logger = logging.getLogger(__name__)
@@ -70,9 +76,11 @@ logger = logging.getLogger(__name__)
 _COMPILE_S = 240.0
 # Running processes respond within this time. A successor waits for the others in the background.
 _ADOPT_S = 3.0
-_NOTIFY_S = 1.0
+# How often to update the displayed step and renew the lease while the processes start.
+_STARTUP_POLL_S = 1.0
 # How often to refresh the shards' table statistics and the replicas' addresses.
 _POLL_S = 1.0
+# A successor's pause between attempts to start.
 _AGAIN_S = 2.0
 # How long to wait for Ray to list this actor as alive.
 _LISTED_S = 60.0
@@ -82,13 +90,17 @@ _END_S = 20.0
 # A thread that waits for the GIL wakes up this often, and a large job has a hundred such threads.
 _SWITCH_INTERVAL_S = 0.01
 # The limit on the messages that are kept for monitoring commands.
-_MOST_SAID = 10_000
+_MAX_MESSAGES = 10_000
 
 
 class CoordinatorActor:
     """The coordinator as a Ray actor. It needs many threads, since all heartbeats may arrive at once.
 
     If Ray restarts the actor, it recovers its state from the checkpoint store and the running processes.
+
+    Only the startup thread writes `_running`, `_step` and `_failure`, and other threads read them without a lock.
+    `_running` is set as soon as heartbeats can be handled, and is reset if that attempt to start fails. `_step` becomes
+    None last, once the whole job is up. `_result` is written once, under `_finish_lock`.
     """
 
     def __init__(
@@ -132,6 +144,7 @@ class CoordinatorActor:
         self._running: RunningJob | None = None
         # The current startup step for display, or None once the job has started.
         self._step: str | None = "starting"
+        # The error with which the start has failed for good.
         self._failure: Exception | None = None
         self._finish_lock = threading.Lock()
         self._result: JobResult | None = None
@@ -197,7 +210,9 @@ class CoordinatorActor:
         """
         self._followers.record(follower, ended=self._result is not None)
         running = self._running
-        messages = tuple(self._messages[seen if process == self._process else 0 :])
+        # A count of another process's messages does not apply to this one's.
+        first_unseen = seen if process == self._process else 0
+        messages = tuple(self._messages[first_unseen:])
         if running is None:
             failure = self._failure or self._fleet.restart_failure()
             return JobPoll(self._process, self._step, messages, failure=failure)
@@ -226,21 +241,24 @@ class CoordinatorActor:
         """Return the training progress and the workers' seconds per stage. Large jobs cache both."""
         job = running.coordinator.job
         now_s = self._clock.monotonic_s()
-        due_s, recent = self._recent
-        if ended or recent[0] is None or now_s >= due_s:
+        expires_s, (progress, stages) = self._recent
+        if ended or progress is None or now_s >= expires_s:
             progress = running.progress(ended=ended) if self._step is None else None
-            recent = progress, total_stage_seconds(job.members.worker_heartbeats().values())
-            self._recent = now_s + heartbeat_scan_interval_s(job.fleet.workers), recent
-        return recent
+            stages = total_stage_seconds(job.members.worker_heartbeats().values())
+            expires_s = now_s + heartbeat_scan_interval_s(job.fleet.workers)
+            self._recent = expires_s, (progress, stages)
+        return progress, stages
 
     def finish(self, follower: str, *, digest: bool = False, to_end: bool = False) -> JobResult:
         """Stop the job gracefully and return its result. Idempotent. See Coordinator.stop for `to_end`."""
         return self._finish(follower, digest=digest, hands_over=False, to_end=to_end)
 
     def hand_over(self) -> dict[str, Any] | None:
-        """Stop the job but leave its replicas serving. Return None if the replicas were already stopped.
+        """Stop the job but leave its replicas serving. The result has only built-in types, and is one of these:
 
-        Otherwise return the `examples` count and any save error as `unsaved`, or {} if the job never ran.
+        - {"examples": ..., "unsaved": ...}: The job has stopped. `unsaved` is the error of its last save, or None.
+        - {}: The job had failed to start, so there was nothing to stop.
+        - None: finish() came first, and has stopped the replicas too.
         """
         if self._running is None and self._failure is not None:
             self._is_handed_over = True
@@ -299,7 +317,7 @@ class CoordinatorActor:
         return self._running
 
     def _start_with_retries(self) -> None:
-        """Start the job. A restarted coordinator retries until it succeeds."""
+        """Start the job, or set `_failure`. A successor retries after errors that may be transient."""
         with suppress(RayError):  # the job must start even if the head cannot report the cause
             predecessor = swap_recorded_process()
             if predecessor is not None:
@@ -321,40 +339,41 @@ class CoordinatorActor:
                 return
 
     def _start(self) -> None:
-        """Start the job, or take it over.
-
-        1. Reserve the admin ports and acquire the store's lease, so that no process is started needlessly.
-        2. Start the processes or find the running ones. The events service is first, as it may serve the
-        source.
-        3. Start coordinating, and wait until every shard has a leader.
-        4. Start the admin service and the status page.
-        5. Stop the replicas of earlier runs once this run's replicas serve.
-        """
-        ports = JobPorts(self._plan, "admin")  # 1
+        """Start the job, or take it over. Reserve the admin ports first, so that a port in use starts no process."""
+        ports = JobPorts(self._plan, "admin")
         try:
             self._start_with_ports(ports)
         finally:
             ports.release("admin")
 
     def _start_with_ports(self, ports: JobPorts) -> None:
+        """Run the steps of a start, while `ports` holds the admin ports.
+
+        1. Start the events service, which may serve the source, and open the source.
+        2. Acquire the store's lease, so that no further process is started needlessly.
+        3. Start the other processes, or find the running ones.
+        4. Start coordinating. Unless this is a successor, wait until every shard has a leader.
+        5. Start the admin service and the status page.
+        6. Stop the replicas of earlier runs once this run's replicas serve.
+        """
         limit_s = self._plan.cluster.start_timeout_s
         self._paths.guard_stores()
         self._paths.require("store", self._paths.store)
         for kind, path in self._job.local_inputs(reachable_events_address(self._factory.events)):
             self._paths.require(kind, path)
 
-        self._fleet.start_events()  # 2
+        self._fleet.start_events()  # 1
         self._step = "opening the source"
         self._plan = plan = self._job.plan(self._events_address)
         self._step = f"opening {redact_url(self._paths.store)}"
-        coordinator = Coordinator(  # 1
+        coordinator = Coordinator(  # 2
             plan,
             self._fleet,
             clock=self._clock,
             notify=self._notify,
             resume_from=self._wanted,
             successor=self._is_successor,
-            is_replaced=True,
+            is_replaced=True,  # Ray starts a successor if this process dies
             is_current=self._is_live_coordinator,
         )
         self._factory.learned = TrainedModel(describe_model(coordinator.plan.shards))
@@ -363,14 +382,14 @@ class CoordinatorActor:
             running = RunningJob(
                 coordinator, self._incidents, self._fleet.join_status, is_replaced=True
             )
-            self._fleet.start()  # 2
+            self._fleet.start()  # 3
             if self._is_successor:
                 self._fleet.adopt_existing_actors(_ADOPT_S)
             else:
                 self._wait_for_processes(coordinator, limit_s + _COMPILE_S)
 
             self._step = "restoring the shards"
-            coordinator.start(OffsetRetirement(coordinator).step)  # 3
+            coordinator.start(OffsetRetirement(coordinator).step)  # 4
             # Otherwise no replica would appear to be serving until its next heartbeat.
             for report in self._fleet.replica_reports:
                 coordinator.replica_heartbeat(report)
@@ -379,23 +398,23 @@ class CoordinatorActor:
                 coordinator.wait_for_leaders(limit_s + _COMPILE_S)
         except BaseException:
             self._running = None
-            coordinator.simulate_crash()
+            coordinator.simulate_crash()  # stop its threads without saving a checkpoint
             coordinator.job.store.close()
             raise
 
-        ports.release("admin")
-        running.start_admin()  # 4
+        ports.release("admin")  # so that the services can bind them
+        running.start_admin()  # 5
         running.mark_training_started()
         threading.Thread(target=self._run_refresh_loop, args=(running,), daemon=True).start()
         threading.Thread(target=self._write_addresses, args=(coordinator,), daemon=True).start()
-        self._take_over.start(coordinator.job)  # 5
+        self._take_over.start(coordinator.job)  # 6
         self._step = None
 
     def _is_live_coordinator(self) -> bool:
         """Return whether Ray considers this process the live coordinator. May block during startup."""
         until_s = self._clock.monotonic_s() + _LISTED_S
         while True:
-            is_current = is_current_process()
+            is_current = is_current_process()  # None while Ray lists the actor as starting
             if is_current is not None or self._clock.monotonic_s() >= until_s:
                 return bool(is_current)
             self._ended.wait(_LISTED_POLL_S)
@@ -403,13 +422,13 @@ class CoordinatorActor:
     def _wait_for_processes(self, coordinator: Coordinator, limit_s: float) -> None:
         """Wait for all processes. Raises ProcessStartError, or FencedError if the store was taken over."""
         until_s = self._clock.monotonic_s() + limit_s
-        everybody = len(self._fleet.watched_actors)
-        while missing := self._fleet.wait_up(_NOTIFY_S):
+        total = len(self._fleet.watched_actors)
+        while missing := self._fleet.wait_up(_STARTUP_POLL_S):
             # Starting may take minutes, so renew and check the lease.
             with suppress(StoreUnavailableError):
                 coordinator.job.store.renew_lease()
-            up = everybody - len(missing)
-            self._step = f"starting processes: {up} of {everybody} are up (a machine's first start takes minutes)"
+            up = total - len(missing)
+            self._step = f"starting processes: {up} of {total} are up (a machine's first start takes minutes)"
 
             for member in missing:
                 if member.is_broken:
@@ -423,6 +442,7 @@ class CoordinatorActor:
             running.refresh()
 
     def _write_addresses(self, coordinator: Coordinator) -> None:
+        """Keep the store's list of the ready replicas' addresses up to date, until the job stops."""
         with coordinator.job.store.require_store("discovery").open_catalog() as catalog:
             writer = AddressWriter(catalog.location)
         while not self._ended.is_set() and not coordinator.job.lifecycle.stopped.is_set():
@@ -435,15 +455,18 @@ class CoordinatorActor:
     def _notify(self, message: str) -> None:
         """Log a message for the CLI commands that are monitoring the job, dropping consecutive repeats."""
         self._incidents.record(message)
-        if self._messages[-1:] != [message] and len(self._messages) < _MOST_SAID:
+        is_repeat = self._messages[-1:] == [message]
+        if not is_repeat and len(self._messages) < _MAX_MESSAGES:
             self._messages.append(message)
-        elif len(self._messages) == _MOST_SAID:
+        elif len(self._messages) == _MAX_MESSAGES:
+            # This warning takes the list past its limit, so it is the last message.
             self._messages.append(
                 f"{phrases.WARNING_PREFIX} further events appear only on the status page"
             )
 
 
 def _job_failure(coordinator: Coordinator) -> Exception | None:
+    """Return the fatal error of the coordinator or of a worker, or None if there is none."""
     fatal = coordinator.job.lifecycle.replaced or coordinator.schedule.state_error
     if fatal is not None:
         return fatal

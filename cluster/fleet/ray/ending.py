@@ -50,8 +50,10 @@ def kill_job_actors(
         pause.wait(_POLL_S)
 
     # Keep the groups of all replica numbers up to the highest that is spared. With -1, no group is kept.
-    last = max((replica.number for replica in but), default=-1)
-    needed = {name for name, numbers in replica_groups(job).items() if numbers.start <= last}
+    highest_spared = max((replica.number for replica in but), default=-1)
+    needed = {
+        name for name, numbers in replica_groups(job).items() if numbers.start <= highest_spared
+    }
     groups = [name for name in job_groups(job) if name not in needed]
     release_groups(job, groups)
     if not wait_until_released(groups, clock):
@@ -82,12 +84,15 @@ def remove_surplus_actors(job: str, workers: int, replicas: int, clock: Clock) -
 
     prefix = member_name(job, "worker-")
     # A worker and its group have the same name, and either may exist without the other.
-    of_workers = {name for name in job_groups(job) + actor_names(job) if name.startswith(prefix)}
-    groups = [name for name in of_workers if int(name.removeprefix(prefix)) >= workers]
-    for name in groups:
+    worker_names = {name for name in job_groups(job) + actor_names(job) if name.startswith(prefix)}
+    surplus_workers = [name for name in worker_names if int(name.removeprefix(prefix)) >= workers]
+    for name in surplus_workers:
         kill_actor(name)
 
-    groups += [name for name, numbers in replica_groups(job).items() if numbers.start >= replicas]
+    surplus_replica_groups = [
+        name for name, numbers in replica_groups(job).items() if numbers.start >= replicas
+    ]
+    groups = surplus_workers + surplus_replica_groups
     release_groups(job, groups)
     wait_until_released(groups, clock)
 

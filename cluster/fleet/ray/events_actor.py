@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-# A file in the streams folder with the token of a job's run. No stream can have this name.
+# A run's first actor writes the run's random token to this file in the streams folder. Later actors look for the token,
+# to check that they see the same disk. No stream can have this name.
 _RUN_FILE = ".run-{job}"
 # A relayed call times out after five seconds.
 _COORDINATOR_S = 4.5
@@ -42,6 +43,8 @@ _COORDINATOR_S = 4.5
 
 @dataclass(frozen=True, slots=True)
 class EventsHello:
+    """The identity of the actor's process. `process` is a random ID, which changes with each restart."""
+
     process: str
     pid: int
 
@@ -52,7 +55,7 @@ class EventsActor:
     def __init__(self, job: JobText, token: str, is_first: bool) -> None:
         """Start the events service and the joiner. Raises job-file errors or NotSharedError.
 
-        token: See EventsPlace.
+        token: The random string with which the run marks the folder of its streams.
         is_first: Whether this is the first actor of its run.
         """
         set_up_process(self)
@@ -75,7 +78,7 @@ class EventsActor:
                     _check_streams(plan.streams, job.name, token)
             self._loop.start()
         except EventsStartError as error:
-            self._error = error
+            self._error = error  # hello() raises it
 
     def hello(self) -> EventsHello:
         """Return the process's identity. Raises EventsStartError if it could not listen."""

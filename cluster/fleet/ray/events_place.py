@@ -72,9 +72,10 @@ class EventsPlace:
     def has_moved(self, plan: JobConfig) -> bool:
         """Return whether the machine has left the cluster, and another one has the streams of this run."""
         nodes = _live_nodes()
-        return self.machine not in map(node_name, nodes) and any(
-            _ask_nodes(nodes, has_run_token, plan, PROBE_S, plan.name, self.token).values()
-        )
+        if self.machine in map(node_name, nodes):
+            return False
+        has_token = _call_on_nodes(nodes, has_run_token, plan, PROBE_S, plan.name, self.token)
+        return any(has_token.values())
 
 
 def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
@@ -84,7 +85,7 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
     """
     needs = plan.cluster.resources.events
     here = ray.get_runtime_context().get_node_id()
-    written_s = _ask_nodes(_live_nodes(), _last_write_s, plan, max(timeout_s, PROBE_S))
+    written_s = _call_on_nodes(_live_nodes(), _last_write_s, plan, max(timeout_s, PROBE_S))
     chosen = last_written_node(written_s, here) or _find_node_with_capacity(needs, here, timeout_s)
     [node] = [node for node in _live_nodes() if node["NodeID"] == chosen]
 
@@ -107,6 +108,7 @@ def last_written_node(written_s: Mapping[str, float | None], here: str) -> str |
     """Return the machine whose streams were written last, preferring this one, or None if none has any.
 
     Older streams on other machines are copies or leftovers.
+    written_s: The time of the last write by node ID, or None for a node without streams. here: This node's ID.
     """
     times_s = {node: at_s for node, at_s in written_s.items() if at_s is not None}
     return max(times_s, key=lambda node: (times_s[node], node == here), default=None)
@@ -124,16 +126,19 @@ def _live_nodes() -> list[Mapping[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
-def _ask_nodes(
-    nodes: Sequence[Mapping[str, Any]], ask: Any, plan: JobConfig, timeout_s: float, *more: str
+def _call_on_nodes(
+    nodes: Sequence[Mapping[str, Any]], function: Any, plan: JobConfig, timeout_s: float, *args: str
 ) -> dict[str, Any]:
-    """Call a function with the folder of the job's streams on each node, and return the results by node ID."""
+    """Call `function(folder, *args)` on each node, and return the results by node ID. Raises RunError.
+
+    `folder` is the folder of the job's streams.
+    """
     folder = str(plan.streams)
-    request = ray.remote(num_cpus=0, max_retries=0)(ask)
+    task = ray.remote(num_cpus=0, max_retries=0)(function)
     requested = [
-        request.options(
+        task.options(
             scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-        ).remote(folder, *more)
+        ).remote(folder, *args)
         for node in nodes
     ]
     try:

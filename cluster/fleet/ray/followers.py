@@ -18,9 +18,9 @@ class FollowerRegistry:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._changed = threading.Condition()
-        # The time of each command's last poll, until it acknowledges the end, and the commands that were sent the
-        # end.
+        # The time of each command's last poll. A command is removed when it acknowledges the job's end.
         self._seen_s: dict[str, float] = {}
+        # The commands to which a response has reported the job's end.
         self._reported: set[str] = set()
 
     def record(self, follower: str, *, ended: bool) -> None:
@@ -35,12 +35,12 @@ class FollowerRegistry:
                 self._reported.add(follower)
 
     def wait_all_notified(self, *, but: str) -> None:
-        """Wait until every monitoring command except `but` has seen the job end."""
+        """Wait until every monitoring command except `but` has seen the job end, for at most _GONE_S."""
         with self._changed:
             self._changed.wait_for(lambda: self.all_notified(but=but), _GONE_S)
 
     def all_notified(self, *, but: str) -> bool:
-        """Return whether all CLI commands that monitor the job, except `but`, know that the job has ended."""
+        """Return whether every monitoring command except `but` has acknowledged the job's end, or is gone."""
         since_s = self._clock.monotonic_s() - _GONE_S
         with self._changed:
             return all(seen_s <= since_s for who, seen_s in self._seen_s.items() if who != but)

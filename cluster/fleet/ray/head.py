@@ -18,20 +18,21 @@ _POLL_S = 2.0
 _DIAL_S = 2.0
 _NOTIFY_S = 5.0
 # How long Ray's processes wait for the head. cluster/ray.env raises it.
-_RECONNECT = "RAY_gcs_rpc_server_reconnect_timeout_s"
+_RECONNECT_VARIABLE = "RAY_gcs_rpc_server_reconnect_timeout_s"
 _RECONNECT_DEFAULT_S = 60
 # The command exits after this fraction of that time, before Ray kills it.
 _WAITED_SHARE = 0.75
-# The exit code of a failed run (cli.exit_codes). Calls pending in Ray cannot be waited for.
-_EXIT = 1
+# The exit code of a failed run (cli.exit_codes).
+_FAILED_EXIT_CODE = 1
 _SHOW_CURSOR = "\x1b[?25h"
 
 
 def _exit_process() -> None:
+    """Exit at once and without cleanup, because calls that are pending in Ray cannot be waited for."""
     if sys.stderr.isatty():
         sys.stderr.write(_SHOW_CURSOR)
     sys.stderr.flush()
-    os._exit(_EXIT)
+    os._exit(_FAILED_EXIT_CODE)
 
 
 @contextmanager
@@ -68,7 +69,7 @@ def monitor_head_node(
             if now_s - last_response_s >= limit_s:
                 notify(
                     f"the head of the cluster at {address} has not responded for {limit_s:g} s, so this "
-                    f"command exits. Replicas keep serving for as long as {_RECONNECT} allows on their "
+                    f"command exits. Replicas keep serving for as long as {_RECONNECT_VARIABLE} allows on their "
                     "machines. Start the head, and run the same command again"
                 )
                 end()
@@ -87,7 +88,7 @@ def monitor_head_node(
 
 
 def _reconnect_timeout_s() -> int:
-    setting = os.environ.get(_RECONNECT, "")
+    setting = os.environ.get(_RECONNECT_VARIABLE, "")
     return int(setting) if setting.isdecimal() else _RECONNECT_DEFAULT_S
 
 

@@ -110,31 +110,34 @@ def actor_process(handle: object) -> ActorProcess | None:
 def recorded_exits() -> dict[ActorProcess, tuple[str, str]]:
     """Return the name of the WorkerExitType and Ray's description for each process that has exited."""
     state = _private_attr("ray._private.state", "state", _WITHOUT_CAUSE)
-    record = _private_attr("ray.core.generated.gcs_pb2", "WorkerTableData", _WITHOUT_CAUSE)
-    kinds = _private_attr("ray.core.generated.common_pb2", "WorkerExitType", _WITHOUT_CAUSE)
+    record_type = _private_attr("ray.core.generated.gcs_pb2", "WorkerTableData", _WITHOUT_CAUSE)
+    exit_types = _private_attr("ray.core.generated.common_pb2", "WorkerExitType", _WITHOUT_CAUSE)
 
     try:
         table = state._connect_and_get_accessor().get_worker_table()  # noqa: SLF001
         # PIDs are reused, so the latest process with each PID counts.
-        records = sorted(map(record.FromString, table), key=lambda record: record.start_time_ms)
+        records = sorted(
+            map(record_type.FromString, table), key=lambda record: record.start_time_ms
+        )
         latest = {
             ActorProcess(record.worker_address.node_id.hex(), record.pid): record
             for record in records
         }
-        ended = ((process, record) for process, record in latest.items() if not record.is_alive)
         return {
-            process: (kinds.Name(record.exit_type), record.exit_detail) for process, record in ended
+            process: (exit_types.Name(record.exit_type), record.exit_detail)
+            for process, record in latest.items()
+            if not record.is_alive
         }
-    except AttributeError:
+    except AttributeError:  # also raised if one of the three attributes above is None
         _warn_missing("worker table", _WITHOUT_CAUSE)
         return {}
 
 
 def is_current_process() -> bool | None:
-    """Return whether Ray considers this process the live instance of its actor. Blocks while the head node is
-    down.
+    """Return whether Ray considers this process the live instance of its actor.
 
-    Returns None while the actor is starting or restarting, and True if this process is not an actor.
+    The result is None while the actor is starting or restarting, and True if this process is not an actor or Ray
+    lacks the API. The call blocks while the head node is down.
     """
     import ray
 
@@ -200,7 +203,7 @@ def save_process_counts(workers: int, replicas: int) -> None:
 
 
 def load_process_counts() -> list[int] | None:
-    """Return the numbers that this actor last passed to save_process_counts(), or None."""
+    """Return [workers, replicas] as this actor last passed them to save_process_counts(), or None."""
     return _kv_get("size", _WITHOUT_SIZE)
 
 
@@ -225,6 +228,7 @@ def _kv_get(what: str, without: str) -> list[Any] | None:
 
 
 def _kv_key(what: str) -> str:
+    """Return a key for the head's key-value store. It contains the actor's ID, which survives restarts."""
     import ray
 
     return f"trilith/{what}/{ray.get_runtime_context().get_actor_id()}"
@@ -243,20 +247,26 @@ def omit_dashboard_process() -> None:
 
 
 def preset_agent_ports(runtime_env_port: int) -> Callable[[], bool]:
-    """Give the raylet its agents' ports, for which it waits only 15 s. Return a check of whether Ray took them."""
+    """Patch the commands with which ray.init() starts its processes, so that the raylet knows its agents' ports.
+
+    Otherwise the raylet waits for the agents to report their ports, and gives up after only 15 s. The runtime
+    environment's agent gets `runtime_env_port`, and the dashboard's agent is turned off.
+    Return a function that tells, after ray.init(), whether a command has received `runtime_env_port`.
+    """
     module = "ray._private.services"
     without = "Ray may fail to start on a busy machine"
     start = _private_attr(module, "start_ray_process", without)
     if start is None:
         return lambda: False
-    replaced: list[str] = []
+    patched_words: list[str] = []
 
     def start_with_ports(command: list[str], *args: object, **named: object) -> object:
-        option = re.compile(r"(?<=--runtime.env.agent.port=)\d+")
-        replaced.extend(filter(option.search, command))
-        if command[0].endswith("raylet") and not replaced:
+        # The dots match both the hyphens and the underscores with which an option can be spelled.
+        agent_port = re.compile(r"(?<=--runtime.env.agent.port=)\d+")
+        patched_words.extend(filter(agent_port.search, command))
+        if command[0].endswith("raylet") and not patched_words:
             _warn_missing("option for its agent's port", without)
-        command = [option.sub(str(runtime_env_port), word) for word in command]
+        command = [agent_port.sub(str(runtime_env_port), word) for word in command]
 
         if command[0].endswith("raylet") and "--metrics-agent-port=0" in command:
             # The dashboard's agent is not needed, but the raylet requires a process in its place.
@@ -266,7 +276,7 @@ def preset_agent_ports(runtime_env_port: int) -> Callable[[], bool]:
         return start(command, *args, **named)
 
     vars(import_module(module))["start_ray_process"] = start_with_ports
-    return lambda: bool(replaced)
+    return lambda: bool(patched_words)
 
 
 def omit_uv_upload() -> None:

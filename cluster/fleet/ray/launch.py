@@ -1,4 +1,11 @@
-"""Start, attach to, replace or stop a job on a Ray cluster."""
+"""Start, attach to, replace or stop a job on a Ray cluster.
+
+A *run* is one launch of a job. Its number is 0, unless it replaces a run whose replicas keep serving. It then has a
+higher number than those replicas, which keeps the names of its own replicas distinct.
+
+Modules that import Ray are imported inside the functions, because Ray may be missing, and a private cluster must set
+its environment variables first.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +62,8 @@ def launch_job(
     3. Otherwise, attach if the identical job is already running. Replace it if its streams have moved to another machine.
     4. Otherwise, check every machine, reserve resources and start the job.
 
+    wanted: How to resume from the store. notify: Receives messages for the user. step: Receives each startup step.
+
     A failed step stops the processes that this call started. For errors in the block, see
     ClusterRun.clean_up_after_error. If this process is killed, the job keeps running. Raises ClusterUnreachableError,
     JobRunningError, NotReplacedError, UnfitNodesError, ClusterTooSmallError, StoreError.
@@ -109,7 +118,7 @@ def job_stopper(name: str, address: str) -> Iterator[Callable[[], JobResult | No
             run = ClusterRun(
                 job,
                 handle,
-                0,
+                run=0,
                 attached=True,
                 notify=_ignore_message,
                 step=_ignore_message,
@@ -134,7 +143,12 @@ class _JobLauncher:
     clock: Clock
 
     def attach(self) -> ClusterRun | None:
-        """Attach to the running job, or return None. Raises JobRunningError if its settings differ."""
+        """Attach to the running job, or replace it if its event streams have moved to another machine.
+
+        Return None if the caller must start the job: it has no coordinator, it has been handed over, or its streams
+        have moved and it cannot be replaced. Raises JobRunningError if the job has other settings, is being replaced,
+        or does not respond.
+        """
         from trilith.cluster.fleet.ray.actors import find_coordinator, kill_actor
         from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result
         from trilith.cluster.fleet.ray.names import coordinator_name, events_name
@@ -157,7 +171,8 @@ class _JobLauncher:
         place = None
         try:
             if plan.needs_ingest_process and hasattr(handle, "events_place"):
-                # Ray may still be restarting the coordinator, if it was lost together with the events service.
+                # Ray may still be restarting the coordinator, if it was lost together with the events service. With
+                # -1, Ray retries the call without limit.
                 call = handle.events_place.options(max_task_retries=-1).remote()
                 place = wait_for_result("the coordinator", "events_place", call, _RESTART_S)
             if call_coordinator("phase") == "handed over":
@@ -169,7 +184,8 @@ class _JobLauncher:
                 name, f"its coordinator does not respond ({error.why})"
             ) from error
 
-        if difference is None and (self.wanted.epoch is not None or self.wanted.reset):
+        has_start_options = self.wanted.epoch is not None or self.wanted.reset
+        if difference is None and has_start_options:
             difference = "--from and --reset apply only when a job starts"
         if difference is not None:
             raise JobRunningError(name, difference)
@@ -272,6 +288,7 @@ class _JobLauncher:
         name = plan.name
         cluster = plan.cluster
         clock = self.clock
+        # The job's total appears in the error if the cluster is too small.
         num_cpus = cluster.resources.coordinator.num_cpus + sum(
             request.needs.num_cpus * request.processes for request in job_placements(name, cluster)
         )
@@ -282,7 +299,7 @@ class _JobLauncher:
                 num_cpus += cluster.resources.events.num_cpus
 
             self.step(f"reserving resources on {len(nodes)} machine(s)")
-            others = job_placements(name, cluster, replica_groups(name))
+            others = job_placements(name, cluster, kept=replica_groups(name))
             timeout_s = cluster.start_timeout_s
             coordinator = coordinator_placement(name, cluster)
             reserve_groups([coordinator], timeout_s, self.notify, clock, num_cpus=num_cpus)  # 2
@@ -310,7 +327,8 @@ class _JobLauncher:
 
         self.step(f"starting the events service on {place.machine}")
         needs = plan.cluster.resources.events
-        arguments = (self.job, place.token, True)
+        is_first = True
+        arguments = (self.job, place.token, is_first)
         handle = make_events_actor(plan.name, EventsActor, arguments, needs, place.node_id())
         try:
             call_actor("the events service", handle, "hello", plan.cluster.start_timeout_s)
@@ -337,10 +355,10 @@ def _shared_paths(plan: JobConfig, nodes: list[str], events: EventsPlace | None)
     from trilith.cluster.fleet.ray.placement import group_node_id
     from trilith.cluster.fleet.ray.sharing import SharedPaths
 
-    # The witness (see sharing.py) prefers the first machine.
+    # Other machines compare their files with those of the first live machine, so the coordinator's sorts first.
     coordinator_node = group_node_id(coordinator_name(plan.name))
     machines = tuple(sorted(nodes, key=lambda node: node != coordinator_node))
-    # A joiner without an events service writes the job's source.
+    # A joiner without an events service writes the job's source, so inputs are compared with those on its machine.
     readers = (events.node_id(),) if events and events.address is None else ()
     return SharedPaths(plan.name, plan.store_url or "", machines, readers)
 

@@ -6,6 +6,8 @@ import re
 
 NAMESPACE = "trilith"
 
+# The part after "JOB." in the name of an actor or placement group that belongs to a job. The lock for replacing the job
+# does not match, so removing the job's groups leaves the lock in place.
 _MEMBER = re.compile(
     r"(coordinator|events|shard-\d+(\.\d+)?|worker-\d+|replica-\d+(\.\d+)?|workers|replicas(-from-\d+)?"
     r"|witness-[0-9a-f]+)"

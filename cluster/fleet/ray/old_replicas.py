@@ -34,7 +34,11 @@ _POLL_S = 0.25
 
 @dataclass(frozen=True, slots=True)
 class FoundReplica:
-    """A replica's Ray actor and its reported state, which is None if the replica could not be queried."""
+    """A replica's Ray actor and its reported state, which is None if the replica could not be queried.
+
+    The state is the result of the actor's method standing(), which actors of older releases lack. Its key
+    "is_answering" says whether the replica serves, and "stop_s" how long a graceful stop may take.
+    """
 
     name: str
     number: int
@@ -63,7 +67,6 @@ def find_replicas(job: str, *, but_run: int | None = None) -> list[FoundReplica]
         if handle is not None:
             replicas.append(FoundReplica(name, number, run, handle, state=None))
 
-    # The method `standing` returns the state. An actor that runs older code may lack it.
     calls = {
         replica.name: replica.handle.standing.remote()
         for replica in replicas
@@ -82,6 +85,7 @@ def detach_replicas(replicas: Sequence[FoundReplica]) -> None:
 
 def retire_replicas(replicas: Sequence[FoundReplica]) -> None:
     """Stop replicas gracefully and in parallel, then kill their actors."""
+    # A replica that has not reported its state is only killed.
     limits_s = [replica.state["stop_s"] for replica in replicas if replica.state is not None]
     stopping = {
         replica.name: replica.handle.stop.remote()
@@ -127,11 +131,13 @@ class ReplicaTakeover:
                 return
             old = find_replicas(self._name, but_run=self._run)
             retire_replicas(old)
-            groups = replica_groups(self._name).items()
-            release_groups(
-                self._name,
-                [name for name, numbers in groups if numbers.start >= job.fleet.replicas],
-            )
+            # The new replicas run in the old replicas' groups, so release only the groups beyond their number.
+            unused_groups = [
+                name
+                for name, numbers in replica_groups(self._name).items()
+                if numbers.start >= job.fleet.replicas
+            ]
+            release_groups(self._name, unused_groups)
         self._notify(
             f"the new replicas have taken over, and {len(old)} old replica(s) have stopped"
         )

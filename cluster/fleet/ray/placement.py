@@ -1,4 +1,9 @@
-"""Reserve and release the Ray placement groups of a job's processes."""
+"""Reserve and release the Ray placement groups of a job's processes.
+
+A placement group is a named reservation of *bundles*, and a bundle holds the resources of one process on one machine.
+The coordinator and each worker have their own group, and a shard shares one with its standbys. A group of replicas
+holds consecutive replica numbers, and its name gives the first.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +47,8 @@ _STRATEGY: dict[Apart, str] = {"required": "STRICT_SPREAD", "preferred": "SPREAD
 _NEXT_TO_NOTHING = {"CPU": 0.001}
 _NOTIFY_AFTER_S = 2.0
 _ROUND_S = 0.5
-_GONE_S = 10.0
-_RELEASE_S = 2.0
+_REMOVAL_TIMEOUT_S = 10.0
+_PREFERRED_NODE_WAIT_S = 2.0
 _POLL_S = 0.05
 
 
@@ -51,7 +56,9 @@ _POLL_S = 0.05
 class PlacementRequest:
     """A placement group to request, with one bundle per process. `what` names the processes in messages.
 
-    `preferred_node` is the ID of the machine that gets all bundles if it has the capacity.
+    needs: The resources of each process.
+    apart: Whether separate machines for the processes are "required" or only "preferred".
+    preferred_node: The ID of the machine that gets all bundles if it has the capacity. It overrides `apart`.
     """
 
     name: str
@@ -75,17 +82,24 @@ def coordinator_placement(job: str, plan: ClusterSection) -> PlacementRequest:
     """Return the coordinator's placement group request. It prefers this machine, for loopback access."""
     here = ray.get_runtime_context().get_node_id()
     needs = plan.resources.coordinator
-    return PlacementRequest(coordinator_name(job), "the coordinator", needs, 1, "preferred", here)
+    return PlacementRequest(
+        coordinator_name(job),
+        "the coordinator",
+        needs,
+        processes=1,
+        apart="preferred",
+        preferred_node=here,
+    )
 
 
 def shard_placement(job: str, plan: ClusterSection, shard: int) -> PlacementRequest:
     """Return the placement group request for one shard's leader and standbys."""
     return PlacementRequest(
-        shard_group_name(job, shard),
-        f"shard {shard}" + (" and its standby" if plan.standbys else ""),
-        plan.resources.shard,
-        1 + plan.standbys,
-        plan.standby_apart,
+        name=shard_group_name(job, shard),
+        what=f"shard {shard}" + (" and its standby" if plan.standbys else ""),
+        needs=plan.resources.shard,
+        processes=1 + plan.standbys,
+        apart=plan.standby_apart,
     )
 
 
@@ -104,7 +118,9 @@ def worker_placements(job: str, plan: ClusterSection) -> list[PlacementRequest]:
     """Return one placement group request per worker, because Ray cannot release a part of a group."""
     names = (member_name(job, f"worker-{number}") for number in range(plan.workers))
     needs = plan.resources.worker
-    return [PlacementRequest(name, "workers", needs, 1, "preferred") for name in names]
+    return [
+        PlacementRequest(name, "workers", needs, processes=1, apart="preferred") for name in names
+    ]
 
 
 def replica_placements(
@@ -116,16 +132,18 @@ def replica_placements(
     what = "more replicas" if first else "replicas"
     needs = plan.resources.replica
     if names and plan.replicas_apart == "required":  # Ray guarantees this only within one group
-        return [PlacementRequest(names[0], what, needs, len(names), "required")]
-    return [PlacementRequest(name, what, needs, 1, "preferred") for name in names]
+        return [PlacementRequest(names[0], what, needs, processes=len(names), apart="required")]
+    return [PlacementRequest(name, what, needs, processes=1, apart="preferred") for name in names]
 
 
 def merge_requests(requests: Sequence[PlacementRequest]) -> list[PlacementRequest]:
-    """Merge the requests for the same kind of process, for messages."""
-    kinds = (list(same) for _, same in groupby(requests, key=lambda request: request.what))
-    return [
-        replace(same[0], processes=sum(request.processes for request in same)) for same in kinds
-    ]
+    """Merge consecutive requests for the same kind of process, for messages."""
+    merged = []
+    for _, consecutive in groupby(requests, key=lambda request: request.what):
+        same_kind = list(consecutive)
+        processes = sum(request.processes for request in same_kind)
+        merged.append(replace(same_kind[0], processes=processes))
+    return merged
 
 
 def replica_groups(job: str) -> dict[str, range]:
@@ -145,18 +163,19 @@ def bundle_nodes(job: str) -> list[tuple[str, int, str]]:
         for group in live_groups()
         if belongs_to_job(job, group["name"])
         for bundle, node in group["bundles_to_node_id"].items()
-        if node
+        if node  # a pending bundle has none
     ]
 
 
 def matches_existing_group(request: PlacementRequest) -> bool:
     """Return False if a placement group with this name exists but has different resources or strategy."""
-    return all(
-        group["bundles"][0] == request.bundles[0]
-        and (group["strategy"] == _STRATEGY["required"]) == (request.apart == "required")
-        for group in live_groups()
-        if group["name"] == request.name
-    )
+    for group in live_groups():
+        if group["name"] == request.name:
+            is_strictly_apart = group["strategy"] == _STRATEGY["required"]
+            must_be_apart = request.apart == "required"
+            if group["bundles"][0] != request.bundles[0] or is_strictly_apart != must_be_apart:
+                return False
+    return True
 
 
 def has_group(name: str) -> bool:
@@ -203,7 +222,7 @@ def reserve_groups(
 
 def _wait_for_preferred_node(request: PlacementRequest, clock: Clock) -> None:
     """Wait briefly for capacity on the preferred machine, because Ray reports freed resources with a delay."""
-    until_s = clock.monotonic_s() + _RELEASE_S
+    until_s = clock.monotonic_s() + _PREFERRED_NODE_WAIT_S
     pause = threading.Event()
     while clock.monotonic_s() < until_s:
         if request.preferred_node in _nodes_with_capacity(request.bundles[0]):
@@ -235,6 +254,7 @@ def _wait_for_groups(
     num_cpus: float | None,
     on_wait: Callable[[Sequence[PlacementRequest]], None] | None,
 ) -> None:
+    """Wait until Ray has placed all groups. Raises ClusterTooSmallError after `timeout_s`."""
     began_s = clock.monotonic_s()
     waiting = list(groups)
     reported = False
@@ -274,7 +294,7 @@ def release_groups(job: str, names: Sequence[str] | None = None) -> None:
 
 def wait_until_released(names: Sequence[str], clock: Clock) -> bool:
     """Wait until Ray has removed the named placement groups. Return False on timeout."""
-    until_s = clock.monotonic_s() + _GONE_S
+    until_s = clock.monotonic_s() + _REMOVAL_TIMEOUT_S
     pause = threading.Event()
     while _all_group_names().intersection(names):
         if clock.monotonic_s() >= until_s:
@@ -298,6 +318,7 @@ def free_resources() -> list[str]:
 
 
 def format_resources(resources: Mapping[str, float]) -> str:
+    """Format resources as in "2 CPU, 1.5 GiB", without those that Ray defines for its own bookkeeping."""
     parts = []
     for name, amount in sorted(resources.items()):
         if name.startswith(("node:", "object_store_memory", "bundle_group")) or "_group_" in name:

@@ -24,11 +24,12 @@ R = TypeVar("R")
 _HELLO_S = 3.0
 # The deadline of quick queries and commands.
 _POLL_S = 15.0
-# Sealing gathers an epoch's rows, and leading waits for calls in flight.
-_TURN_S = 60.0
+# The deadline of slower calls. For example, sealing gathers an epoch's rows, and leading waits for calls in flight.
+_SLOW_S = 60.0
 # Writing the sealed blocks depends on the store's speed.
 _SAVE_S = 120.0
-# The deadlines of these methods count only the time in which this work makes no progress.
+# The kind of work whose progress the server reports, by method. The deadline of such a method counts only the time in
+# which its work makes no progress.
 _WORK: dict[str, Work] = {
     "seal": "seal",
     "save": "save",
@@ -66,23 +67,23 @@ class ActorPort:
         self._handle = handle
 
     hello = _make_remote_method(ShardServer.hello, _HELLO_S)
-    lead = _make_remote_method(ShardServer.lead, _TURN_S)
+    lead = _make_remote_method(ShardServer.lead, _SLOW_S)
     step_down = _make_remote_method(ShardServer.step_down, _POLL_S)
-    prepare_seal = _make_remote_method(ShardServer.prepare_seal, _TURN_S)
-    cut = _make_remote_method(ShardServer.cut, _TURN_S)
-    seal = _make_remote_method(ShardServer.seal, _TURN_S)
+    prepare_seal = _make_remote_method(ShardServer.prepare_seal, _SLOW_S)
+    cut = _make_remote_method(ShardServer.cut, _SLOW_S)
+    seal = _make_remote_method(ShardServer.seal, _SLOW_S)
     save = _make_remote_method(ShardServer.save, _SAVE_S)
-    drop_saved = _make_remote_method(ShardServer.drop_saved, _TURN_S)
+    drop_saved = _make_remote_method(ShardServer.drop_saved, _SLOW_S)
     compare = _make_remote_method(ShardServer.compare, LOAD_S)
     roll_back = _make_remote_method(ShardServer.roll_back, LOAD_S)
     tables = _make_remote_method(ShardServer.tables, _POLL_S)
     inspect_fid = _make_remote_method(ShardServer.inspect_fid, _POLL_S)
-    inspect_slot = _make_remote_method(ShardServer.inspect_slot, _TURN_S)
-    expire = _make_remote_method(ShardServer.expire, _TURN_S)
-    forget = _make_remote_method(ShardServer.forget, _TURN_S)
-    remove = _make_remote_method(ShardServer.remove, _TURN_S)
-    read_rows = _make_remote_method(ShardServer.read_rows, _TURN_S)
-    list_fids = _make_remote_method(ShardServer.list_fids, _TURN_S)
+    inspect_slot = _make_remote_method(ShardServer.inspect_slot, _SLOW_S)
+    expire = _make_remote_method(ShardServer.expire, _SLOW_S)
+    forget = _make_remote_method(ShardServer.forget, _SLOW_S)
+    remove = _make_remote_method(ShardServer.remove, _SLOW_S)
+    read_rows = _make_remote_method(ShardServer.read_rows, _SLOW_S)
+    list_fids = _make_remote_method(ShardServer.list_fids, _SLOW_S)
     digest = _make_remote_method(ShardServer.digest, _SAVE_S)
 
     def restore(
@@ -95,7 +96,7 @@ class ActorPort:
         self, term: int, spec: ShardSpec, shards: int, manifest: Manifest | None, leader: str
     ) -> ShardServerStatus:
         limit = self._rows_bytes.get(shards)
-        return self.call(ShardServer.follow, _TURN_S, term, spec, shards, manifest, leader, limit)
+        return self.call(ShardServer.follow, _SLOW_S, term, spec, shards, manifest, leader, limit)
 
     def call(
         self,
@@ -109,6 +110,7 @@ class ActorPort:
         pending_call = submit_call(self._where, self._handle(), name, *args, **kwargs)
 
         def deadline_extension_s() -> float:
+            """Return how much longer to wait once the deadline has passed. The call fails unless this is positive."""
             return time_until_stall_s(self, _WORK[name], deadline_s) if name in _WORK else 0.0
 
         response: R = wait_for_result(

@@ -48,7 +48,12 @@ _SETTINGS = {
     "RAY_worker_niceness": "0",
     "RAY_event_stats": "0",
 }
-_OF_OTHER_CLUSTERS = ("RAY_ADDRESS", "RAY_REDIS_ADDRESS", "RAY_AUTH_TOKEN_PATH", "RAY_USE_TLS")
+_OTHER_CLUSTER_VARIABLES = (
+    "RAY_ADDRESS",
+    "RAY_REDIS_ADDRESS",
+    "RAY_AUTH_TOKEN_PATH",
+    "RAY_USE_TLS",
+)
 # A fatal line of Ray's C++ log, or the last line of a Python traceback.
 _FATAL = re.compile(r" C \d+ \d+\] (.+)|^([\w.]*(?:Error|Exception): .+)", re.MULTILINE)
 
@@ -61,7 +66,7 @@ def private_cluster() -> Iterator[str]:
     """
     is_short = len(tempfile.gettempdir()) <= _LONGEST_TEMP_DIR
     folder = tempfile.mkdtemp(prefix="trilith-", dir=None if is_short else "/tmp")  # noqa: S108
-    for name in _OF_OTHER_CLUSTERS:
+    for name in _OTHER_CLUSTER_VARIABLES:
         os.environ.pop(name, None)
     os.environ.update(_SETTINGS, RAY_AUTH_TOKEN=secrets.token_hex(32), RAY_TMPDIR=folder)
 
@@ -76,19 +81,21 @@ def private_cluster() -> Iterator[str]:
             start_new_session=True,
         ) as host,
     ):
-        address = None
+        has_failed_to_start = False
         try:
             assert host.stdout is not None  # noqa: S101
+            # The host prints the address. If it fails, its exit makes the pipe ready, with nothing to read.
             ready, _, _ = select.select([host.stdout], [], [], _START_S)
             address = host.stdout.readline().strip() if ready else ""
             if not address:
+                has_failed_to_start = True
                 cause = _logged_cause(Path(folder)) if ready else f"it took more than {_START_S} s"
                 raise RunError(
                     f"Ray did not start ({cause}); see its logs in {folder}, or run without --cluster"
                 )
             yield address
         finally:
-            has_failed_to_start = address == ""  # it is None after an interrupted start
+            # The host leads its session, so the session's ID is its PID.
             _clean_up(host.pid, folder, keep_logs=has_failed_to_start)
 
 
@@ -97,7 +104,7 @@ def _logged_cause(folder: Path) -> str:
     for name in ("gcs_server.err", "runtime_env_agent.err", "raylet.err", "host.log"):
         text = "".join(log.read_text(errors="replace") for log in folder.rglob(name))
         if errors := _FATAL.findall(text):
-            return "".join(errors[-1]).strip()
+            return "".join(errors[-1]).strip()  # one of the pattern's two groups is empty
     return "it left no message, so it was killed or a RAY_* variable is malformed"
 
 
@@ -151,8 +158,9 @@ def _start_ray() -> str:
 
 
 def _host_cluster(folder: str) -> None:
-    """Run Ray, and print its address."""
-    # Ray and its processes must not write to the pipe that carries the address.
+    """Run Ray, and print its address. Clean up and exit when standard input closes."""
+    # Ray and its processes must not write to the pipe that carries the address. Keep a private copy of standard
+    # output (1), and then redirect it to standard error (2), which is the log.
     pipe = os.dup(1)
     address = None
     os.dup2(2, 1)

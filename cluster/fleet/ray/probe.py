@@ -29,6 +29,8 @@ STORE_ADVICE = "set store.url to a shared folder or a URL that every machine can
 def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
     """Check all machines in parallel and return their node IDs. Initializes the store if it is new.
 
+    This machine writes a marker file to the store, and a task on each machine looks for it there.
+
     Raises UnfitNodesError for all failing machines, or StoreError or SpecError for this machine's store
     access.
     """
@@ -45,36 +47,36 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
     cloudpickle.register_pickle_by_value(node_check)
     try:
         task = ray.remote(num_cpus=0, max_retries=0)(node_check.describe_node)
-        requested = {
-            task.options(
-                scheduling_strategy=NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-            ).remote(store, marker): node
-            for node in ray.nodes()
-            if node["Alive"]
-        }
-        ready, late = ray.wait([*requested], num_returns=len(requested), timeout=timeout_s)
-        # The run that is being replaced may have pruned the marker. Each process checks the store again.
+        node_by_ref = {}
+        for node in ray.nodes():
+            if node["Alive"]:
+                affinity = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+                ref = task.options(scheduling_strategy=affinity).remote(store, marker)
+                node_by_ref[ref] = node
+        ready, late = ray.wait([*node_by_ref], num_returns=len(node_by_ref), timeout=timeout_s)
+        # The run that is being replaced may have pruned the marker. A machine that missed it is then not at fault,
+        # and each process checks the store again when it starts.
         has_marker = marker_fault(location, marker) is None
     finally:
         remove_marker(location, marker)
         cloudpickle.unregister_pickle_by_value(node_check)
 
-    # Ray lists a machine as alive for several seconds after it has left, and then fails its check.
+    # Ray lists a machine as alive for several seconds after it has left, and then fails its check. Ignore such machines.
     alive = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
-    requested = {ref: node for ref, node in requested.items() if node["NodeID"] in alive}
+    node_by_ref = {ref: node for ref, node in node_by_ref.items() if node["NodeID"] in alive}
     faults = [
         NodeFault(
-            node_name(requested[ref]),
+            node_name(node_by_ref[ref]),
             f"no response in {timeout_s:g} s; check that it is alive, or raise cluster.start_timeout",
         )
         for ref in late
-        if ref in requested
+        if ref in node_by_ref
     ]
     for ref in late:
         ray.cancel(ref, force=True)
 
-    for ref in requested.keys() & ready:
-        name = node_name(requested[ref])
+    for ref in node_by_ref.keys() & ready:
+        name = node_name(node_by_ref[ref])
         try:
             response = ray.get(ref, timeout=PROBE_S)
         except (RayError, GetTimeoutError) as error:
@@ -88,10 +90,11 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
 
     if faults:
         raise UnfitNodesError(sorted(faults, key=str))
-    return [node["NodeID"] for node in requested.values()]
+    return [node["NodeID"] for node in node_by_ref.values()]
 
 
 def node_name(node: Mapping[str, Any]) -> str:
+    """Return "NAME (ADDRESS)" for an entry of ray.nodes(). NAME is the host name, unless the node was given a name."""
     name = node.get("NodeName") or ""
     address = node["NodeManagerAddress"]
     host = node.get("NodeManagerHostname") or address

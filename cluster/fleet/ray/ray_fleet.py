@@ -55,11 +55,11 @@ if TYPE_CHECKING:
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
 # A short deadline for the joiner's status, because the status page polls again soon.
-_JOINED_S = 1.0
+_JOIN_STATUS_S = 1.0
 # How often a wait for processes checks for cancellation.
 _ROUND_S = 0.1
 # A job that trains to the end of its stream fails once so many replacements of a process have failed to start.
-_RESTARTS = 3
+_MAX_FAILED_RESTARTS = 3
 _EVENTS_DOWN_S = 3600.0  # as long as a job outlives Ray's head (cluster/ray.env)
 
 
@@ -82,9 +82,15 @@ class ActorInstance:
 class RayFleet:
     """Starts and supervises a job's processes as Ray actors. The placement groups must already be reserved.
 
-    `plan.replicas` must be set. After resharding, the existing placement groups determine the shard count.
-    After scaling, load_process_counts() determines the numbers of workers and replicas.
-    `notify` is called with a message when a process dies or comes back.
+    It implements cluster.coordinator.fleet.Fleet. A *member* is one supervised actor, and `notify` is called with a
+    message when a member's process dies or comes back.
+
+    `plan` has the initial numbers of processes, and `plan.replicas` must be set. A restarted coordinator must not undo
+    resharding or scaling, so it also counts the shards' existing placement groups, and prefers the numbers of workers
+    and replicas that save_process_counts() has stored in Ray's head.
+
+    `_lock` serializes resize() and retire(). `_scale_lock` keeps the removal of surplus workers and replicas, which may
+    run in the background, from overlapping with a reservation for new ones. Readers take neither lock.
     """
 
     def __init__(
@@ -106,6 +112,7 @@ class RayFleet:
         self._lock = threading.Lock()
         self._scale_lock = threading.Lock()
 
+        # The leader and standby instances, indexed by shard.
         self._instances: list[tuple[ActorInstance, ...]] = []
         # A shard's default memory limit, by the number of shards. All ActorPorts share this dict.
         self._rows_bytes: dict[int, int | None] = {}
@@ -128,7 +135,7 @@ class RayFleet:
                 continue  # the call would only time out
             with suppress(PsError):
                 status: JoinStatus | None = call_actor(
-                    member.name, member.handle, "joining", _JOINED_S
+                    member.name, member.handle, "joining", _JOIN_STATUS_S
                 )
                 return status
         return None
@@ -161,8 +168,8 @@ class RayFleet:
 
     @property
     def watched_actors(self) -> list[WatchedActor]:
-        instances = [instance.member for instances in self._instances for instance in instances]
-        return [*self._events, *instances, *self._workers, *self._replicas]
+        shard_servers = [instance.member for instances in self._instances for instance in instances]
+        return [*self._events, *shard_servers, *self._workers, *self._replicas]
 
     def wait_up(self, timeout_s: float) -> list[WatchedActor]:
         """Wait until all actors are up, and return those that are not."""
@@ -186,28 +193,31 @@ class RayFleet:
         return instances[shard] if shard < len(instances) else ()
 
     def describe_capacity(self, shards: int) -> str | None:
+        """Describe the capacity for `shards` shards, or return None if no more is needed. Raises JobBusyError."""
         requests = self._new_shard_placements(shards)
         if not requests:
             return None
-        awaited = check_capacity(self._job, "shards", requests, self._ungrouped_resources())
-        if awaited:
-            return f"there is no capacity yet for {describe_requests(requests)}; {describe_free()}; {awaited}"
+        wait_reason = check_capacity(self._job, "shards", requests, self._ungrouped_resources())
+        if wait_reason:
+            return f"there is no capacity yet for {describe_requests(requests)}; {describe_free()}; {wait_reason}"
         return f"there is capacity for {describe_requests(requests)}"
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
+        """Add instances until there are enough for `shards` shards, and wait for them. Remove them if that fails."""
         with self._lock:
-            more = range(len(self._instances), shards)
+            new_shards = range(len(self._instances), shards)
             self._reserve("shards", self._new_shard_placements(shards), deadline_s, requested)
             self._rows_bytes[shards] = self._factory.shard_memory_limit_bytes(shards)
             self._add_shards(shards)
-        members = [instance.member for shard in more for instance in self._instances[shard]]
+        members = [instance.member for shard in new_shards for instance in self._instances[shard]]
         try:
             self._wait_until_ready(members, deadline_s, requested)
         except PsError:
-            self.retire(more.start)
+            self.retire(new_shards.start)
             raise
 
     def retire(self, shards: int) -> None:
+        """Kill the instances of all shards numbered `shards` and above, and free their resources."""
         with self._lock:
             gone = range(shards, len(self._instances))
             members = [instance.member for shard in gone for instance in self._instances[shard]]
@@ -221,12 +231,17 @@ class RayFleet:
     def scaling(
         self, workers: int, replicas: int, deadline_s: float, requested: WaitReporter
     ) -> Iterator[Callable[[], None]]:
+        """Start the missing workers and replicas, and yield a function that commits the new numbers.
+
+        `self.workers` and `self.replicas` keep the old numbers until that function is called. On exit, the processes
+        beyond these two numbers stop, so the change is undone if it was not committed.
+        """
         job = self._job
         plan = replace(self._plan, workers=workers, replicas=replicas)
         if self._factory.run and find_replicas(job, but_run=self._factory.run):
             raise JobBusyError("the replaced run's replicas still serve; try again when they stop")
-        # `replicas` is also the first number to remove. It splits a group if it is not the first number of that
-        # group.
+        # Ray cannot release a part of a group. For example, a group of replicas 2 to 4 allows scaling down to 2, but
+        # not to 3 or 4.
         splits_group = any(replicas in numbers[1:] for numbers in replica_groups(job).values())
         if replicas != self.replicas and (splits_group or plan.replicas_apart == "required"):
             raise SpecError(
@@ -299,12 +314,15 @@ class RayFleet:
                 "the cluster and repeat the command. If the disk is lost, run trilith stop first"
             )
         for member in self.watched_actors:
-            if member.failed_restarts >= _RESTARTS and member.fault:
+            if member.failed_restarts >= _MAX_FAILED_RESTARTS and member.fault:
                 return ProcessStartError(member.name, member.fault)
         return None
 
     def request_heartbeat(self) -> None:
-        """Wake the workers, which may be resting. Other heartbeats keep their intervals."""
+        """Make the workers send a heartbeat now, unless the job is so large that heartbeats are throttled.
+
+        Replicas keep their intervals.
+        """
         if is_throttled(self.workers):
             return
         for member in self._workers:
@@ -322,15 +340,14 @@ class RayFleet:
         deadline_s: float,
         requested: WaitReporter,
     ) -> None:
-        awaited = (
-            check_capacity(self._job, what, requests, self._ungrouped_resources())
-            if requests
-            else ""
-        )
+        """Reserve placement groups for more `what`, and report any wait to `requested`. Raises JobBusyError."""
+        wait_reason = ""
+        if requests:
+            wait_reason = check_capacity(self._job, what, requests, self._ungrouped_resources())
 
         def on_wait(missing: Sequence[PlacementRequest]) -> None:
-            now = f"{describe_free()}; {awaited}" if awaited else describe_free()
-            requested.report_waiting(f"resources for {describe_requests(missing)}", now)
+            details = f"{describe_free()}; {wait_reason}" if wait_reason else describe_free()
+            requested.report_waiting(f"resources for {describe_requests(missing)}", details)
 
         try:
             self._spreader.reserve(
@@ -342,16 +359,20 @@ class RayFleet:
     def _wait_until_ready(
         self, members: Sequence[WatchedActor], deadline_s: float, requested: WaitReporter
     ) -> None:
+        """Wait until the members are up, and the replicas among them serve. Raises JobBusyError.
+
+        The deadline starts over whenever the replicas have loaded more rows.
+        """
         until_s = self._clock.monotonic_s() + deadline_s
         most_rows = 0
         while missing := [member for member in members if not _is_ready(member)]:
-            up = [
+            live_replicas = [
                 member
                 for member in members
                 if member.process and member.name.startswith("replica-")
             ]
-            rows = sum(member.greeting.status.rows for member in up)
-            if rows > most_rows:  # the replicas are still loading
+            rows = sum(replica.greeting.status.rows for replica in live_replicas)
+            if rows > most_rows:
                 until_s = self._clock.monotonic_s() + deadline_s
                 most_rows = rows
 
@@ -376,6 +397,7 @@ class RayFleet:
         return [request for request in requests if request.name not in existing]
 
     def _ungrouped_resources(self) -> list[tuple[str, ResourcesSection]]:
+        """Return the node ID and the resources of the events service, which runs outside all placement groups."""
         held = []
         if self._factory.events is not None:
             with suppress(MachineGoneError):
@@ -386,7 +408,9 @@ class RayFleet:
         place = self._factory.events
         if place is None:
             return []
-        reported = False
+        reported = (
+            False  # the watcher keeps retrying, but each absence of the machine is reported once
+        )
 
         def make_actor() -> ActorHandle:
             nonlocal reported
@@ -403,32 +427,37 @@ class RayFleet:
         return [WatchedActor("events", member_name(self._job, "events"), make_actor)]
 
     def _add_shards(self, shards: int) -> None:
+        """Start and supervise the instances of new shards, until there are `shards` shards."""
         for shard in range(len(self._instances), shards):
-            group = shard_group_name(self._job, shard)
             instances = tuple(
-                ActorInstance(
-                    self._watched_actor(
-                        instance_name(shard, instance),
-                        self._factory.shard_actor_spec,
-                        instance_name(shard, instance),
-                        self._plan.resources.shard,
-                        group,
-                        instance,
-                    ),
-                    self._rows_bytes,
-                )
-                for instance in range(1 + self._plan.standbys)
+                self._new_instance(shard, number) for number in range(1 + self._plan.standbys)
             )
             self._instances.append(instances)
             self._watch.add([instance.member for instance in instances])
 
+    def _new_instance(self, shard: int, number: int) -> ActorInstance:
+        name = instance_name(shard, number)
+        member = self._watched_actor(
+            name,
+            make_spec=self._factory.shard_actor_spec,
+            spec_argument=name,
+            needs=self._plan.resources.shard,
+            group=shard_group_name(self._job, shard),
+            bundle=number,
+        )
+        return ActorInstance(member, self._rows_bytes)
+
     def _new_workers(self, numbers: range) -> list[WatchedActor]:
-        job = self._job
-        make = self._factory.worker_spec
-        needs = self._plan.resources.worker
         return [
-            self._watched_actor(f"worker-{n}", make, n, needs, member_name(job, f"worker-{n}"), 0)
-            for n in numbers
+            self._watched_actor(
+                f"worker-{number}",
+                make_spec=self._factory.worker_spec,
+                spec_argument=number,
+                needs=self._plan.resources.worker,
+                group=member_name(self._job, f"worker-{number}"),
+                bundle=0,
+            )
+            for number in numbers
         ]
 
     def _new_replicas(self, numbers: range) -> list[WatchedActor]:
@@ -438,38 +467,50 @@ class RayFleet:
     def _watched_replica(self, number: int, groups: Mapping[str, range]) -> WatchedActor:
         job = self._job
         run = self._factory.run
+        # Find the bundle that is reserved for this replica. If there is none, assume the group that starts at replica 0.
         places = (
             (group, numbers.index(number)) for group, numbers in groups.items() if number in numbers
         )
         group, bundle = next(places, (replica_group_name(job, 0), number))
         # A replacing run's replica starts in the bundle that the old replica still occupies, so it requests nothing.
         needs = ResourcesSection(num_cpus=0) if run else self._plan.resources.replica
-        name = f"replica-{number}"
-        actor = replica_name(job, number, run)
         return self._watched_actor(
-            name, self._factory.replica_spec, number, needs, group, bundle, actor
+            f"replica-{number}",
+            make_spec=self._factory.replica_spec,
+            spec_argument=number,
+            needs=needs,
+            group=group,
+            bundle=bundle,
+            actor=replica_name(job, number, run),
         )
 
     def _watched_actor(
         self,
         name: str,
+        *,
         make_spec: Callable[[Any], tuple[type, tuple[Any, ...]]],
-        member: Any,
+        spec_argument: Any,
         needs: ResourcesSection,
         group: str,
         bundle: int,
         actor: str | None = None,
     ) -> WatchedActor:
-        """Describe an actor to supervise. `make_spec(member)` returns its class and constructor arguments."""
+        """Describe an actor to supervise, which runs in one bundle of a placement group.
+
+        `make_spec(spec_argument)` returns its class and constructor arguments, each time that it is created.
+        `actor` is its Ray name, if that is not JOB.NAME.
+        """
         actor_name = actor or member_name(self._job, name)
-        return WatchedActor(
-            name,
-            actor_name,
-            lambda: make_member_actor(actor_name, *make_spec(member), needs, group, bundle),
-        )
+
+        def make_actor() -> ActorHandle:
+            actor_class, arguments = make_spec(spec_argument)
+            return make_member_actor(actor_name, actor_class, arguments, needs, group, bundle)
+
+        return WatchedActor(name, actor_name, make_actor)
 
 
 def _reserved_shard_count(job: str) -> int:
+    """Return the number of shards up to the highest that has a placement group."""
     pattern = re.compile(re.escape(job) + r"\.shard-(\d+)")
     matches = (pattern.fullmatch(name) for name in job_groups(job))
     return max((int(match[1]) + 1 for match in matches if match), default=0)

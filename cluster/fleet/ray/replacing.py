@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 _CALL_TIMEOUT_S = 10.0
 # Opening a source may list a bucket, or wait for a broker.
-_TRY_S = 300.0
+_CHECK_STORE_S = 300.0
 # Time for the workers to pause and for the last checkpoint.
 _HAND_OVER_S = 600.0
 _RESTART_ADVICE = "stop it (trilith stop) and start it again, which interrupts serving"
@@ -101,7 +101,7 @@ def check_replaceable(
     node_id = ray.get_runtime_context().get_node_id() if events is None else events.node_id()
     affinity = NodeAffinitySchedulingStrategy(node_id, soft=events is None)
     task = ray.remote(num_cpus=0, max_retries=0)(_check_store).options(scheduling_strategy=affinity)
-    check_timeout_s = max(_TRY_S, plan.cluster.start_timeout_s)
+    check_timeout_s = max(_CHECK_STORE_S, plan.cluster.start_timeout_s)
     wait_for_result(
         "the cluster",
         "the check of the source and the store",
@@ -109,10 +109,14 @@ def check_replaceable(
         check_timeout_s,
     )
 
-    _check_free_capacity(plan, events, replica_groups(plan.name) if old_replicas else {}, notify)
-    if old_replicas and not matches_existing_group(
-        replica_placements(plan.name, plan.cluster, {})[0]
-    ):
+    kept_groups = replica_groups(plan.name) if old_replicas else {}
+    _check_free_capacity(plan, events, kept_groups, notify)
+    if not old_replicas:
+        return
+
+    # The new run has replicas, or _takeover_blocker() would have rejected it.
+    first_request = replica_placements(plan.name, plan.cluster, kept={})[0]
+    if not matches_existing_group(first_request):
         notify(
             "the new replicas reuse the old replicas' resources, so changes to "
             "cluster.resources.replica and cluster.replicas_apart apply only after a stop and start"
@@ -131,6 +135,8 @@ def stop_keeping_replicas(job: str, notify: Callable[[str], None]) -> list[Found
         except PsError as error:
             outcome = {"unsaved": str(error)}
 
+        # The outcome is None if the whole job was already being stopped, and {} if it had failed to start. Otherwise
+        # "unsaved" is the error of the last save, or None.
         if outcome is None:
             raise NotReplacedError(job, _BLOCKING_PHASES["ended"])
         if outcome.get("unsaved") is not None:
@@ -147,6 +153,7 @@ def stop_keeping_replicas(job: str, notify: Callable[[str], None]) -> list[Found
 
 
 def _check_coordinator(job: str, call_s: float) -> None:
+    """Raise NotReplacedError if the job has a coordinator that cannot hand over now."""
     handle = find_coordinator(job)
     if handle is None:
         return
@@ -199,11 +206,16 @@ def _check_free_capacity(
     kept: Mapping[str, range],
     notify: Callable[[str], None],
 ) -> None:
+    """Check that the new run fits once the old one has freed everything but the replica groups in `kept`.
+
+    If it does not, warn if the cluster can grow, and raise NotReplacedError otherwise.
+    """
     job = plan.name
     resources = plan.cluster.resources
     held = _ungrouped_resources(job, max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s))
     free = free_resources_after_stop(job, held, but=kept)
 
+    # The processes that job_placements() omits, as (required node ID or None, description, resources).
     ungrouped: list[tuple[str | None, str, ResourcesSection]] = []
     if events is not None:
         ungrouped.append((events.node_id(), "the events service", resources.events))
@@ -212,7 +224,7 @@ def _check_free_capacity(
     if not missing:
         return
 
-    free_text = "; ".join(format_resources(resources) for resources in free.values())
+    free_text = "; ".join(format_resources(amounts) for amounts in free.values())
     why = (
         f"even after the old run stops, there are no resources for {describe_requests(missing)} (free per "
         f"machine: {free_text})"
@@ -231,5 +243,5 @@ def _ungrouped_resources(job: str, call_s: float) -> list[Any]:
     return [
         call_actor(name, handle, "held", call_s)
         for name, handle in actors
-        if hasattr(handle, "held")
+        if hasattr(handle, "held")  # false if the actor is missing or does not report its resources
     ]

@@ -38,7 +38,7 @@ PathKind = Literal["store", "event log", "input"]
 # The timeout of a call to the Witness actor. It leaves time to start the actor, and to wait for an unresponsive store.
 _CALL_S = 60.0
 _ATTEMPTS = 3
-_HEAD = "node:__internal_head__"
+_HEAD = "node:__internal_head__"  # a resource that only Ray's head node has
 _ADVICE = {
     "store": STORE_ADVICE,
     "event log": "mount one folder at this path on every machine, or keep the streams in Kafka",
@@ -60,6 +60,7 @@ class SharedPaths:
     store: str = field(repr=False)
     machines: tuple[str, ...]
     readers: tuple[str, ...] = ()
+    # The URLs that have passed the check in this process.
     _proven: set[str] = field(default_factory=set, init=False, repr=False)
 
     def __reduce__(self) -> tuple[type[SharedPaths], tuple[object, ...]]:
@@ -75,10 +76,12 @@ class SharedPaths:
         if url in self._proven:
             return
 
-        # `faults` is empty if the path is shared, and None if that is unknown, so that the next call checks again.
+        # `faults` has three cases. With messages, the path is not shared. If it is empty, the path is shared. If it is
+        # None, nothing could be compared, so this call passes and the next one checks again.
+        faults: list[str] | None
         is_own_store = url == self.store
         if is_own_store and ray.get_runtime_context().get_node_id() in self.machines:
-            faults: list[str] | None = []
+            faults = []  # the launch has checked this machine
         else:
             faults = self._ask_witness(kind, url)
 
@@ -110,7 +113,7 @@ class SharedPaths:
             preferred = [*self.readers, *preferred]
         here = ray.get_runtime_context().get_node_id()
         chosen = next((node_id for node_id in preferred if node_id in alive), here)
-        if chosen == here:
+        if chosen == here:  # the other machines compare their files with this one's
             return []
 
         from trilith.cluster.fleet.ray.actors import make_path_checker  # slow to import
@@ -156,6 +159,7 @@ class Witness:
     ) -> list[str]:
         """Delete any marker file that offer() wrote, and return the messages in `missed` whose files still exist here.
 
+        A file that has meanwhile disappeared here too does not show that the machines differ.
         missed: An error message for each offered file that the caller did not find, by file name.
         """
         gone = _missing_files(kind, url, {name: offered[name] for name in missed})

@@ -33,9 +33,14 @@ if TYPE_CHECKING:
 class JobText:
     """A job file's text, with the options and environment of the command that started the job.
 
-    folder: The base of relative paths on every machine. environment: The variables that the text uses.
-    store, init_from: URLs that override the file's. keep_going: Allow any number of invalid records.
-    serve: Start replicas even if the cluster section sets none. base: The job that trains the base model.
+    file: The job file's path, for messages.
+    folder: The base of relative paths on every machine.
+    environment: The names and values of the variables that the job uses.
+    spread: The numbers of processes that override the file's.
+    store, init_from: URLs that override the file's.
+    serve: Follow the source, and start replicas even if the cluster section sets none.
+    keep_going: Allow any number of invalid records.
+    base: The job that trains the base model.
     """
 
     name: str
@@ -89,7 +94,7 @@ class JobText:
             keep_going=keep_going,
             base=base,
         )
-        shipped.config()
+        shipped.config()  # raise any error here, before the job is sent
         return shipped
 
     def config(self) -> JobConfig:
@@ -97,7 +102,7 @@ class JobText:
         return self._parse_and_resolve(resolve_job_config)
 
     def plan(self, events_at: str | None = None) -> Plan:
-        """Resolve the job and open its source."""
+        """Resolve the job and open its source. `events_at` is the address of its events service, if it has one."""
         return self._parse_and_resolve(partial(resolve_plan, events_at=events_at, only_trains=True))
 
     def local_inputs(self, events_at: str | None) -> list[tuple[PathKind, str]]:
@@ -110,15 +115,17 @@ class JobText:
 
         inputs: list[tuple[PathKind, str]] = []
         for section in (job.settings.source, stages and stages.history, stages and stages.items):
-            written = getattr(section, "path", None)
-            if written is None:  # the section is absent, or its kind of source has no path
+            configured_path = getattr(section, "path", None)
+            if configured_path is None:  # the section is absent, or its kind of source has no path
                 continue
-            path = url_or_path(written, job.document.folder)
+            path = url_or_path(configured_path, job.document.folder)
             if "://" in path:
                 continue
             if not isinstance(section, EmbeddedLogSource):
                 inputs.append(("input", path))
-            elif not (events and is_events_stream(path, events)):
+                continue
+            is_read_from_service = events and is_events_stream(path, events)
+            if not is_read_from_service:
                 inputs.append(("event log", path))
         return inputs
 

@@ -1,6 +1,10 @@
 """Choose the machines of a job's processes, so that the copies of a shard or of a served part are apart.
 
-Ray separates only the bundles of one placement group, and gives pending groups to the first machine that joins.
+Ray separates only the bundles of one placement group, and gives pending groups to the first machine that joins. This
+module therefore simulates the placement, gives groups a preferred machine, and starts over if more machines join.
+
+The *copies* of a shard are its leader and standbys. The copies of a served part are the replicas that hold it. Without
+`serve.parts`, there is one part, so all replicas are copies of each other.
 """
 
 from __future__ import annotations
@@ -36,10 +40,15 @@ if TYPE_CHECKING:
 # After one machine has joined, others may follow within this time. KubeRay's pods look for the head every 5 s.
 _JOIN_S = 20.0
 _POLL_S = 0.5
+# The node of a process whose machine is not chosen yet.
+_NO_NODE = ""
 
 
 class Placed(NamedTuple):
-    """A process on a machine. Processes with the same `role` and `number` are copies of each other."""
+    """A process on a machine. Processes with the same `role` and `number` are copies of each other.
+
+    For example, both instances of shard 3 are ("shard", "3"), and all replicas of part 0 are ("replica", "0").
+    """
 
     node: str
     role: str
@@ -47,10 +56,23 @@ class Placed(NamedTuple):
 
 
 class Layout(NamedTuple):
-    """Placement groups in the order in which to request them, and the expected result of count_colocated()."""
+    """A plan for a reservation.
+
+    crowded: The expected result of count_colocated(), which is 0 if all copies are apart.
+    rooms: The placement groups, in the order in which to request them.
+    """
 
     crowded: int
     rooms: Sequence[PlacementRequest]
+
+
+class _Rank(NamedTuple):
+    """How well a machine suits a process. Ranks compare field by field, and the lowest is the best."""
+
+    copies: int  # of the process on this machine
+    replicas: int  # on this machine, or 0 if the process is not a replica
+    negated_capacity: int  # minus the number of such processes that still fit
+    node: str
 
 
 def count_colocated(processes: Sequence[Placed]) -> int:
@@ -79,9 +101,15 @@ class Spreader:
         free: Mapping[str, Mapping[str, float]],
         placed: Sequence[Placed],
     ) -> Layout | None:
-        """Return the layout that best separates the copies, or None if the groups do not fit."""
-        # Copies choose one after another, so that each machine gets as many replicas.
-        by_copy = sorted(requests, key=lambda request: self._placed_process(request.name, 0, ""))
+        """Return the layout that best separates the copies, or None if the groups do not fit.
+
+        Groups choose their machines greedily, so their order matters, and this tries two orders.
+        free: The free resources by node ID. placed: The processes that already have a machine.
+        """
+        # Copies choose one after another, so that the machines get equally many replicas. The later sorts are stable.
+        by_copy = sorted(
+            requests, key=lambda request: self._placed_process(request.name, 0, _NO_NODE)
+        )
         by_demand = sorted(by_copy, key=placement_difficulty, reverse=True)
         # Replicas that choose first are surely apart, but may leave no machine for a large process.
         replicas_first = sorted(
@@ -107,7 +135,8 @@ class Spreader:
     ) -> None:
         """Reserve groups like placement.reserve_groups(), and start over if new machines allow a better layout.
 
-        machines_before: The number of machines when the command began. If there are more, others may follow.
+        machines_before: The number of machines when the command began. If there are more now, the cluster is growing,
+            so wait for further machines before accepting a layout in which copies share one.
         """
         held = job_groups(self._job)
         requests = [request for request in requests if request.name not in held]
@@ -129,7 +158,11 @@ class Spreader:
         may_improve = layout is None
 
         def reconsider_layout(missing: Sequence[PlacementRequest]) -> None:
-            """Raise _BetterLayoutError if new machines fit the `missing` groups, or separate more copies."""
+            """Plan again if that may help. If the new layout is better, adopt it and raise _BetterLayoutError.
+
+            While groups are `missing`, any layout that fits is better. Once all groups are reserved, `missing` is
+            empty, and a layout is better only if it separates more copies.
+            """
             nonlocal machines, settled_s, layout, may_improve
             if missing:
                 on_wait(missing)
@@ -140,11 +173,23 @@ class Spreader:
                 settled_s = clock.monotonic_s() + _JOIN_S
                 may_improve = True
 
-            better = plan_layout() if may_improve and clock.monotonic_s() < until_s else None
-            if better and (missing or better.crowded < count_colocated(self.placed_processes())):
-                layout = better
+            if not may_improve or clock.monotonic_s() >= until_s:
+                return
+            new_layout = plan_layout()
+            if new_layout is None:
+                return
+            if missing or new_layout.crowded < count_colocated(self.placed_processes()):
+                layout = new_layout
                 may_improve = False
                 raise _BetterLayoutError
+
+        def wait_for_more_machines() -> None:
+            """Keep reconsidering the layout for as long as copies share a machine and more machines may join."""
+            while count_colocated(self.placed_processes()):
+                reconsider_layout(missing=())
+                if clock.monotonic_s() >= min(settled_s, until_s):
+                    return
+                threading.Event().wait(_POLL_S)
 
         # Each attempt reserves all groups, and then waits for more machines while copies share one. If a better
         # layout appears during either wait, release the groups and make another attempt.
@@ -154,17 +199,14 @@ class Spreader:
                 reserve_groups(
                     wanted, timeout_s, notify, clock, num_cpus=num_cpus, on_wait=reconsider_layout
                 )
-                while count_colocated(self.placed_processes()):
-                    reconsider_layout(())
-                    if clock.monotonic_s() >= min(settled_s, until_s):
-                        break
-                    threading.Event().wait(_POLL_S)
+                wait_for_more_machines()
                 break
             except BaseException as error:
                 release_groups(self._job, [*names])
                 if not isinstance(error, _BetterLayoutError):
                     raise
                 wait_until_released([*names], clock)
+                # The next attempt gets the remaining time, but at least _JOIN_S.
                 timeout_s = max(round(until_s - clock.monotonic_s()), _JOIN_S)
 
     def _simulate_placement(
@@ -173,7 +215,7 @@ class Spreader:
         free: Mapping[str, Mapping[str, float]],
         placed: Sequence[Placed],
     ) -> Layout | None:
-        """Put each process on the machine with the fewest copies of it, and then on the emptiest."""
+        """Put each process in turn on the machine with the best _Rank. Return None if a process fits nowhere."""
         left = {node: dict(amounts) for node, amounts in free.items()}
         copies = Counter(placed)
         replicas = Counter(process.node for process in placed if process.role == "replica")
@@ -181,23 +223,23 @@ class Spreader:
         chosen = []
         for request in requests:
             allowed = set(left)
-            for number, bundle in enumerate(request.bundles):
-                process = self._placed_process(request.name, number, "")
+            for index, bundle in enumerate(request.bundles):
+                process = self._placed_process(request.name, index, _NO_NODE)
                 is_replica = process.role == "replica"
-                # Rank the machines that have capacity: fewest copies first, then fewest replicas if this is a
-                # replica, then most free capacity.
-                ranked = []
-                for node in allowed:
-                    fitting = count_fitting_bundles(left[node], bundle)
-                    if fitting > 0:
-                        other_replicas = replicas[node] if is_replica else 0
-                        ranked.append(
-                            (copies[process._replace(node=node)], other_replicas, -fitting, node)
-                        )
-                if not ranked:
+                ranks = [
+                    _Rank(
+                        copies=copies[process._replace(node=candidate)],
+                        replicas=replicas[candidate] if is_replica else 0,
+                        negated_capacity=-capacity,
+                        node=candidate,
+                    )
+                    for candidate in allowed
+                    if (capacity := count_fitting_bundles(left[candidate], bundle)) > 0
+                ]
+                if not ranks:
                     return None
 
-                node = min(ranked)[-1]
+                node = min(ranks).node
                 left[node] |= {name: left[node][name] - amount for name, amount in bundle.items()}
                 copies[process._replace(node=node)] += 1
                 replicas[node] += is_replica
@@ -207,12 +249,12 @@ class Spreader:
             is_steered = request.processes == 1 and request.apart == "preferred"
             chosen.append(replace(request, preferred_node=node) if is_steered else request)
 
-        # Ray spreads the other groups itself, over the capacity that remains.
+        # Request the groups with a preferred machine first. Ray spreads the others over the capacity that remains.
         chosen.sort(key=lambda request: request.preferred_node is None)
         return Layout(count_colocated([*copies.elements()]), chosen)
 
     def _placed_process(self, group: str, bundle: int, node: str) -> Placed:
-        """Identify the process of a group's bundle. `node` is empty if its machine is not chosen yet."""
+        """Identify the process of a group's bundle. Groups other than the replicas' are named like JOB.shard-3."""
         first = parse_group_first_replica(self._job, group)
         if first is not None:
             return Placed(node, "replica", str((first + bundle) % self._parts))

@@ -1,4 +1,7 @@
-"""Run compaction and resharding as parallel Ray tasks near their shards, with retries (docs/design/checkpoints.md#tasks)."""
+"""Run compaction and resharding as parallel Ray tasks near their shards, with retries (docs/design/checkpoints.md#tasks).
+
+Each Ray task is a generator, which yields a heartbeat every second, and its result with the last heartbeat.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ _POLL_S = 0.5
 
 @dataclass(frozen=True, slots=True)
 class _Expected:
-    """The store and the code version that a task checks before it runs. The URL may contain credentials."""
+    """The store and the code version that a task checks before it runs. The URL may contain credentials.
+
+    marker: The name of a file that the caller has written to the store, and that the task must find there.
+    """
 
     url: str = field(repr=False)
     marker: str
@@ -63,13 +69,17 @@ class _Heartbeat(NamedTuple):
 
 @dataclass(slots=True)
 class _Attempt(Generic[R]):
-    """One attempt at a task, with Ray's generator of its heartbeats and the time of the last one."""
+    """One attempt at a task.
+
+    number: 1 for the first attempt. heartbeats: Ray's generator of the heartbeats. last: The latest heartbeat.
+    heard_s: When that heartbeat arrived or the attempt started, on the stopwatch of RayTasks.__call__().
+    """
 
     task: StoreTask[R]
     number: int
     heartbeats: Any
     heard_s: float
-    last: _Heartbeat = field(default_factory=lambda: _Heartbeat(0))
+    last: _Heartbeat = field(default_factory=lambda: _Heartbeat(written_bytes=0))
 
 
 class _LostError(Exception):
@@ -109,7 +119,7 @@ class RayTasks:
         attempts: list[_Attempt[R]] = []
         try:
             for task in tasks:
-                first_attempt = self._start(task, 1, expected, 0.0)
+                first_attempt = self._start(task, number=1, expected=expected, now_s=0.0)
                 attempts.append(first_attempt)
 
             while not all(attempt.last.is_last for attempt in attempts):
@@ -199,7 +209,7 @@ def _run_with_heartbeats(expected: _Expected, task: StoreTask[R]) -> Iterator[_H
         nonlocal written_bytes
         written_bytes = n_bytes
 
-    with ThreadPoolExecutor(1, "store-task", deprioritize_below_training) as thread:
+    with ThreadPoolExecutor(1, "store-task", initializer=deprioritize_below_training) as thread:
         future = thread.submit(
             lambda: task.run(_open_verified_store(expected, task), record_progress)
         )

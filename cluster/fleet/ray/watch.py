@@ -11,8 +11,13 @@ A ping is a hello() call. The fields of a WatchedActor show its state:
 - Up: `process` is set. `hello_call` is the pending ping, or None between pings.
 - Killed as hung: Only `stay_call` is pending. Its failure leads back to the first state.
 
-`missed_s` is None while an actor is up or starts for the first time. `polled_s` is the time of the current round, on
-a stopwatch that excludes pauses of this process.
+One thread supervises all actors, in *rounds*. A round sends the calls that are due, waits briefly, and handles the
+responses. `polled_s` is the time of the current round, on a stopwatch that excludes pauses of this process. All
+timestamps but `due_s` are on that stopwatch.
+
+That thread writes the fields of a WatchedActor. Other threads only clear `process` in remove() and set `missed_s` in
+mark_failed_if_down(). `process` changes under the lock `_changed`, so that threads can wait for it. The status reads
+the fields without the lock.
 """
 
 from __future__ import annotations
@@ -46,16 +51,18 @@ logger = logging.getLogger(__name__)
 # How long a round waits for events. This also bounds the delay until a new actor is noticed.
 _ROUND_S = 0.1
 _ALL_UP_ROUND_S = 0.25
-# Ray needs over a second to restart a process, and calls fail immediately until then.
+# The pause before calling an actor again after its process has exited. Ray needs over a second to restart a process,
+# and calls fail immediately until then.
 _AGAIN_S = 0.1
 # An actor whose constructor failed is likely to fail again.
-_ANEW_S = 2.0
+_RETRY_AFTER_FAILURE_S = 2.0
 _CLOSE_S = 10.0
 # The ping interval. A busy process still responds, because it has spare threads.
-_PULSE_S = 1.0
+_PING_S = 1.0
 # With more actors, each is pinged less often. Workers and failed seals report a silent shard sooner.
-_PULSES_PER_S = 48
-# Rounds get longer beyond 64 members. The death of a process still ends a round at once.
+_MAX_PINGS_PER_S = 48
+# A round visits every actor, so rounds get longer than _ROUND_S beyond 64 actors. The death of a process still ends a
+# round at once.
 _VISITS_PER_S = 640
 # After this long, the status reports the process as unresponsive.
 _LATE_S = 2.0
@@ -63,8 +70,9 @@ _LATE_S = 2.0
 _BEGIN_S = 300.0
 # A process that hangs again after a restart may only lack CPU, which restarts make worse. Its timeout doubles
 # up to twice, and resets after a calm period.
-_MOST_DOUBLED = 2
+_MAX_DOUBLINGS = 2
 _CALM_S = 120.0
+# A timeout grows to at most this, or to twice the configured one if that is more.
 _LONGEST_S = 60.0
 # A replacement process is up within this time, unless the cluster lacks capacity.
 _BACK_S = 60.0
@@ -78,17 +86,24 @@ class HangTimeout:
 
     It grows with recent restarts, and with the number of silent processes, which suggests overloaded
     machines.
+
+    times: The number of restarts since the last calm period. last_s: The time of the last restart.
     """
 
     times: int = 0
     last_s: float = float("-inf")
 
     def timeout_s(self, least_s: float, now_s: float, silent: int = 1) -> float:
-        """Return the timeout in seconds. `silent` is the number of processes that are currently unresponsive."""
+        """Return the timeout in seconds, and forget the restarts after a calm period.
+
+        least_s: The configured timeout. silent: The number of processes that are currently unresponsive.
+        """
         if now_s - self.last_s > _CALM_S:
             self.times = 0
-        doubled = min(self.times, _MOST_DOUBLED)
-        return min(least_s * 2.0**doubled * max(silent, 1), max(2 * least_s, _LONGEST_S))
+        doublings = min(self.times, _MAX_DOUBLINGS)
+        grown_s = least_s * 2.0**doublings * max(silent, 1)
+        limit_s = max(2 * least_s, _LONGEST_S)
+        return min(grown_s, limit_s)
 
     def record_restart(self, now_s: float) -> None:
         """Record that the process is being restarted."""
@@ -98,36 +113,27 @@ class HangTimeout:
 
 @dataclass(eq=False)
 class WatchedActor:
-    """One supervised actor, across its restarts. Timestamps exclude pauses of the supervising process.
+    """One supervised actor, across its restarts. The module's docstring lists its states."""
 
-    actor: Its Ray name. make: Gets or creates the actor. process: The live process's ID, else None.
-    fault: Why it is down, if known. is_broken: Ray gave up on it, or it cannot be recreated.
-    greeting: Its latest hello() response. missed_s: When it went down. has_hung: It was killed as hung.
-    requested_s: When hello_call was sent. begun_s: When its process was first seen running but unresponsive.
-    where: The machine and PID of its latest process. cause: Why its process has exited, if it is down.
-    failed_restarts: How many of its replacements in a row have raised an error while starting.
-    placed_s: When Ray last had an actor for it, even one that fails to start.
-    """
-
-    name: str
-    actor: str
-    make: Callable[[], ActorHandle]
+    name: str  # for messages, such as worker-0
+    actor: str  # its name in Ray
+    make: Callable[[], ActorHandle]  # gets or creates the actor
     handle: ActorHandle | None = None
-    process: str | None = None
-    fault: str | None = None
-    is_broken: bool = False
-    greeting: Any = None
-    missed_s: float | None = None
-    has_hung: bool = False
-    failed_restarts: int = 0
-    where: ActorProcess | None = None
-    cause: str | None = None
+    process: str | None = None  # the ID of its process while it is up
+    fault: str | None = None  # the error with which it is down, if any
+    is_broken: bool = False  # Ray gave up on it, or it cannot be recreated
+    greeting: Any = None  # its latest response to hello()
+    missed_s: float | None = None  # when it went down; None while it is up or first starts
+    has_hung: bool = False  # it is down because it was killed as hung
+    failed_restarts: int = 0  # consecutive replacements that raised an error while starting
+    where: ActorProcess | None = None  # the machine and PID of its latest process
+    cause: str | None = None  # Ray's record of why its process has exited, while it is down
     stay_call: ObjectRef | None = field(default=None, repr=False)
     hello_call: ObjectRef | None = field(default=None, repr=False)
-    due_s: float = 0.0
-    requested_s: float = 0.0
-    placed_s: float = 0.0
-    begun_s: float | None = None
+    due_s: float = 0.0  # when to get or create it next, on the monotonic clock
+    requested_s: float = 0.0  # when the latest hello() was sent
+    placed_s: float = 0.0  # when Ray last had an actor for it, even one that fails to start
+    begun_s: float | None = None  # since when its process is known to run, if it never responded
     timeout: HangTimeout = field(default_factory=HangTimeout, repr=False)
 
 
@@ -145,12 +151,19 @@ class ActorWatcher:
         self._clock = clock
         self._notify = notify
         self._changed = threading.Condition()
-        self._changes = self._seen_changes = 0
+        # The number of changes of state so far, and its value when wait_for_change() last returned.
+        self._changes = 0
+        self._seen_changes = 0
+        # The number of actors that are up, but late with a response.
         self._silent_count = 0
         self._members: list[WatchedActor] = []
-        self.is_closed = self._is_ending = False
-        self._stopwatch = Stopwatch(clock, _PULSE_S)
-        self._polled_s = self._ray_queried_s = self._explained_s = 0.0
+        self.is_closed = False
+        self._is_ending = False  # set by stop_restarting()
+        self._stopwatch = Stopwatch(clock, _PING_S)
+        self._polled_s = 0.0
+        # When Ray was last queried for its live actors, and for the causes of exits.
+        self._ray_queried_s = 0.0
+        self._explained_s = 0.0
         self._thread = threading.Thread(target=self._run, name="watch", daemon=True)
 
     @property
@@ -245,6 +258,7 @@ class ActorWatcher:
                 self._wait_for_next_round()
 
     def _supervise_once(self, members: Sequence[WatchedActor]) -> None:
+        """Run one round: act on each actor according to its state, and then wait for responses."""
         now_s = self._clock.monotonic_s()
         polled_s = self._polled_s = self._stopwatch.elapsed_s()
         self._explain_exits(polled_s)
@@ -256,16 +270,16 @@ class ActorWatcher:
             for member in members
         )
 
-        pulse_s = max(_PULSE_S, len(members) / _PULSES_PER_S)
+        ping_every_s = max(_PING_S, len(members) / _MAX_PINGS_PER_S)
         begin_s = max(_BEGIN_S, self._start_timeout_s)
         pending: dict[ObjectRef, WatchedActor] = {}
         urgent: list[ObjectRef] = []  # the calls that end when a process exits or starts
         for member in members:
             if member.stay_call is None and now_s >= member.due_s and not self._is_ending:
                 self._start_actor(member, polled_s)
-            elif member.process is not None:
-                self._ping(member, polled_s, pulse_s)
-            elif member.begun_s is not None:
+            elif member.process is not None:  # up
+                self._ping(member, polled_s, ping_every_s)
+            elif member.begun_s is not None:  # running but silent
                 self._restart_if_silent(member, member.begun_s, polled_s)
             elif member.hello_call is not None and polled_s - member.requested_s >= begin_s:
                 self._restart_hung_at_startup(member, polled_s, begin_s)
@@ -276,20 +290,26 @@ class ActorWatcher:
                     member.placed_s = polled_s
                     if ref is member.stay_call or member.process is None:
                         urgent.append(ref)
-        if not urgent:
-            self._wait_for_next_round()
-            return
 
-        # A round costs time for every actor, so a ping response does not end it. Responses are collected
-        # after it.
-        least_s = _ALL_UP_ROUND_S if all(member.process for member in members) else _ROUND_S
-        round_s = max(least_s, min(len(members) / _VISITS_PER_S, _PULSE_S / 2))
+        if urgent:
+            self._await_responses(pending, urgent, _round_length_s(members))
+        else:
+            self._wait_for_next_round()
+
+    def _await_responses(
+        self, pending: dict[ObjectRef, WatchedActor], urgent: list[ObjectRef], round_s: float
+    ) -> None:
+        """Wait up to `round_s` for one of the `urgent` calls, and then handle all `pending` calls that have ended.
+
+        The pings of actors that are up are not urgent, because each further round costs time for every actor.
+        """
         ray.wait(urgent, num_returns=1, timeout=round_s, fetch_local=False)
         ready, _ = ray.wait([*pending], num_returns=len(pending), timeout=0, fetch_local=False)
         for ref in ready:
-            # If an actor has died, its other call no longer counts.
-            if ref in (pending[ref].stay_call, pending[ref].hello_call):
-                self._handle_response(pending[ref], ref)
+            member = pending[ref]
+            # If an actor has died, handling one of its calls clears both, and the other no longer counts.
+            if ref in (member.stay_call, member.hello_call):
+                self._handle_response(member, ref)
 
     def _wait_for_next_round(self) -> None:
         with self._changed:
@@ -309,8 +329,8 @@ class ActorWatcher:
         except ArgumentError:  # an invalid job, which another attempt would not repair
             raise
         except (RayError, ValueError) as error:
-            member.is_broken = member.missed_s is not None
-            self._handle_exit(member, error, _ANEW_S)
+            member.is_broken = member.missed_s is not None  # only if this was a restart
+            self._handle_exit(member, error, _RETRY_AFTER_FAILURE_S)
 
     def _restart_hung_at_startup(
         self, member: WatchedActor, polled_s: float, begin_s: float
@@ -326,10 +346,11 @@ class ActorWatcher:
 
     def _explain_exits(self, polled_s: float) -> None:
         """Report why processes have exited. Ray records the cause some time after their calls have failed."""
-        if not self._exited or polled_s - self._explained_s < _PULSE_S:
+        if not self._exited or polled_s - self._explained_s < _PING_S:
             return
         self._explained_s = polled_s
 
+        # Query each process, but give up afterward on those that exited at least _CAUSE_S ago.
         exited = self._exited
         self._exited = {
             where: (member, exited_s)
@@ -339,20 +360,21 @@ class ActorWatcher:
         for where, cause in exit_causes(exited).items():
             member, _ = exited[where]
             self._exited.pop(where, None)
-            member.cause = None if member.missed_s is None else cause
+            is_down = member.missed_s is not None
+            member.cause = cause if is_down else None
             self._notify(f"{member.name} exited: {cause}")
 
     def _find_starting_actors(self, members: Sequence[WatchedActor], polled_s: float) -> None:
-        """Find actors that Ray lists as running but that have never responded to this watcher."""
+        """Set `begun_s` of the starting actors that Ray lists as alive, but whose first hello() is overdue."""
         unheard = [
             member for member in members if member.process is None and member.hello_call is not None
         ]
-        if not unheard or polled_s - self._ray_queried_s < _PULSE_S:
+        if not unheard or polled_s - self._ray_queried_s < _PING_S:
             return
         self._ray_queried_s = polled_s
-        begun = live_actors()
+        alive = live_actors()
         for member in unheard:
-            is_late = member.actor in begun and polled_s - member.requested_s >= _PULSE_S
+            is_late = member.actor in alive and polled_s - member.requested_s >= _PING_S
             if not is_late:
                 member.begun_s = None
             elif not member.begun_s:
@@ -360,20 +382,20 @@ class ActorWatcher:
 
     def _ping(self, member: WatchedActor, polled_s: float, every_s: float) -> None:
         """Ping a live actor, or restart it if its last ping has timed out."""
-        silent_s = polled_s - member.requested_s
-        if member.hello_call is None and silent_s >= every_s and member.handle is not None:
+        is_due = polled_s - member.requested_s >= every_s
+        if member.hello_call is not None:
+            self._restart_if_silent(member, member.requested_s, polled_s)
+        elif is_due and member.handle is not None:
             member.hello_call = member.handle.hello.remote()
             member.requested_s = polled_s
-        elif member.hello_call is not None:
-            self._restart_if_silent(member, member.requested_s, polled_s)
 
     def _restart_if_silent(self, member: WatchedActor, since_s: float, polled_s: float) -> None:
         """Restart a process if it has been silent for longer than its timeout."""
         longest_s = member.timeout.timeout_s(self._hang_timeout_s, polled_s, self._silent_count)
         if self._is_ending or polled_s - since_s < longest_s:
             return
-        # This blocks while the head is unreachable. By then the actor may have responded, or this process may
-        # turn out to be the one that was cut off.
+        # is_current_process() blocks while the head is unreachable. When it returns, the actor may have responded,
+        # or this process may turn out to be the one that was cut off.
         if not is_current_process() or _has_responded(member):
             return
 
@@ -393,28 +415,32 @@ class ActorWatcher:
             kill_hung_actor(member.handle, member.actor)
 
     def _handle_response(self, member: WatchedActor, ref: ObjectRef) -> None:
+        """Handle the end of an actor's stay() or hello() call. Only a successful hello() leaves the actor up."""
         try:
             response = ray.get(ref, timeout=0)
         except RayTaskError as error:
             # The process runs but the call failed, so restart it.
-            self._handle_exit(member, error, _ANEW_S)
+            self._handle_exit(member, error, _RETRY_AFTER_FAILURE_S)
             member.is_broken = member.missed_s is not None
             self._kill_process(member)
             return
         except RayError as error:
-            for_good = isinstance(error, ActorDiedError | ActorUnschedulableError)
-            member.is_broken = for_good
-            self._handle_exit(member, error, _ANEW_S if for_good else _AGAIN_S)
+            has_ray_given_up = isinstance(error, ActorDiedError | ActorUnschedulableError)
+            member.is_broken = has_ray_given_up
+            retry_s = _RETRY_AFTER_FAILURE_S if has_ray_given_up else _AGAIN_S
+            self._handle_exit(member, error, retry_s)
             if isinstance(error, ActorDiedError) and error.actor_init_failed:
                 self._record_failed_start(member)
             return
 
         if ref == member.stay_call:
-            self._handle_exit(member, None, _ANEW_S)  # it stopped gracefully
+            self._handle_exit(member, None, _RETRY_AFTER_FAILURE_S)  # it stopped gracefully
             self._kill_process(member)
-            return
+        else:
+            self._handle_hello(member, response)
 
-        # hello() has returned the process's identity, or a status that contains it.
+    def _handle_hello(self, member: WatchedActor, response: Any) -> None:
+        """Mark an actor as up. `response` is its process's identity, or a status that contains the identity."""
         member.hello_call = member.begun_s = None
         process: str = getattr(response, "identity", response).process
         with self._changed:
@@ -443,23 +469,25 @@ class ActorWatcher:
                 self._notify(f"{member.name} cannot be restarted: {member.fault}")
 
     def _kill_process(self, member: WatchedActor) -> None:
+        """Kill an actor's process so that Ray restarts it, unless the job is ending."""
         if member.handle is not None and not self._is_ending:
             ray.kill(member.handle, no_restart=False)
 
-    def _handle_exit(self, member: WatchedActor, error: Exception | None, again_s: float) -> None:
+    def _handle_exit(self, member: WatchedActor, error: Exception | None, retry_s: float) -> None:
+        """Mark an actor as down, to be started again in `retry_s`. `error` is None after a graceful stop."""
         member.stay_call = member.hello_call = member.begun_s = None
-        member.due_s = self._clock.monotonic_s() + again_s
+        member.due_s = self._clock.monotonic_s() + retry_s
         with self._changed:
             fault = None if error is None else ray_error_reason(error)
             # The actor is already known to be down for this reason.
             if member.process is None and fault == member.fault:
                 return
-            has_gone = member.process is not None and not self._is_ending
+            is_unexpected_exit = member.process is not None and not self._is_ending
             member.process = None
             member.fault = fault
             self._signal_change()
 
-        if has_gone:
+        if is_unexpected_exit:
             member.missed_s = self._polled_s
             has_raised = isinstance(error, RayTaskError)
             why = f" ({fault})" if has_raised else ""
@@ -473,9 +501,19 @@ class ActorWatcher:
         self._changed.notify_all()
 
 
+def _round_length_s(members: Sequence[WatchedActor]) -> float:
+    """Return how long a round waits for responses. This grows with the number of actors, up to half of _PING_S."""
+    least_s = _ALL_UP_ROUND_S if all(member.process for member in members) else _ROUND_S
+    scaled_s = min(len(members) / _VISITS_PER_S, _PING_S / 2)
+    return max(least_s, scaled_s)
+
+
 def _has_responded(member: WatchedActor) -> bool:
     call = member.hello_call
-    return call is not None and bool(ray.wait([call], timeout=0, fetch_local=False)[0])
+    if call is None:
+        return False
+    ready, _ = ray.wait([call], timeout=0, fetch_local=False)
+    return bool(ready)
 
 
 def _absence_reason(member: WatchedActor, away_s: float) -> str:
