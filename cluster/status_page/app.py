@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 _JSON = "application/json"
 _CSS = "text/css; charset=utf-8"
 _SCRIPT = "text/javascript; charset=utf-8"
-# By URL path: the package that ships the file, its name and its content type.
 _PAGE = "trilith.cluster.status_page"
 _CHARTS = "trilith.base"
+# By URL path: the package that ships the file, its name and its content type.
 _ASSETS: Mapping[str, tuple[str, str, str]] = {
     "/": (_PAGE, "page.html", "text/html; charset=utf-8"),
     "/page.css": (_PAGE, "page.css", _CSS),
@@ -54,7 +54,11 @@ class StatusApp:
         document: Callable[[float, bool], bytes],
         tokens: TokenChecker | None,
     ) -> None:
-        """Create the handler. `document` builds the status JSON. Without `tokens`, only localhost is served."""
+        """Create the handler. Without `tokens`, only localhost is served.
+
+        `document(after_s, coarse)` builds the status JSON, with the samples after the Unix time `after_s`. `coarse`
+        selects the one-day history.
+        """
         self._registry = registry
         self._document = document
         self._tokens = tokens
@@ -95,10 +99,12 @@ class StatusApp:
         )
 
     def _check_access(self, request: web.BaseRequest) -> web.Response | None:
+        """Return the response that rejects a request, or None if the request is allowed."""
         if self._tokens is None:
             # Check the Host header to prevent DNS rebinding.
             host = request.headers.get("Host", "")
-            host = host_of(host) if host.rpartition(":")[2].isdigit() else host
+            has_port = host.rpartition(":")[2].isdigit()
+            host = host_of(host) if has_port else host
             if is_loopback(host):
                 return None
             return _text_response(
@@ -113,11 +119,11 @@ class StatusApp:
         if rejection.retry_after_s is not None:
             return _text_response(HTTPStatus.TOO_MANY_REQUESTS, rejection.why)
         # This header makes browsers prompt for a user name and a password.
-        requested = (
+        challenge = (
             "WWW-Authenticate",
             'Basic realm="Enter any user name, and the token as the password"',
         )
-        return _text_response(HTTPStatus.UNAUTHORIZED, rejection.why, requested)
+        return _text_response(HTTPStatus.UNAUTHORIZED, rejection.why, challenge)
 
 
 def _parse_token(authorization: str) -> bytes:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from trilith.cluster.coordinator.reports import LEVELS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.cluster.coordinator.reports import Kind, Problem
 
@@ -25,7 +25,9 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
     "predictions": ("learning", "weights"),
 }
 # (effect, cause) pairs in which the effect is intended, and so is not reported.
-_MEANT: frozenset[tuple[Kind, Kind]] = frozenset({("weights", "guard"), ("weights", "paused")})
+_INTENDED_EFFECTS: frozenset[tuple[Kind, Kind]] = frozenset(
+    {("weights", "guard"), ("weights", "paused")}
+)
 
 
 def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
@@ -33,40 +35,38 @@ def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
 
     An effect names its cause in place of advice. A cause is as severe as its worst effect.
     """
-    first: dict[Kind, Problem] = {}
+    first_of_kind: dict[Kind, Problem] = {}
     for problem in problems:
-        first.setdefault(problem.kind, problem)
+        first_of_kind.setdefault(problem.kind, problem)
 
     def cause_of(problem: Problem) -> Problem | None:
         kinds = CAUSES.get(problem.kind, ())
-        return next((first[kind] for kind in kinds if kind in first), None)
+        return next((first_of_kind[kind] for kind in kinds if kind in first_of_kind), None)
 
-    # The direct effects of each problem, by its id(), because two problems can be equal. A *family* is a problem
-    # followed by all its direct and indirect effects.
+    # The direct effects of each problem, by its id(), because two problems can be equal. A root has no cause.
     effects: dict[int, list[Problem]] = {}
     roots: list[Problem] = []
     for problem in problems:
         cause = cause_of(problem)
         if cause is None:
             roots.append(problem)
-        elif (problem.kind, cause.kind) not in _MEANT:
+        elif (problem.kind, cause.kind) not in _INTENDED_EFFECTS:
             effects.setdefault(id(cause), []).append(problem)
 
-    def iter_with_consequences(problem: Problem, cause: str) -> Iterator[Problem]:
-        """Yield a health problem, followed by the problems that it causes. No problem is yielded twice."""
-        families = [
-            list(iter_with_consequences(effect, problem.text))
-            for effect in effects.get(id(problem), ())
-        ]
-        levels = [problem.level, *(entry.level for family in families for entry in family)]
-        advice = "" if cause else problem.advice
-        yield replace(problem, level=min(levels, key=LEVELS.index), advice=advice, cause=cause)
-        for family in sorted(families, key=_severity_rank):
-            yield from family
+    def with_effects(problem: Problem, cause_text: str) -> list[Problem]:
+        """Return a problem followed by all its direct and indirect effects. `cause_text` is empty for a root."""
+        descendants = _join_by_severity(
+            [with_effects(effect, problem.text) for effect in effects.get(id(problem), ())]
+        )
+        levels = [problem.level, *(effect.level for effect in descendants)]
+        worst_level = min(levels, key=LEVELS.index)  # LEVELS lists the worst first
+        advice = "" if cause_text else problem.advice
+        return [replace(problem, level=worst_level, advice=advice, cause=cause_text), *descendants]
 
-    families = [list(iter_with_consequences(root, "")) for root in roots]
-    return [problem for family in sorted(families, key=_severity_rank) for problem in family]
+    return _join_by_severity([with_effects(root, cause_text="") for root in roots])
 
 
-def _severity_rank(problems: Sequence[Problem]) -> int:
-    return LEVELS.index(problems[0].level)
+def _join_by_severity(families: Sequence[Sequence[Problem]]) -> list[Problem]:
+    """Concatenate families, the most severe first. A family is a problem followed by its effects."""
+    ordered = sorted(families, key=lambda family: LEVELS.index(family[0].level))
+    return [problem for family in ordered for problem in family]

@@ -30,12 +30,14 @@ if TYPE_CHECKING:
 
 # The tolerated fraction of failed requests in the last half minute.
 _FAILED_SHARE = 0.01
+# With fewer requests than this, failures are not reported.
 _FEW_CALLS = 100
+# The tolerated relative difference between the predicted and the observed number of positives.
 MISCALIBRATED = 0.1
 # Report miscalibration only beyond this many standard errors.
-_BEYOND_LUCK = 4.0
+_STANDARD_ERRORS = 4.0
 # These statuses are not the server's fault.
-_OF_CALLERS = ("OK", "INVALID_ARGUMENT", "NOT_FOUND", "UNAUTHENTICATED", "CANCELLED")
+_NOT_SERVER_FAULTS = ("OK", "INVALID_ARGUMENT", "NOT_FOUND", "UNAUTHENTICATED", "CANCELLED")
 # Among several problems of one kind, the first counts as the cause of others.
 _RULES = (process_problems, shard_problems, learning_problems, trainer_problems, replica_problems)
 
@@ -101,7 +103,7 @@ def _request_problems(lately: RequestCounts) -> Iterator[Problem]:
     failed = {
         code: count
         for code, count in lately.by_code.items()
-        if code not in _OF_CALLERS and count > 0
+        if code not in _NOT_SERVER_FAULTS and count > 0
     }
     share = sum(failed.values()) / max(lately.calls, 1)
     if lately.calls >= _FEW_CALLS and share > _FAILED_SHARE:
@@ -115,12 +117,12 @@ def _request_problems(lately: RequestCounts) -> Iterator[Problem]:
 
 
 def _prediction_problems(job: JobSnapshot) -> Iterator[Problem]:
-    calibration = job.status.metrics.get("window_calibration")
+    calibration = job.status.metrics.get("window_calibration")  # predicted / observed
     positives = job.window_positives
     if calibration is None or not positives:
         return
     # The relative standard error of a count of n positives is about 1 / sqrt(n).
-    if abs(calibration - 1) > max(MISCALIBRATED, _BEYOND_LUCK / positives**0.5):
+    if abs(calibration - 1) > max(MISCALIBRATED, _STANDARD_ERRORS / positives**0.5):
         way = "more" if calibration > 1 else "less"
         yield Problem(
             "warning",

@@ -18,11 +18,12 @@ if TYPE_CHECKING:
 
 EVERY_S = 2.0
 # The sample counts for half an hour and for a day.
-_FINE = 900
-_COARSE = 720
+_FINE_SAMPLES = 900
+_COARSE_SAMPLES = 720
+# A coarse sample is the mean of this many fine ones.
 _FINE_PER_COARSE = 60
 # Request metrics cover this many samples, because a few seconds are too few for a percentile.
-_LATELY = 15
+_RECENT_SAMPLES = 15
 
 
 class Sample(NamedTuple):
@@ -71,12 +72,14 @@ class StatusHistory:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._fine: deque[tuple[float, Sample]] = deque(maxlen=_FINE)
-        self._coarse: deque[tuple[float, Sample]] = deque(maxlen=_COARSE)
+        # Each sample is stored with its Unix time in seconds.
+        self._fine: deque[tuple[float, Sample]] = deque(maxlen=_FINE_SAMPLES)
+        self._coarse: deque[tuple[float, Sample]] = deque(maxlen=_COARSE_SAMPLES)
         self._since_coarse = 0
+        # The total request counts at the previous sample, by replica number and process ID.
         self._requests: dict[tuple[int, str], RequestCounts] = {}
         # The length and the request counts of each recent sample's interval.
-        self._recent_intervals: deque[tuple[float, RequestCounts]] = deque(maxlen=_LATELY)
+        self._recent_intervals: deque[tuple[float, RequestCounts]] = deque(maxlen=_RECENT_SAMPLES)
         self._previous_sample_s: float | None = None
 
     @property
@@ -135,18 +138,18 @@ class StatusHistory:
 
         A replica's first report is skipped, because its totals may span days.
         """
-        known = {
+        totals = {
             (replica.replica, replica.process): replica.counts.requests for replica in job.replicas
         }
+        known_replicas = {number for number, _ in self._requests}
         # A new process of a known replica has no earlier counts, so all its requests are new.
-        replicas = {replica for replica, _ in self._requests}
-        new = [
-            counts.since(self._requests.get((replica, process), RequestCounts()))
-            for (replica, process), counts in known.items()
-            if replica in replicas
+        increases = [
+            counts.since(self._requests.get((number, process), RequestCounts()))
+            for (number, process), counts in totals.items()
+            if number in known_replicas
         ]
-        self._requests = known
-        return sum_records(RequestCounts, new)
+        self._requests = totals
+        return sum_records(RequestCounts, increases)
 
 
 def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 # A batch takes a fraction of a second, and an idle source reports several times a second.
 STALLED_S = 5.0
 # In other phases, an operation may have paused the workers on purpose.
-_LEARNING = ("training", "failing over", CATCHING_UP)
+_TRAINING_PHASES = ("training", "failing over", CATCHING_UP)
 # The likely cause of a stall, by the stage in which the worker is stuck.
-_GUESSES = {
+_STALL_CAUSES = {
     "pull": "a shard does not respond",
     "push": "a shard does not respond",
     "compute": "a worker is hung, or its machine is short of CPU",
@@ -40,6 +40,7 @@ _UNMATCHED_SHARE = 0.1
 _FEW_ACTIONS = 10
 # A shorter backlog is normal after a burst of events.
 _BACKLOG_S = 60.0
+# The advice for each reason for which a replica or the joiner drops impressions.
 _REMEDIES = {
     "write failed": "free space on the disk of the events, or check the events service or broker",
     "queue full": "the events are written too slowly; lower serve.impressions.top or sample",
@@ -78,19 +79,27 @@ def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
     if recent_lost <= 0:
         return
 
-    # A quiet site has too few recent actions to reach the threshold below, so judge it by its lifetime counts.
+    # A quiet site can lose _UNMATCHED_SHARE of its recent actions and still lose fewer than _FEW_ACTIONS, so judge it
+    # by its lifetime counts.
     is_quiet = recent_total < _FEW_ACTIONS / _UNMATCHED_SHARE and recent_lost < _FEW_ACTIONS
-    period = "So far" if is_quiet else f"In the last {RECENT_MINUTES} minutes"
-    total = now.actions if is_quiet else recent_total
-    unmatched = now.actions_alone if is_quiet else recent_unmatched
-    late = now.actions_late if is_quiet else recent_late
+    if is_quiet:
+        period = "So far"
+        total = now.actions
+        unmatched = now.actions_alone
+        late = now.actions_late
+    else:
+        period = f"In the last {RECENT_MINUTES} minutes"
+        total = recent_total
+        unmatched = recent_unmatched
+        late = recent_late
 
     if _sampling_explains_unmatched(now.actions, now.actions_alone, job.logged_share):
         unmatched = 0
 
-    if unmatched + late >= max(_FEW_ACTIONS, _UNMATCHED_SHARE * total):
+    lost = unmatched + late
+    if lost >= max(_FEW_ACTIONS, _UNMATCHED_SHARE * total):
         text = (
-            f"{period}, {unmatched + late:,} of {max(total, unmatched + late):,} clicks and other actions set no "
+            f"{period}, {lost:,} of {max(total, lost):,} clicks and other actions set no "
             f"label (no matching impression: {unmatched:,}, too late: {late:,})"
         )
         advice = (
@@ -113,6 +122,7 @@ def _sampling_explains_unmatched(actions: int, unmatched: int, logged_share: flo
 
 
 def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
+    """Report the impressions that the replicas have dropped since they started, and that the joiner has recently."""
     served = sum_records(RequestCounts, (replica.counts.requests for replica in job.replicas))
     lost = served.dropped_impressions
     recent = job.lately.dropped_impressions
@@ -130,13 +140,17 @@ def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
         }
         total = max(now.impressions - earlier.impressions, sum(counts.values()))
         subject = f"In the last {RECENT_MINUTES} minutes, the joiner has"
-        yield from _dropped_record_problems(subject, counts, total, {})
+        yield from _dropped_record_problems(subject, counts, total, lately={})
 
 
 def _dropped_record_problems(
     subject: str, counts: Mapping[str, int], total: int, lately: Mapping[str, int]
 ) -> Iterator[Problem]:
-    """Report the dropped impressions in `counts`, by reason. Any drop in `lately` makes the problem severe."""
+    """Report dropped impressions if they exceed _LOST_SHARE of `total`, or if some were dropped just now.
+
+    subject: The start of the message. counts: The drops by reason.
+    lately: The drops of the last half minute by reason. If it is not empty, the problem is severe.
+    """
     lost = sum(counts.values())
     tolerated = 0 if lately else _LOST_SHARE * total
     if lost > tolerated:
@@ -152,15 +166,16 @@ def stall_problems(
     phase: str, workers: Sequence[WorkerHeartbeat], joining: JoinStatus | None
 ) -> Iterator[Problem]:
     """Yield a problem for each stall in reading, joining or training. `phase` is JobStatus.phase."""
-    if phase in _LEARNING:
+    if phase in _TRAINING_PHASES:
         yield from _source_problems(workers)
     if joining is not None:
         yield from _joiner_problems(joining)
-    if phase in _LEARNING:
+    if phase in _TRAINING_PHASES:
         yield from _worker_problems(workers)
 
 
 def _source_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
+    # `unread` says why a worker cannot read its stream. The dict removes duplicates and keeps the order.
     reasons = dict.fromkeys(worker.unread for worker in workers if worker.unread)
     if reasons:
         text = f"The stream cannot be read: {summarize_reasons(reasons)}"
@@ -191,7 +206,7 @@ def _worker_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
         return
 
     longest = max(stalled, key=lambda worker: worker.stalled_s)
-    guess = _GUESSES.get(longest.stalled_at, "")
+    guess = _STALL_CAUSES.get(longest.stalled_at, "")
     if len(stalled) == len(workers):
         text = f"Training has stalled for {longest.stalled_s:,.0f} s, although the stream has more records"
         yield Problem("bad", text, guess, "learning")

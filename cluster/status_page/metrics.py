@@ -79,7 +79,7 @@ class JobMetrics:
 
 
 def _metric_family(kind: str, name: str, text: str, samples: Iterable[_Sample]) -> Metric:
-    """Return a family without the samples whose value is None."""
+    """Return the Prometheus family trilith_NAME, without the samples whose value is None. `text` is its help."""
     family = Metric(f"trilith_{name}", text, kind)
     sample_name = f"{family.name}_total" if kind == "counter" else family.name
     for labels, value in samples:
@@ -95,11 +95,14 @@ _counter = partial(_metric_family, "counter")
 def _declared_metrics(
     record_type: type, records: Sequence[tuple[_Labels, object]]
 ) -> Iterator[Metric]:
-    """Yield the families that a class declares, with the samples of these labelled records."""
+    """Return the families that the fields of `record_type` declare, with the samples of these labelled records.
+
+    A field gives one sample per record. If it is declared with `by`, it holds a mapping, and gives one sample per key.
+    """
     # Fields with the same kind, series name and description share a family.
     families: dict[tuple[str, str, str], list[_Sample]] = {}
     for name, spec in declared_metrics(record_type).items():
-        if spec.series is None:
+        if spec.series is None:  # the field is not exported
             continue
         samples = families.setdefault((spec.kind, spec.series, spec.description), [])
         for record_labels, record in records:
@@ -110,13 +113,14 @@ def _declared_metrics(
                     value = value / 1e6  # Prometheus uses seconds
                 samples.append((labels, value))
             else:
-                # The value is a mapping, whose keys become the label `spec.by`.
+                # The keys become the label `spec.by`. Those in `spec.keys` are exported even if they are absent.
                 values = {**dict.fromkeys(spec.keys, 0), **value}
                 samples += [({**labels, spec.by: key}, values[key]) for key in values]
     return (_metric_family(*declaration, samples) for declaration, samples in families.items())
 
 
 def _state_samples(current: str, states: Iterable[str], **labels: object) -> list[_Sample]:
+    """Return one sample per state, which is 1 for the current state and 0 for the others."""
     return [({**labels, "state": state}, state == current) for state in states]
 
 
@@ -192,11 +196,12 @@ def _closed_loop_metrics(metrics: Mapping[str, float | None]) -> Iterator[Metric
         [({"quantile": p / 100}, metrics.get(f"loop_new_item_wait_p{p}_s")) for p in (50, 90)],
     )
 
-    for column, name in enumerate(("impressions", "clicks")):
-        samples = [
-            ({"source": source}, counts[column])
-            for source, *counts in candidate_source_counts(metrics)
-        ]
+    sources = candidate_source_counts(metrics)
+    source_samples = {
+        "impressions": [({"source": source}, impressions) for source, impressions, _ in sources],
+        "clicks": [({"source": source}, clicks) for source, _, clicks in sources],
+    }
+    for name, samples in source_samples.items():
         text = f"The closed loop's {name}, by the candidate source of the item."
         yield _counter(f"loop_source_{name}", text, samples)
 

@@ -19,17 +19,19 @@ if TYPE_CHECKING:
 
 # An update usually arrives within a second, so this delay beyond the sync interval means a stall rather than load.
 _STALE_S = 10.0
+# A standby or replica counts as behind if it lags its leader by more epochs than this.
 _LAGGING_EPOCHS = 20
 # During resharding and rollback, shards briefly have no leader.
-_LED = ("training", "paused", "failing over", CATCHING_UP)
+_PHASES_WITH_LEADERS = ("training", "paused", "failing over", CATCHING_UP)
 # The phases in which replicas should have fresh weights.
-_PUBLISHING = ("training", "paused", "failing over", "resharding", "finished")
+_PUBLISHING_PHASES = ("training", "paused", "failing over", "resharding", "finished")
 
 
 def process_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield a problem for each process that has exited or hangs."""
-    workers = [name for name in job.absent if name.startswith("worker-")]
+    absent_workers = [name for name in job.absent if name.startswith("worker-")]
     for name, why in job.absent.items():
+        # The names look like events, worker-0, replica-1 and shard-2.0, which is instance 0 of shard 2.
         kind, _, place = name.partition("-")
         if kind == "events":
             yield Problem(
@@ -38,7 +40,7 @@ def process_problems(job: JobSnapshot) -> Iterator[Problem]:
                 "clients buffer their events and resend them",
                 "events",
             )
-        elif kind == "worker" and len(workers) >= job.wanted.workers:
+        elif kind == "worker" and len(absent_workers) >= job.wanted.workers:
             text = f"Training has stopped: {name} is down, {why}"
             yield Problem("bad", text, "no data is lost meanwhile", "worker")
         elif kind == "worker":
@@ -71,7 +73,7 @@ def _instance_problem(job: JobSnapshot, name: str, shard: int, why: str) -> Prob
 def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield problems for shards that lack a leader or an up-to-date standby."""
     status = job.status
-    if status.phase not in _LED:
+    if status.phase not in _PHASES_WITH_LEADERS:
         return
 
     leaderless = job.wanted.shards - len(job.leaders)
@@ -157,7 +159,8 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartbeat]) -> str:
     """Describe the versions of the live model that the replicas report during the guard's hold."""
-    # The guard's epoch is 0 until all ready replicas have reverted.
+    # The guard holds back updates by reverting the replicas to an earlier version. Its epoch is that version, or 0
+    # until all ready replicas have reverted.
     epoch = 0 if status.guard is None else status.guard.epoch
     if epoch and is_own_model_live(status):
         return f"replicas serve model version {epoch:,} until the data is normal again"
@@ -182,7 +185,7 @@ def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> flo
     """Return the age in seconds of the stalest replica's weights, or None if no replica is stale."""
     status = job.status
     # If another model is promoted, the job's own weights are not served.
-    if status.phase not in _PUBLISHING or not is_own_model_live(status):
+    if status.phase not in _PUBLISHING_PHASES or not is_own_model_live(status):
         return None
 
     limit_s = job.sync_interval_s + _STALE_S
@@ -191,7 +194,7 @@ def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> flo
         # After training ends, old weights are fine if they are the final ones.
         stale = [replica for replica in stale if _is_behind_shards(replica, status)]
     elif any(current_stream_stage(shard.positions) == "history" for shard in status.shards):
-        # Until the first live record, the age is that of the history, and says nothing about a replica.
+        # While the job trains on historical data, the weights' age is that of the data, and says nothing about a replica.
         stale = [
             replica for replica in stale if _is_behind_shards(replica, status, _LAGGING_EPOCHS)
         ]
@@ -199,8 +202,9 @@ def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> flo
 
 
 def _is_behind_shards(replica: ReplicaHeartbeat, status: JobStatus, tolerance: int = 0) -> bool:
-    sealed = {shard.shard: shard.epoch - tolerance for shard in status.shards}
-    return any(epoch < sealed.get(shard, 0) for shard, epoch in enumerate(replica.status.epochs))
+    """Return whether a replica lags some shard by more than `tolerance` epochs."""
+    required = {shard.shard: shard.epoch - tolerance for shard in status.shards}
+    return any(epoch < required.get(shard, 0) for shard, epoch in enumerate(replica.status.epochs))
 
 
 def _format_count(number: int, noun: str) -> str:

@@ -20,7 +20,11 @@ if TYPE_CHECKING:
 
 
 class _Series(NamedTuple):
-    """The last reading of a count, and the exported value. `generation` is None if it was not restored yet."""
+    """The last reading of a count, and the value that was exported for it.
+
+    generation: The job's generation at that reading, or None if a resumed job was still starting, so that the count
+        may not have been restored yet.
+    """
 
     reading: float
     exported: float
@@ -49,6 +53,7 @@ class MonotonicCounters:
         return family
 
     def _accumulate(self, family: str, sample: Sample, job: JobSnapshot) -> float:
+        """Record a reading of one series, and return the value to export."""
         key = (sample.name, *sample.labels.values())
         count = sample.value
         status = job.status
@@ -62,10 +67,8 @@ class MonotonicCounters:
         elif count == 0 and last.reading > 0:
             # The process is being restored. Keep the old baseline, or the restored count would look like new work.
             return last.exported
-        elif last.generation is None or (last.reading and last.generation != status.generation):
-            # The last reading may precede a restore, which can also move a count forward, so only take a new baseline.
-            # A series that was still 0 after the start is exempt: its first increase counts in any generation.
-            exported = last.exported
+        elif _may_precede_restore(last, status.generation):
+            exported = last.exported  # the reading only becomes the new baseline
         else:
             exported = last.exported + max(count - last.reading, 0)
 
@@ -73,3 +76,11 @@ class MonotonicCounters:
         generation = None if is_restoring else status.generation
         self._series[key] = _Series(count, exported, generation)
         return exported
+
+
+def _may_precede_restore(last: _Series, generation: int) -> bool:
+    """Return whether a restore, which can also move a count forward, may have happened since the last reading."""
+    if last.generation is None:
+        return True
+    # A series that was still 0 after the start is exempt: its first increase counts in any generation.
+    return last.reading != 0 and last.generation != generation

@@ -40,10 +40,14 @@ class StatusPage:
         incidents: IncidentLog,
         clock: Clock,
     ) -> None:
-        """Start the server. Raises AdminStartError for a bad address, SpecError for bad TLS or tokens."""
+        """Start the server. `take` returns the job's current state.
+
+        Raises AdminStartError for a bad address, and SpecError for bad TLS settings or tokens.
+        """
         self._take = take
         self._incidents = incidents
         self._history = StatusHistory()
+        # The sampling thread replaces this frozen snapshot as a whole, so request handlers read it without a lock.
         self._latest = take()
         registry = CollectorRegistry()
         registry.register(JobMetrics(lambda: self._latest))

@@ -35,10 +35,15 @@ class DesiredProcesses:
 class JobSnapshot:
     """The latest reports of all of a job's processes.
 
-    `window_positives` counts the last closed window's positive labels if it looks miscalibrated, else it is
-    0. `tables`, `leaders` and `standby_faults` are keyed by shard. `absent` says why each failed process is
-    down. `joined` and `joining` are the joiner's counts and status. `lately` counts the last half minute's
-    requests. `is_replaced` is True if the coordinator is restarted when it dies.
+    window_positives: The last closed window's number of positive labels if it looks miscalibrated, and otherwise 0.
+    tables, leaders, standby_faults: By shard, its tables, its leader's name, and why its standby cannot follow.
+    absent: Why each failed process is down, by its name.
+    joined, joining: The joiner's counts and its status.
+    is_replaced: Whether the coordinator is restarted if it dies.
+    lately: The counts of the last half minute's requests.
+    evicts: Whether shards evict rows, so that full shards are intended.
+    logged_share: The fraction of requests whose impressions are logged. Actions on the others match no impression.
+    is_resumed: Whether the counts include earlier runs.
     """
 
     status: JobStatus
@@ -58,6 +63,6 @@ class JobSnapshot:
     underperformance: Underperformance | None = None
     loop_problem: LoopProblem | None = None
     sync_interval_s: float = 0.0
-    evicts: bool = False  # if so, full shards are intended
-    logged_share: float = 1.0  # of the requests; actions on the others match no impression
-    is_resumed: bool = False  # if so, the counts include earlier runs
+    evicts: bool = False
+    logged_share: float = 1.0
+    is_resumed: bool = False

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 def trainer_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield health problems of the served models that other jobs train, if they receive traffic."""
     for model in job.status.models:
-        if model.name == job.status.job or (model.label != "live" and not model.share):
+        receives_traffic = model.label == "live" or model.share
+        if model.name == job.status.job or not receives_traffic:
             continue
         yield from _serving_problems(job.status, model)
         if model.trainer is not None and not _is_trained_by(model, job.status.job):
@@ -26,6 +27,7 @@ def trainer_problems(job: JobSnapshot) -> Iterator[Problem]:
 
 def is_own_model_live(status: JobStatus) -> bool:
     """Return whether the job's own model, rather than that of another job, is the live model."""
+    # The live model is listed first.
     return not status.models or _is_trained_by(status.models[0], status.job)
 
 
@@ -34,7 +36,8 @@ def _is_trained_by(model: ServedModel, job: str) -> bool:
 
 
 def _serving_problems(status: JobStatus, model: ServedModel) -> Iterator[Problem]:
-    ready_replicas = max((model.ready for model in status.models), default=0)
+    # A model's `ready` is the number of replicas that have loaded it.
+    ready_replicas = max((served.ready for served in status.models), default=0)
     if model.label == "live" and model.ready < ready_replicas:
         yield Problem(
             "warning",
