@@ -46,6 +46,7 @@ def poisson_admits(
     uniform = np.float64(np.int64(bits >> _SHIFT_11)) * 2.0**-53
     if count == 1:
         return bool(uniform < probability)
+    # This is 1 - (1 - p)^count, computed so that it stays accurate for a small p.
     return bool(uniform < -math.expm1(np.float64(count) * math.log1p(-probability)))
 
 

@@ -1,25 +1,28 @@
 """Kernels for counter rows, which count an ID's views, clicks and other outcomes in sliding time windows.
 
-Time is measured in ticks of two seconds, and tick 0 means never. Each window keeps two time buckets, called
-panes: the bucket of the last event and the previous bucket. A row has `width` 32-bit words. Rows are sent to
-shards as floats, so no word may look like NaN or a huge float. The words hold:
+Time is measured in *ticks* of two seconds, and tick 0 means never. Each window divides time into *panes*, and keeps
+two of them: pane 0 holds the row's last event, and pane 1 is the one before. `panes` (int64[windows]) has the length
+of each window's panes in ticks, and the last window is the longest. Outcome 0 means that the ID was seen, and outcome
+1 is an *action*. The *mark* is the item of the ID's last action.
 
-- the tick of the last event, and of the first event in each of the two panes
-- the last tick of each outcome, where outcome 0 means that the ID was seen
-- the item that the ID last acted on, in two 24-bit halves
-- the counts of both panes, by window and outcome
-- the order of the last action within its tick (ps.state.event_order)
+A row is words[at:at + width]. Rows are sent to shards as floats, so no 32-bit word may look like NaN or a huge float.
 
-In each window, the outcomes are followed by the count and sum of each numeric column, for both panes, in
-30-bit parts, lowest first (ps.state.counters.encode_count_and_sum). The sum is a signed 120-bit integer in units of
-2^-40, enough for six billion values of 1e14.
+    offset     words                content
+    LAST       1                    the tick of the last event
+    FIRST      2                    the tick of the first event in panes 0 and 1 of the longest window
+    TIMES      outcomes             the last tick of each outcome
+    mark_at    2                    the low and the high 24 bits of the mark
+    counts_at  2 * pairs * windows  the counts
+    order_at   ORDER_WORDS or 0     the order of the last action within its tick (ps.state.event_order)
 
-Events older than two panes of the longest (last) window are dropped. The contents of a row do not depend on
-the order of its events, so rows from different workers can be added.
+The counts are *pairs* of adjacent words, for pane 0 and pane 1, so a count is at
+counts_at + 2 * (window * pairs + pair) + pane. Each window has one pair per outcome, and then PARTS pairs per numeric
+column. Those hold the column's count and then its sum, in 30-bit parts, lowest first
+(ps.state.counters.encode_count_and_sum). The sum is a signed 120-bit integer in units of 2^-40, enough for six billion
+values of 1e14.
 
-A row starts at words[at]. With pane 0 as the current pane and 1 as the previous one, a count is at words[at
-+ counts_at + 2 * (window * pairs + outcome) + pane]. The last item acted on is called the mark, and an
-action is outcome 1. `panes` (int64[windows]) holds the length of each window's panes in ticks.
+Events older than two panes of the longest window are dropped. The contents of a row do not depend on the order of its
+events, so rows from different workers can be added.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ TICK_S = 2
 LAST = 0  # of the last event
 FIRST = 1  # of the first event in the current pane of the longest window, then in the previous pane
 TIMES = 3  # of the last event of each outcome
+_LAST_ACTION = TIMES + 1  # of the last event of outcome 1
 # Later times (after 2061) are clamped to this tick. As a float, a larger one would be too large for a push.
 MOST_TICK = 1_450_000_000
 _NONE = np.uint32(0)
@@ -61,7 +65,7 @@ class CounterLayout(NamedTuple):
     """The offsets of the fields in a counter row, which holds one ID's recent event counts.
 
     `outcomes` counts the event types, including views, and `numbers` the summed numeric columns. `pairs` is
-    the words per time bucket. `order_at` is 0 if the row stores no last action.
+    the number of pairs of words per window. `order_at` is 0 if the row stores no last action.
     """
 
     outcomes: int
@@ -88,7 +92,11 @@ def counter_layout(
 
 @inlined
 def panes_behind(tick: Int, before: Int, pane: Int) -> Int:
-    """Return how many time buckets of length `pane` separate `before` from the later `tick` (2 if unset)."""
+    """Return how many panes of length `pane` the tick `before` lies behind the later `tick`.
+
+    A pane holds the ticks k * pane + 1 to (k + 1) * pane. A result of 0 or 1 is the pane in which a row whose last
+    event is at `tick` counts `before`, and more means too old. If only `before` is 0 (never), the result is 2.
+    """
     if tick == before:
         return np.int64(0)
     if before == 0:
@@ -149,7 +157,7 @@ def advance_windows(words: U32, at: Int, tick: Int, layout: CounterLayout, panes
         for i in range(at + TIMES, at + TIMES + layout.outcomes):
             if panes_behind(tick, np.int64(load(words, i)), longest) > 1:
                 store(words, i, _NONE)
-                if i == at + TIMES + 1:
+                if i == at + _LAST_ACTION:  # forget the mark together with its action
                     _set_last_acted_item(words, at, 0, 0, layout)
 
 
@@ -184,7 +192,7 @@ def add_number(
     layout: CounterLayout,
     panes: I64,
 ) -> None:
-    """Add one numeric value, encoded in parts[i:], to a counter row's count and sum. Call advance_windows() first."""
+    """Add one value, encoded in parts[i:i + PARTS], to a numeric column's count and sum. Call advance_windows() first."""
     last = np.int64(load(words, at + LAST))
     for window in range(layout.windows):
         behind = panes_behind(last, tick, panes[window])
@@ -198,7 +206,7 @@ def _add_multiword_sums(words: U32, i: Int, more: U32, j: Int, step: Int) -> Non
     """Add the multi-word count and sum at more[j::step] to the count and sum at words[i::2], with carries."""
     carry = np.int64(0)
     for part in range(PARTS):
-        if part == COUNT_PARTS:
+        if part == COUNT_PARTS:  # the sum starts here, and takes no carry from the count
             carry = np.int64(0)
         total = carry + np.int64(load(words, i + 2 * part)) + np.int64(load(more, j + step * part))
         store(words, i + 2 * part, np.uint32(total & _PART))
@@ -219,7 +227,7 @@ def record_last_action(
 ) -> None:
     """Store `mark` as the last item acted on if this action is newest. Call between advance_windows() and count_outcome()."""
     last = np.int64(load(words, at + LAST))
-    last_action_tick = np.int64(load(words, at + TIMES + 1))
+    last_action_tick = np.int64(load(words, at + _LAST_ACTION))
     if panes_behind(last, tick, panes[layout.windows - 1]) <= 1:
         if is_later_action(tick, order, last_action_tick, sort_key_at(words, at + layout.order_at)):
             _set_last_acted_item(words, at, mark, order, layout)
@@ -241,7 +249,7 @@ def add_counters(rows: U32, more: U32, layout: CounterLayout, panes: I64) -> Non
 
         # Keep the later of the two last actions.
         if layout.outcomes > 1 and layout.order_at > 0:
-            action_tick = np.int64(load(more, at + TIMES + 1))
+            action_tick = np.int64(load(more, at + _LAST_ACTION))
             if action_tick > 0:
                 order = sort_key_at(more, at + layout.order_at)
                 record_last_action(
@@ -262,15 +270,15 @@ def add_counters(rows: U32, more: U32, layout: CounterLayout, panes: I64) -> Non
         # Add the counts, then the numeric sums. Pane p of `more` is pane p + behind of `rows`.
         for window in range(layout.windows):
             behind = panes_behind(merged_last, added_last, panes[window])
-            begin = at + layout.counts_at + 2 * window * layout.pairs
-            end = begin + 2 * layout.outcomes
-            for i in range(begin, end, 2):
+            outcomes_at = at + layout.counts_at + 2 * window * layout.pairs
+            numbers_at = outcomes_at + 2 * layout.outcomes
+            for i in range(outcomes_at, numbers_at, 2):
                 for pane in range(2):
                     if behind + pane <= 1:
                         target = i + behind + pane
                         total = load(rows, target) + load(more, i + pane)
                         store(rows, target, np.uint32(min(total, MOST_COUNT)))
-            for i in range(end, begin + 2 * layout.pairs, 2 * PARTS):
+            for i in range(numbers_at, outcomes_at + 2 * layout.pairs, 2 * PARTS):
                 for pane in range(2):
                     if behind + pane <= 1:
                         _add_multiword_sums(rows, i + behind + pane, more, i + pane, 2)

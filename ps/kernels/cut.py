@@ -5,7 +5,8 @@ that is about to change or be freed is copied first, so the output always holds 
 snapshot. Output positions are assigned up front in row order, so the copy order does not matter.
 
 `t.cut` has CUT_WIDTH adjacent words per 64 rows: FROZEN (a bit per row in the snapshot), WAITING (a bit per
-row not yet copied) and PLACE (the output position of the first of these rows).
+row not yet copied) and PLACE (the output position of the first of these rows). t.counters[PENDING] is the number of
+WAITING bits that are set, and none is set for the rows before 64 * t.counters[CUT_AT].
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ def gather_snapshot_rows(t: TableArrays, layout: RowLayout, budget_rows: Int) ->
             prefetch_tail(t, layout.stride, layout.stride, row)
 
         if i >= 0:
-            while waiting == _NONE:
+            while waiting == _NONE:  # this ends, because at least `n_rows` bits were set
                 word += 1
                 waiting = load(t.cut, word * CUT_WIDTH + WAITING)
             row = word * _WORD_BITS + lowest_bit(np.int64(waiting))
@@ -86,9 +87,9 @@ def gather_snapshot_rows(t: TableArrays, layout: RowLayout, budget_rows: Int) ->
 def gather_marked(t: TableArrays, layout: RowLayout, marks: U64) -> None:
     """Copy the rows whose bits are set in `marks` to the preallocated t.out_* arrays, in row order."""
     place = np.int64(0)
-    for at in range((t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS):
-        word = load(marks, at)
-        while word != _NONE:
-            copy_row_to_output(t, layout, at * _WORD_BITS + lowest_bit(np.int64(word)), place)
-            word &= word - _ONE
+    for word in range((t.counters[NEXT_ROW] + _WORD_BITS - 1) // _WORD_BITS):
+        bits = load(marks, word)
+        while bits != _NONE:
+            copy_row_to_output(t, layout, word * _WORD_BITS + lowest_bit(np.int64(bits)), place)
+            bits &= bits - _ONE
             place += 1

@@ -1,4 +1,8 @@
-"""Kernels that list a table's rows and write whole rows in bulk."""
+"""Kernels that list a table's rows and write whole rows in bulk.
+
+`t.keys` views the rows as uint64, so keys are `layout.stride // 2` apart. Kernels that insert rows do not check the
+table's capacity, so the caller must.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ def mark_live(
         if is_live(t, layout, row) and not is_row_expired(
             t, layout, policies, row, load(t.keys, row * (layout.stride // 2)), clock_s
         ):
-            word = row >> 6
+            word = row >> 6  # each word has the bits of 64 rows
             store(marks, word, load(marks, word) | (_ONE << np.uint64(row & 63)))
             live += 1
     return live
@@ -107,8 +111,9 @@ def upsert_rows(
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.stride, fids, group, groups, mixed, found)
         if group < STAGES - 1:
-            continue
+            continue  # the pipeline is still filling
 
+        # Handle the group that entered the pipeline STAGES - 1 calls ago.
         begin = (group - STAGES + 1) * GROUP
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
@@ -144,7 +149,9 @@ def insert_new_rows(
     """
     n = fids.shape[0]
     has_state = state.shape[0] > 0
-    # Spread the prefetches over the inserts, because the CPU drops some if many are issued at once.
+    # Spread the prefetches over the inserts, because the CPU drops some if many are issued at once. Each iteration
+    # hashes ID i + GROUP and prefetches its first index line, prefetches the line that will take ID i + GROUP / 2, and
+    # inserts ID i. `mixed` is a ring buffer of the hashes.
     for i in range(-GROUP, n):
         if i + GROUP < n:
             bits = mix64(load(fids, i + GROUP))

@@ -5,9 +5,13 @@ creation does not depend on training results, unless the table evicts. See bench
 
 offsets: int64[n + 1], the start of each example's feature IDs.
 rows: int64[row_scratch_length(...)]. The row of fids[i] (or -1) is rows[i - offsets[chunk's first example]].
-recent: uint64[RECENT], a direct-mapped cache of (hash tag, row number) that lasts between calls. An entry counts
-    only if its row has the right key, so the cache is never invalidated and cannot change a result (docs/design/tables.md#row-cache).
+recent: uint64[RECENT], a direct-mapped cache that lasts between calls. An entry has a hash tag in its upper 32 bits and
+    a row number in its lower 32. It counts only if its row has the right key, so the cache is never invalidated and
+    cannot change a result (docs/design/tables.md#row-cache).
 mixed: uint64[RING + len(rows)], scratch for ps.kernels.lookup and for the IDs that the cache lacks.
+found: int64[FOUND], scratch for ps.kernels.lookup.
+salt: Seeds the admission draws. Each example uses it plus its own number.
+removed: Receives the IDs of the rows that expire or are evicted (ps.kernels.expire).
 """
 
 from __future__ import annotations
@@ -54,11 +58,17 @@ def _cache_slot_and_tag(fid: np.uint64) -> tuple[Int, np.uint64]:
 
 @inlined
 def _probe_row_cache(
-    t: TableArrays, stride: Int, fids: U64, recent: U64, rows: I64, listed: I64, sought: U64
+    t: TableArrays,
+    stride: Int,
+    fids: U64,
+    recent: U64,
+    rows: I64,
+    miss_indices: I64,
+    miss_fids: U64,
 ) -> Int:
     """Write each feature ID's likely row to `rows`. List the IDs without one, and return their number.
 
-    listed, sought: Receive the index in `fids` and the ID of each miss.
+    A miss gets row 0 for now. miss_indices, miss_fids: Receive the index in `fids` and the ID of each miss.
     """
     n_misses = np.int64(0)
     for begin in range(0, fids.shape[0], _MASK_BITS):
@@ -79,8 +89,8 @@ def _probe_row_cache(
         while misses:
             i = begin + lowest_bit(misses)
             misses &= misses - 1
-            store(listed, n_misses, i)
-            store(sought, n_misses, load(fids, i))
+            store(miss_indices, n_misses, i)
+            store(miss_fids, n_misses, load(fids, i))
             n_misses += 1
     return n_misses
 
@@ -96,7 +106,10 @@ def _look_up_rows(
     found: I64,
     rows: I64,
 ) -> Int:
-    """Look up existing rows and return the number of misses. The second half of `rows` is scratch."""
+    """Write each ID's row to `rows`, or -1 if it is missing or expired, and return the number of -1s.
+
+    The second half of `rows` is scratch.
+    """
     uncached_indices = rows[rows.shape[0] // 2 :]
     key_stride = layout.stride // 2
     n_uncached = _probe_row_cache(
@@ -108,6 +121,7 @@ def _look_up_rows(
     groups = (n_uncached + GROUP - 1) // GROUP
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.stride, uncached_fids, group, groups, mixed, found)
+        # The group that is ready now. While the pipeline fills, `begin` is negative and the loop is empty.
         begin = (group - STAGES + 1) * GROUP
         for k in range(max(begin, 0), min(n_uncached, begin + GROUP)):
             row = verified_row(t, key_stride, uncached_fids, k, mixed, found)
@@ -124,7 +138,8 @@ def _look_up_rows(
         row = load(rows, i)
         if row >= 0 and (
             load(t.keys, row * key_stride) != fid
-            # The key field of a row that is not in use holds 0, -1 or a row number.
+            # The key of an unused row is 0, -1 or a row number, so an ID from -1 to 2^32 - 1 can match it by chance.
+            # Adding 1 wraps -1 to 0. is_live() detects a freed row, but not one that was never used, whose key is 0.
             or ((fid + _ONE <= _ROW_MASK + _ONE) and (fid == _NONE or not is_live(t, layout, row)))
             or is_row_expired(t, layout, policies, row, fid, clock_s)
         ):
@@ -159,7 +174,8 @@ def prepare_chunk_rows(
     """Find the rows for the next chunk of examples. Return (end of the chunk, whether all rows are ready).
 
     If creating rows could require eviction, none are created, and each example needs create_missing_rows() first.
-    A chunk starts at example `first`, and `ends` (see SlateSteps) keeps it from ending inside a slate.
+    The chunk starts at example `first`. Unless `ends` is empty, a chunk that includes example i extends at least to
+    ends[i], which keeps slates whole (ps.table.slate_steps).
     """
     # Take at least one example, and then as many as fit into RUN IDs.
     begin = load(offsets, first)
@@ -187,7 +203,7 @@ def prepare_chunk_rows(
             capacity_rows,
             removed,
             rows,
-            t.words[:0],
+            t.words[:0],  # an empty `weights`, because all new rows fit
         )
         grow_index(t, layout.stride // 2, missing)
     return chunk_end, True
@@ -223,9 +239,13 @@ def create_missing_rows(
 ) -> bool:
     """Create the missing rows of consecutive examples, and return whether other rows were evicted for them.
 
-    offsets: The bounds of these examples. salt: That of the first. rows: Their rows, or -1 if not admitted.
-    weights: Receives each row's first weight, or 0 if missing. Pass an empty array if `rows` is up to date and
-        all new rows fit. Otherwise pass only one example.
+    The size of `weights` selects one of two modes:
+    - It is empty if `rows` is up to date and all new rows fit. Only the entries of `rows` that are -1 are visited.
+    - Otherwise rows may be evicted, and `offsets` must cover only one example. Each entry of `rows` is checked again,
+      because an earlier example may have evicted its row. `weights` receives each row's first weight, or 0 if missing.
+
+    offsets: The bounds of these examples in `fids`. salt: That of the first example.
+    rows: The rows of their IDs, starting at index 0. Afterward, -1 means that an ID was not admitted or was evicted.
     """
     key_stride = layout.stride // 2
     begin = load(offsets, 0)
@@ -241,7 +261,7 @@ def create_missing_rows(
 
         fid = load(example_fids, i)
         if row < 0 or load(t.keys, row * key_stride) != fid:
-            while load(offsets, example + 1) <= begin + i:
+            while load(offsets, example + 1) <= begin + i:  # find the example that has this ID
                 example += 1
             bits = mix64(fid)
             example_salt = salt + np.uint64(example)

@@ -10,6 +10,12 @@ With the loss's gradient `error` and its `curvature` at the logit, the step of a
     damped = error / (1 + curvature * uncertainty)
     flat = curvature / (1 + curvature * uncertainty)
     weight -= gain * variance * value * damped
+
+`damped` and `flat` are thus the damped gradient and the damped curvature. `flat` sets how much the variances shrink.
+
+The scratch array `columns` is COLUMNS arrays of `height` floats each, so the weight of an example's ID i is at
+columns[_WEIGHT * height + i]. `gains` has two floats per field: its gain minus 1, and the mean square that normalizes
+the gain's updates.
 """
 
 from __future__ import annotations
@@ -56,6 +62,8 @@ _SQUARE_OF_A_QUARTER = np.float32(1 / 16)
 # a weight's steps, the gain is its field's step-size multiplier, and the prior is its initial variance.
 COLUMNS = 6
 _WEIGHT, _VARIANCE, _TRACE, _VALUE, _GAIN, _PRIOR = range(COLUMNS)
+# The offset of the trace in a row's optimizer state, which starts with the variance.
+_TRACE_IN_STATE = 1
 # The largest relative change of a gain per step, and the bounds of a gain.
 _LARGEST_MOVE = np.float32(0.1)
 _LEAST_GAIN, _LARGEST_GAIN = np.float32(0.05), np.float32(7.5)
@@ -74,7 +82,8 @@ def _number_fields(starts: I64, field_of: I64) -> None:
     for i in range(length):
         store(field_of, i, np.int64(0))
 
-    # Mark the first ID of each field. A running maximum then fills in the other IDs.
+    # Mark the first ID of each field. A running maximum then fills in the other IDs. For example, the starts
+    # [0, 2, 2, 5] give the marks [0, 0, 2, 0, 0], as field 2 overwrites the empty field 1, and then [0, 0, 2, 2, 2].
     for f in range(starts.shape[0] - 1):
         if load(starts, f) - begin < length:
             store(field_of, load(starts, f) - begin, np.int64(f))
@@ -91,7 +100,7 @@ def _read_rows(
     """Copy one example's weights, filter state and gains to the scratch array `columns`."""
     height = columns.shape[0] // COLUMNS
 
-    # Zero the padding, because _step_weights() processes whole SIMD vectors.
+    # Zero the padding of the weights, variances and traces, because _step_weights() processes whole SIMD vectors.
     for column in range(_TRACE + 1):
         store_lanes(columns, column * height + rows.shape[0] // LANES * LANES, broadcast(_ZERO))
 
@@ -102,7 +111,7 @@ def _read_rows(
             at = row * layout.stride
             weight = load(t.words, at + layout.weights_at)
             variance = load(t.words, at + layout.state_at)
-            trace = load(t.words, at + layout.state_at + 1)
+            trace = load(t.words, at + layout.state_at + _TRACE_IN_STATE)
         store(columns, _WEIGHT * height + i, weight)
         store(columns, _VARIANCE * height + i, variance)
         store(columns, _TRACE * height + i, trace)
@@ -128,6 +137,7 @@ def _step_gains(
     """Raise or lower each field's step-size multiplier, depending on whether recent gradients agree.
 
     slopes: Each field's sum of value * trace. Times `error`, it is positive if recent steps raised this loss.
+    memory: The weight of this example in the running mean square. rate: The rate at which gains adapt.
     """
     for f in range(slopes.shape[0]):
         slope = load(slopes, f) * error
@@ -182,7 +192,7 @@ def _write_rows(
     epoch: np.uint32,
     are_seen: bool,
 ) -> None:
-    """Copy `columns` back to the rows that are not frozen. Mark all rows as seen, unless `are_seen`."""
+    """Copy `columns` back to the rows, except to frozen ones, whose prior is 0. Mark all as seen, unless `are_seen`."""
     height = columns.shape[0] // COLUMNS
     for i in range(rows.shape[0]):
         row = load(rows, i)
@@ -192,7 +202,8 @@ def _write_rows(
             at = row * layout.stride
             store(t.words, at + layout.weights_at, load(columns, _WEIGHT * height + i))
             store(t.words, at + layout.state_at, load(columns, _VARIANCE * height + i))
-            store(t.words, at + layout.state_at + 1, load(columns, _TRACE * height + i))
+            trace = load(columns, _TRACE * height + i)
+            store(t.words, at + layout.state_at + _TRACE_IN_STATE, trace)
 
 
 @kernel
@@ -236,18 +247,24 @@ def learn_examples(
 ) -> None:
     """Predict and then train on each example in turn. `probabilities` gets the predictions before training.
 
-    steps, ends: The order of the steps; see ps.table.slate_steps. loss: A constant from ps.kernels.losses.
+    The batch has n examples, with m feature IDs in all and k dense inputs each. `probabilities` has one entry per step.
+
+    steps: An entry i predicts and trains on example i, and ~i only predicts it. If empty, step i is example i.
+    ends: Keeps a chunk of examples from ending inside a slate (ps.table.slate_steps). It is empty if `steps` is.
+    loss: A constant from ps.kernels.losses. Those from WEIGHTED_LOGISTIC on take numeric labels.
     fids: uint64[m]. Example i starts at offsets[i], and its field f at field_offsets[i * fields + f].
     field_offsets: int64[n * fields + 1], or empty if every field has exactly one feature ID.
     values: float32[m], or empty if all are 1. inputs: float32[n * k], the dense inputs.
     importance, logits: float32[n] or empty, the example weights and the logit offsets.
     dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
-    base_rate: The count and mean of the labels so far, or empty.
+    base_rate: The count and mean of the labels so far, or empty. horizon: The limit of that count.
     gains: float32[2 * fields], each step-size multiplier minus 1 and the mean square that scales its updates.
     Scratch: recent, mixed and rows (ps.kernels.example_rows); field_of, int64[longest example]; columns,
         float32[COLUMNS * (longest + LANES)]; pooled, float32[(2 + fields) * dim]; by_field, float32[2 * fields].
     `removed` needs space for 2 * m more IDs. An ID repeated within a field is read twice but updated once.
-    If `recent` is empty, `rows` has the row of each of `fids`, and the kernel uses only the `words` of `t`.
+
+    An empty `recent` means that the caller has looked up the rows: `rows` then has the row of each of `fids`, and the
+    kernel uses only the `words` of `t`. It then neither creates rows nor marks them as seen.
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1
@@ -258,10 +275,15 @@ def learn_examples(
     variance_floor = load(policies.hyper, KALMAN_FLOOR) * factor_variance
     distances = by_field[:fields]
     slopes = by_field[fields:]
+    has_numeric_labels = loss >= WEIGHTED_LOGISTIC
+
+    # Without `field_offsets`, ID i of every example belongs to field i.
     for i in range(field_of.shape[0]):
         store(field_of, i, np.int64(i))
 
-    # Most jobs have the same values and initial variances in every example, so fill in those columns once.
+    # Most jobs have the same values and initial variances in every example, so fill in those columns once: the values
+    # and gains with 1, and the priors with `prior`. `is_uniform` means that all features have this prior, and that none
+    # is frozen.
     prior = load(policies.hyper, KALMAN_WEIGHT)
     is_uniform = policies.frozen < 0
     for setting in range(KALMAN_WEIGHT, policies.hyper.shape[0], HYPER_WIDTH):
@@ -269,6 +291,8 @@ def learn_examples(
     for i in range(_VALUE * height, COLUMNS * height):
         store(columns, i, prior if i >= _PRIOR * height else _ONE)
 
+    # `rows` covers the current chunk, which starts at fids[chunk_fids_at] and ends before example `chunk_end`. Given
+    # rows are one chunk. `rows_are_ready` is False if the chunk's missing rows have not been created.
     rows_are_given = recent.shape[0] == 0
     chunk_end: Int = np.int64(n if rows_are_given else 0)
     chunk_fids_at = np.int64(0)
@@ -304,7 +328,7 @@ def learn_examples(
             )
         example_rows = rows[begin - chunk_fids_at : end - chunk_fids_at]
         example_fids = fids[begin:end]
-        if rows_are_given:
+        if rows_are_given:  # prefetch about one example ahead
             for i in range(end, min(end + length, fids.shape[0])):
                 prefetch_line(t.words, load(rows, i) * layout.stride)
                 prefetch_tail(t, layout.stride, layout.state_at + layout.state_width, load(rows, i))
@@ -323,7 +347,7 @@ def learn_examples(
                 capacity_rows,
                 removed,
                 example_rows,
-                columns,
+                columns,  # a nonempty array allows evictions; _read_rows() overwrites what it receives
             )
 
         # Copy the example to the scratch columns.
@@ -384,11 +408,12 @@ def learn_examples(
         labels_seen = _ONE
         if base_rate.shape[0]:
             labels_seen = load(base_rate, 0) + count
-            if loss >= WEIGHTED_LOGISTIC:
-                # Early labels can change the mean by any factor, so train on the residual of the new mean.
+            if has_numeric_labels:
+                # Early labels can change the mean by any factor, so train on the residual of the new mean. To do so,
+                # replace the old mean's term in the logit with the new mean's.
                 logit -= base_logit(loss, base_rate) if load(base_rate, 0) > _ZERO else _ZERO
             record_label(loss, base_rate, label, prediction, count, horizon)
-            if loss >= WEIGHTED_LOGISTIC:
+            if has_numeric_labels:
                 logit += base_logit(loss, base_rate)
 
         # Damp the step by the uncertainty, and keep it from overshooting a numeric label.
@@ -397,7 +422,8 @@ def learn_examples(
         damped = error * damping
         flat = curvature * damping
         fading = curvature
-        if loss >= WEIGHTED_LOGISTIC:
+        if has_numeric_labels:
+            # The step raises the logit by about -damped * uncertainty, and the label lies `distance` above it.
             if -damped * uncertainty > distance:
                 damped = -distance / uncertainty
             # Bound forgetting per example, however informative the example is.
@@ -411,9 +437,8 @@ def learn_examples(
                 f = load(field_of, i)
                 trace = load(columns, _TRACE * height + i)
                 store(slopes, f, load(slopes, f) + load(example_values, i) * trace)
-            _step_gains(
-                gains, slopes, error, max(_GAIN_MEMORY, _ONE / (labels_seen + _ONE)), gain_rate
-            )
+            memory = max(_GAIN_MEMORY, _ONE / (labels_seen + _ONE))
+            _step_gains(gains, slopes, error, memory, gain_rate)
         _step_weights(policies.hyper, columns, length, damped, flat, fading)
         _write_rows(t, layout, example_rows, columns, now_s, epoch, rows_are_given)
         if dim == USUAL_DIM:
@@ -425,7 +450,7 @@ def learn_examples(
                 t, layout, *vector_args, damped, flat, variance_floor, factor_variance, dim
             )
 
-        # Update the bias and the weights of the dense inputs.
+        # Update the bias and the weights of the dense inputs, as one row of 1 + k weights whose state follows them.
         store(dense_grads, 0, damped)
         for j in range(k):
             store(dense_grads, 1 + j, damped * load(inputs, example * k + j))

@@ -2,6 +2,9 @@
 
 Expiry depends only on event time. An expired row reads as missing at once, and is freed by the next gradient
 update for its ID. An incremental sweep reclaims the expired rows that are never accessed.
+
+`hand` is the position of a circular scan over the rows, which the sweep and eviction share (t.counters[HAND]).
+`removed` lists the IDs of freed rows, and t.counters[REMOVED] is its length. `mixed` is mix64(fid).
 """
 
 from __future__ import annotations
@@ -97,7 +100,7 @@ def count_expired(t: TableArrays, layout: RowLayout, policies: SlotPolicies, clo
 
 @inlined
 def _recency_key(t: TableArrays, layout: RowLayout, row: Int) -> np.uint64:
-    """Return a row's last-seen time, followed by the stamp of its last change (TableRows.next_epoch)."""
+    """Return a key that orders rows by their last-seen time, and then by the epoch stamp of their last change."""
     seen_s = np.uint64(load(t.meta, row * layout.stride + layout.last_seen_at))
     return seen_s << _SHIFT_32 | np.uint64(load(t.meta, row * layout.stride + layout.epoch_at))
 
@@ -141,9 +144,8 @@ def evict_one(t: TableArrays, layout: RowLayout, policies: SlotPolicies, removed
     t.counters[HAND] = hand
     if oldest >= 0:
         # Sampling twice costs less than waiting for the index entry of the next row to evict.
-        prefetch_lines(
-            t, mix64(load(t.keys, _oldest_row(t, layout, hand)[0] * (layout.stride // 2)))
-        )
+        next_oldest = _oldest_row(t, layout, hand)[0]
+        prefetch_lines(t, mix64(load(t.keys, next_oldest * (layout.stride // 2))))
 
         fid = load(t.keys, oldest * (layout.stride // 2))
         is_expired = is_row_expired(t, layout, policies, oldest, fid, t.counters[CLOCK_S])

@@ -1,7 +1,12 @@
 """Per-example factorization machine kernels: the pairwise logit term and the Kalman update of embeddings.
 
-rows: int64[m], each feature ID's row, or -1. field_of (int64), values (float32): Each ID's field and value.
-priors: float32[m], 0 for a frozen ID. pooled: float32[(fields + 2) * dim], each field's embedding, their sum, and the sum of their squares.
+The kernels handle one example with m feature IDs. A row's weights are its linear weight, and then its embedding of
+`dim` floats.
+
+rows: int64[m], each feature ID's row, or -1.
+field_of (int64), values (float32): Each ID's field and value.
+priors: float32[m], which is 0 for a frozen ID.
+pooled: fields + 2 vectors of `dim` floats: each field's embedding, then their sum, then the sum of their squares.
 distances: float32[fields], the squared norm of each field's gradient (the sum of the other embeddings).
 
 A field's embedding e_f is the sum of value * embedding over its IDs. With s = sum(e_f), the pairwise term
@@ -29,7 +34,8 @@ _VECTOR_VARIANCE = 2
 @inlined
 def _squared_distance(pooled: F32, sums_at: Int, at: Int, dim: Int) -> np.float32:
     """Return the squared distance between the `dim`-vectors at offsets `sums_at` and `at` of `pooled`."""
-    # Four partial sums take every fourth element each, which fixes the order of rounding.
+    # Four partial sums take every fourth element each, which fixes the order of rounding. The elements are consumed
+    # eight at a time, then four at once, and then one by one.
     a = b = c = d = _ZERO
     i = np.int64(0)
     while i + LANES <= dim:
@@ -73,7 +79,10 @@ def pool_vectors(
     uncertainty: np.float32,
     dim: Int,
 ) -> tuple[np.float32, np.float32]:
-    """Pool an example's embeddings by field. Return 2 * the pairwise term, and the updated logit variance."""
+    """Pool an example's embeddings by field, and fill in `pooled` and `distances`.
+
+    Return twice the pairwise term, and `uncertainty` (the logit's variance) plus the embeddings' share of it.
+    """
     fields = distances.shape[0]
     simd_dim = dim // LANES * LANES
     sums_at = fields * dim
@@ -167,7 +176,8 @@ def step_vectors(
         rate = step_variance(variance, floor)
         scale = rate * value * damped
 
-        # Step against the gradient. `products` and `dot` collect its dot product with the new weights.
+        # Step against `slopes`, the gradient of the pairwise term. Collect its dot product with the new weights: the
+        # SIMD dimensions in `products`, and the others in `dot`.
         vector_at = row * layout.stride + layout.weights_at + 1
         d = np.int64(0)
         products = broadcast(_ZERO)
@@ -189,11 +199,13 @@ def step_vectors(
         information = rate * value * value * flat * load(distances, f) / np.float32(dim)
         lowered = min(variance / (_ONE + information), initial)
         if lowered < MATURE_VARIANCE * floor:
+            # Add up the eight lanes, in a fixed order.
             dot += (extract_lane(products, 0) + extract_lane(products, 4)) + (
                 extract_lane(products, 2) + extract_lane(products, 6)
             )
             dot += (extract_lane(products, 1) + extract_lane(products, 5)) + (
                 extract_lane(products, 3) + extract_lane(products, 7)
             )
-            lowered = mature_variance(variance, lowered, value * damped * dot, _ONE, floor, initial)
+            alignment = value * damped * dot  # the loss's gradient times the new embedding
+            lowered = mature_variance(variance, lowered, alignment, _ONE, floor, initial)
         store(t.words, variance_at, lowered)

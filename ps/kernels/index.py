@@ -9,6 +9,7 @@ Crafted keys can share both lines at any index size. Keys that growth cannot sep
 linearly searched list of row numbers after the lines. The stash is empty unless the input is adversarial.
 
 counters: int64[COUNTERS], see the constants. keys: A uint64 view of the rows, `key_stride` apart.
+tags, rows: The uint16 and uint32 views of the lines. mixed: A key's hash, mix64(fid).
 """
 
 from __future__ import annotations
@@ -110,7 +111,10 @@ def second_line_hash(mixed: np.uint64) -> Int:
 
 @inlined
 def home_line(bits: Int, low: Int, lines: Int) -> Int:
-    """Map hash bits to one of `lines` index buckets by linear hashing. `low` is counters[LOW_MASK]."""
+    """Map hash bits to one of `lines` index buckets by linear hashing. `low` is counters[LOW_MASK].
+
+    With 5 lines, `low` is 3. The last three bits select a line, but 5, 6 and 7 do not exist yet, and map to 1, 2 and 3.
+    """
     line = bits & (2 * low + 1)
     return line if line < lines else bits & low
 
@@ -302,6 +306,7 @@ def _split_one_line(
             row = row_at(t, source, place)
             mixed = mix64(load(t.keys, row * key_stride))
             first = first_line(mixed, t)
+            # The entry stays if `source` is still its first line. Otherwise it moves if one of its lines is the new one.
             if first == new or (first != source and second_line(mixed, t) == new):
                 _write_entry(t, new, free, tag, row)
                 store(t.tags, source * TAGS_PER_LINE + place, _EMPTY)
@@ -314,7 +319,7 @@ def grow_index(t: HasRows, key_stride: Int, most_lines: Int) -> None:
 
     In a sparse index, few keys need their second line or displace other keys (docs/design/tables.md#row-cache).
     """
-    reserved = t.counters[STASH_AT] // ROWS_PER_LINE
+    reserved = t.counters[STASH_AT] // ROWS_PER_LINE  # the lines that fit before the stash
     wanted = min(t.counters[LIVE] // _SPARSE_LOAD, _SPARSE_LINES, reserved)
     for _ in range(min(wanted - t.counters[N_LINES], most_lines)):
         _split_one_line(t, key_stride)

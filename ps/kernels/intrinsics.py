@@ -38,7 +38,10 @@ def _emit_prefetch(builder: Any, pointer: Any) -> None:
     )
     # Prefetch for reading into L2, which queues three times as many misses as L1. A random gather fills the
     # L1 queue (measured: 37 ns per row instead of 42).
-    builder.call(prefetch, [pointer, i32(0), i32(2), i32(1)])
+    for_reading = i32(0)
+    into_l2 = i32(2)
+    as_data = i32(1)
+    builder.call(prefetch, [pointer, for_reading, into_l2, as_data])
 
 
 @intrinsic
@@ -134,7 +137,8 @@ def lowest_bit(typingctx: Any, mask: Any) -> Any:
     sig = types.int64(types.int64)
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        return builder.cttz(args[0], ir.IntType(1)(1))
+        is_undefined_for_zero = ir.IntType(1)(1)
+        return builder.cttz(args[0], is_undefined_for_zero)
 
     return sig, codegen
 
@@ -218,7 +222,8 @@ def copy_words(
         target_pointer = address_of(context, builder, signature.args[0], args[0], args[1])
         move = partial(_emit_word_copy, builder, target_pointer, source_pointer)
 
-        # Use the largest move that fits. The last move ends at word n, and may overlap the one before.
+        # Use the largest move that fits. The last move ends at word n, and may overlap the one before. For example, 11
+        # words take the moves [0, 8) and [3, 11), and 35 words take [0, 16), [16, 32) and [19, 35).
         done = builder.append_basic_block()
         for words in (16, 8, 4, 2, 1):
             with builder.if_then(builder.icmp_signed(">=", count, i64(words))):
@@ -282,17 +287,18 @@ def add_scaled_sum_16(
 
     def codegen(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         lanes = ir.VectorType(ir.FloatType(), 16)
-        pointers = [
+        # Each of the three arrays is followed by its offset in `args`.
+        target_pointer, first_pointer, second_pointer = [
             builder.bitcast(
                 address_of(context, builder, signature.args[at], args[at], args[at + 1]),
                 lanes.as_pointer(),
             )
             for at in (0, 3, 5)
         ]
-        scaled = builder.fmul(splat(builder, args[2], 16), builder.load(pointers[1], align=4))
-        added = builder.fadd(scaled, builder.load(pointers[2], align=4))
-        total = builder.fadd(builder.load(pointers[0], align=4), added)
-        builder.store(total, pointers[0], align=4)
+        scaled = builder.fmul(splat(builder, args[2], 16), builder.load(first_pointer, align=4))
+        added = builder.fadd(scaled, builder.load(second_pointer, align=4))
+        total = builder.fadd(builder.load(target_pointer, align=4), added)
+        builder.store(total, target_pointer, align=4)
         return context.get_dummy_value()
 
     return sig, codegen

@@ -1,6 +1,11 @@
 """Batch update rules for the diagonal Kalman filter and for running means.
 
-See ps.optimizers.kalman for their purpose, and ps.kernels.examples for the per-example filter.
+See ps.optimizers.kalman for their purpose, and ps.kernels.examples for the per-example filter. A row's weights start at
+words[w_at], its state at words[s_at], its gradient at grads[g_at], and its hyperparameters at hyper[h_at].
+
+An embedding's weights share one variance, which shrinks as it trains. Below MATURE_VARIANCE * floor, the embedding is
+*mature*. Its steps then use a variance of at most `floor`, and any stored excess over `floor` has another meaning: it
+is the accumulated evidence that the embedding is out of date.
 """
 
 from __future__ import annotations
@@ -14,18 +19,17 @@ from trilith.base.jit.decorators import inlined
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.sums import add_scaled, sum_of_squares
 
-# Indices into the packed hyperparameters: initial variance of the linear weight and of embedding products;
-# variance added per occurrence (in units of the squared initial variance); speed-up of variance decay;
-# adaptation rate of the gains; rows per example; variance floor of embeddings, relative to the initial variance.
-(
-    KALMAN_WEIGHT,
-    KALMAN_PRODUCT,
-    KALMAN_FORGETTING,
-    KALMAN_REDUNDANCY,
-    KALMAN_GAIN_RATE,
-    KALMAN_FIELDS,
-    KALMAN_FLOOR,
-) = range(7)
+# Indices into the packed hyperparameters.
+KALMAN_WEIGHT = 0  # the initial variance of the linear weight
+KALMAN_PRODUCT = 1  # the initial variance of the dot product of two embeddings
+KALMAN_FORGETTING = 2  # the variance added per occurrence, in units of the squared initial variance
+KALMAN_REDUNDANCY = 3  # the factor by which the linear weight's variance shrinks faster
+KALMAN_GAIN_RATE = 4  # the rate at which the gains of per-example training adapt
+KALMAN_FIELDS = 5  # the number of rows per example
+KALMAN_FLOOR = 6  # the variance floor of embeddings, relative to their initial variance
+
+# The offset of the embedding's variance in a row's state, after the linear weight's variance and trace.
+_VECTOR_VARIANCE = 2
 
 _ZERO = np.float32(0.0)
 _ONE = np.float32(1.0)
@@ -45,7 +49,8 @@ _LARGEST_RECOVERY = np.float32(5e-4)
 def kalman_factor_variance(hyper: np.ndarray, h_at: Int, width: Int) -> np.float32:
     """Return the initial variance of each embedding weight in a row of `width` > 1.
 
-    It is chosen so that the dot product of two embeddings has the variance KALMAN_PRODUCT.
+    It is chosen so that the dot product of two embeddings has the variance KALMAN_PRODUCT. That product has
+    width - 1 terms, each with the square of this variance.
     """
     return np.float32(math.sqrt(load(hyper, h_at + KALMAN_PRODUCT) / np.float32(width - 1)))
 
@@ -81,8 +86,11 @@ def mature_variance(
     if variance >= MATURE_VARIANCE * floor:
         return min(lowered, _ON_MATURING * floor)
 
+    # The lower bound of the result. A variance below the floor recovers toward it only slowly.
     least = min(lowered * (_ONE + _LARGEST_RECOVERY * count), floor)
-    # The loss that halving saves, to first and then second order. The latter peaks where the former is 1.
+
+    # Halving the embedding saves a loss of s = alignment / 2 to first order, and of s - s^2 / 2 to second order. The
+    # latter peaks at s = 1, so s is capped there. A variance below the floor collects no evidence.
     saved = min(_HALF * alignment, _ONE)
     evidence = saved - _HALF * saved * saved if variance >= floor else _ZERO
     raised = max(lowered + _RISE_PER_EVIDENCE * floor * evidence, least)
@@ -122,7 +130,7 @@ def kalman_step(
 
     # Update the embedding, whose weights share one variance.
     if width > 1:
-        variance = load(words, s_at + 2)
+        variance = load(words, s_at + _VECTOR_VARIANCE)
         squares = sum_of_squares(grads, g_at + 1, width - 1)
         initial = kalman_factor_variance(hyper, h_at, width)
         floor = load(hyper, h_at + KALMAN_FLOOR) * initial
@@ -137,7 +145,7 @@ def kalman_step(
                 alignment += load(words, w_at + i) * load(grads, g_at + i)
             examples = np.float32(count)
             lowered = mature_variance(variance, lowered, alignment, examples, floor, initial)
-        store(words, s_at + 2, lowered)
+        store(words, s_at + _VECTOR_VARIANCE, lowered)
 
 
 @inlined
@@ -150,7 +158,12 @@ def update_mean(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Update a row's running means. `grads` holds groups of a batch's example count, then its means."""
+    """Update a row's running means.
+
+    The row consists of groups of `group_width` floats: a count of examples, and then their means. `grads` has the same
+    layout, with the counts and means of one batch. A count stops at `horizon`, so that old examples fade. Each mean
+    starts at `initial_mean`, with the weight of `prior_count` examples.
+    """
     group_width = np.int64(load(hyper, h_at))
     horizon = load(hyper, h_at + 1)
     prior_count = load(hyper, h_at + 2)

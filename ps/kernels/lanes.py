@@ -80,7 +80,9 @@ def sum_lanes(typingctx: Any, lanes: Any) -> Any:
     """Return the sum of a SIMD vector, by adding its two halves until one float is left."""
 
     def codegen(_context: Any, builder: Any, _signature: Any, args: Any) -> Any:
-        total, i32 = args[0], ir.IntType(32)
+        total = args[0]
+        i32 = ir.IntType(32)
+        # Each round adds lane `lane ^ half` to every lane. After three rounds, all lanes hold the sum.
         for half in (4, 2, 1):
             swap = ir.Constant(ir.VectorType(i32, LANES), [lane ^ half for lane in range(LANES)])
             total = builder.fadd(total, builder.shuffle_vector(total, total, swap))
@@ -90,6 +92,8 @@ def sum_lanes(typingctx: Any, lanes: Any) -> Any:
 
 
 def _define_lane_operator(operation: Any, instruction: str) -> None:
+    """Make numba compile a Python operator on two SIMD vectors to this LLVM instruction."""
+
     @extending.type_callable(operation)  # type: ignore[untyped-decorator]
     def _infer_type(_context: Any) -> Any:
         return lambda left, right: _lanes if left == right == _lanes else None

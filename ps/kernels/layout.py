@@ -17,6 +17,7 @@ from trilith.base.arrays import F32, I64, U16, U32, U64
 from trilith.ps.kernels.references import by_reference
 
 _KEY_WORDS = 2
+_META_WORDS = 2  # last_seen_s and the sync epoch
 
 # A snapshot of changed rows has three adjacent words per 64 rows (ps.kernels.cut).
 FROZEN = 0  # a bit for every row of the snapshot
@@ -59,9 +60,11 @@ class ReadArrays(NamedTuple):
 
 @by_reference
 class TableArrays(NamedTuple):
-    """All arrays of one embedding table. words, meta and keys are three views of the same rows.
+    """All arrays of one embedding table.
 
-    tags, rows, counters: Two views of the hash index, and the table's counters (ps.kernels.index).
+    words, meta, keys: Three views of the same rows, for the floats, for last_seen_s and the epoch, and for the keys.
+    tags, rows: Two views of the hash index, for its hash tags and its row numbers (ps.kernels.index).
+    counters: The table's counters, indexed by the constants of ps.kernels.index.
     touched: A dirty bit for each row that changed in the current sync epoch.
     cut: The bitmaps of the snapshot of changed rows that is being copied out (ps.kernels.cut).
     The n copied rows go to out_fids (uint64[n]), out_seen_s (uint32[n]), out_weights (float32[n * width]) and
@@ -97,8 +100,8 @@ class RowLayout(NamedTuple):
 def row_layout(width: int, state_width: int, *, expires: bool = False) -> RowLayout:
     """Return the layout of rows with `width` weights and `state_width` floats of optimizer state."""
     last_seen_at = _KEY_WORDS if expires else _KEY_WORDS + width + state_width
-    weights_at = _KEY_WORDS + 2 if expires else _KEY_WORDS
-    words = _KEY_WORDS + width + state_width + 2
+    weights_at = _KEY_WORDS + _META_WORDS if expires else _KEY_WORDS
+    words = _KEY_WORDS + width + state_width + _META_WORDS
     return RowLayout(
         stride=words + words % 2,
         width=width,

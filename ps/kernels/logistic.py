@@ -21,7 +21,8 @@ from trilith.ps.kernels.push import update_row
 from trilith.ps.kernels.rows import mark_seen
 
 _ZERO = np.float32(0.0)
-# Per-fid columns of an example, stored consecutively in scratch memory: weight, z and n.
+# The scratch array `columns` holds an example's weights, then their z, then their n, in `height` floats each. An FTRL row
+# stores the same three values in consecutive words.
 COLUMNS = 3
 
 
@@ -37,6 +38,7 @@ def _read_rows(t: TableArrays, layout: RowLayout, rows: I64, columns: F32) -> No
 
     for i in range(n):
         row = load(rows, i)
+        # A missing row reads row 0 instead, and the values are discarded.
         at = max(row, 0) * layout.stride + layout.weights_at
         for column in range(COLUMNS):
             stored = load(t.words, at + column)
@@ -117,7 +119,11 @@ def learn_logistic(
 ) -> None:
     """Predict and then train on each example in turn. `probabilities` gets the predictions before training.
 
-    steps, ends: The order of the steps; see ps.table.slate_steps. loss: A constant from ps.kernels.losses.
+    The batch has n examples, with m feature IDs in all and k dense inputs each. `probabilities` has one entry per step.
+
+    steps: An entry i predicts and trains on example i, and ~i only predicts it. If empty, step i is example i.
+    ends: Keeps a chunk of examples from ending inside a slate (ps.table.slate_steps). It is empty if `steps` is.
+    loss: A constant from ps.kernels.losses.
     fids: uint64[m]. Example i has the feature IDs fids[offsets[i]:offsets[i + 1]].
     values: float32[m], or empty if all are 1. inputs: float32[n * k], the dense inputs.
     importance, logits: float32[n] or empty, the example weights and the logit offsets.
@@ -130,7 +136,10 @@ def learn_logistic(
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1
     has_values = values.shape[0] > 0
-    grad = dense_grads[:1]
+    grad = dense_grads[:1]  # scratch for one row's gradient, until the dense update overwrites it
+
+    # `rows` covers the current chunk, which starts at fids[chunk_fids_at] and ends before example `chunk_end`.
+    # `chunk_is_ready` is False if the chunk's missing rows have not been created.
     chunk_end: Int = np.int64(0)
     chunk_fids_at = np.int64(0)
     chunk_is_ready = True
@@ -166,6 +175,7 @@ def learn_logistic(
         example_rows = rows[begin - chunk_fids_at : end - chunk_fids_at]
         if not chunk_is_ready and only_predicts:
             find_rows(t, layout, policies, fids[begin:end], example_rows)
+        # Otherwise create this example's rows, which also copies their weights to `columns`.
         is_ready = chunk_is_ready or only_predicts
         has_evicted = not is_ready and create_missing_rows(
             t,
@@ -182,7 +192,8 @@ def learn_logistic(
             columns,
         )
 
-        # Copy the weights to `columns`. If create_missing_rows() ran, they are there already.
+        # Copy the weights to `columns`. The vectorized step also needs z and n. For the other step, the weights are there
+        # already if create_missing_rows() ran.
         is_vectorized = distinct and not has_evicted
         if is_vectorized:
             _read_rows(t, layout, example_rows, columns)
@@ -223,7 +234,7 @@ def learn_logistic(
                 store(grad, 0, error * load(values, i) if has_values else error)
                 update_row(t, layout, policies, row, load(fids, i), grad, 0, 1, now_s, epoch)
 
-        # Update the bias and the weights of the dense inputs.
+        # Update the bias and the weights of the dense inputs, as one row of 1 + k weights whose state follows them.
         store(dense_grads, 0, error)
         for j in range(k):
             store(dense_grads, 1 + j, error * load(inputs, example * k + j))

@@ -4,7 +4,8 @@ Stage 1 hashes each ID and prefetches its first index bucket. Stage 2 searches t
 row, or the second bucket on a miss. Stage 3 searches the second bucket. In stage 4, the caller verifies the
 row's key and uses the row.
 
-Scratch for one call: mixed, uint64[RING]; found, int64[FOUND].
+Scratch for one call: mixed, uint64[RING]; found, int64[FOUND]. While fids[i] is in the pipeline, its hash is
+mixed[i % RING], and its likely row, or -1, is found[i % RING].
 
 A caller runs advance() for each group in range(groups + STAGES - 1). After each call, verified_row() gives
 the rows of the group that entered the pipeline STAGES - 1 calls earlier.
@@ -51,14 +52,14 @@ _LINES_AT = RING
 _PENDING_AT = 2 * RING
 _PENDING_COUNT = _PENDING_AT + 2 * GROUP
 FOUND = _PENDING_COUNT + 2
-_NO_PLACE = 1 << PLACES
+_NO_PLACE = 1 << PLACES  # the bit after those of a line's positions
 STAGES = 4
 _WORDS_PER_LINE = 16
 
 
 @inlined
 def prefetch_tail(t: HasRows, stride: Int, reach: Int, row: Int) -> None:
-    """Prefetch the cache lines of a row after the first."""
+    """Prefetch the cache lines that hold a row's first `reach` words, except for the first line."""
     if reach <= _WORDS_PER_LINE:
         return
     # Most rows end on their second line, and setting up a loop would take longer than this prefetch.
@@ -100,7 +101,7 @@ def _match_first_lines(
         tags_at = load(found, _LINES_AT + k)
         mask = match_tags(t.tags, tags_at, hash_tag(load(mixed, k))) & ANY_PLACE
         hit = mask != 0
-        # Without a match, this reads the line's 4 unused bytes, which are always 0.
+        # `tags_at // 2` is the line's offset in uint32. Without a match, this reads its 4 unused bytes, which are always 0.
         row = np.int64(load(t.rows, tags_at // 2 + ROWS_AT + lowest_bit(mask | _NO_PLACE)))
         prefetch_line(t.words, row * stride)
         prefetch_tail(t, stride, reach, row)

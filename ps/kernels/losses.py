@@ -2,6 +2,16 @@
 
 model.loss documents each loss and has the batch versions. `known` (float32[>= 2]) holds the label statistics:
 their count, their mean, and any further value that the loss needs.
+
+    loss                       prediction
+    LOGISTIC                   p = sigmoid(logit)
+    FAKE_NEGATIVE_WEIGHTED     p, with each example reweighted
+    FAKE_NEGATIVE_CALIBRATION  p / (1 - p), at most 1
+    WEIGHTED_LOGISTIC          exp(logit), for labels with the variance mean * (1 + mean)
+    POISSON                    exp(logit), for labels whose variance equals their mean
+    SQUARED                    the labels' mean + their standard deviation * logit / 2
+
+The two fake-negative losses are for streams in which every example arrives as a negative, and a positive arrives again.
 """
 
 from __future__ import annotations
@@ -76,7 +86,8 @@ def base_logit(loss: Int, known: np.ndarray) -> np.float32:
     if loss >= WEIGHTED_LOGISTIC:
         return np.float32(math.log(max(mean, _LEAST_MEAN)))
     if loss == FAKE_NEGATIVE_WEIGHTED:
-        # Each positive also arrived as a negative, so p of 1 + p examples are positive, except at the start.
+        # Each positive also arrived as a negative, so a true rate p gives mean = p / (1 + p), and p = mean / (1 - mean).
+        # At the start, the mean can reach 1/2 or more. The two bounds then keep p from exceeding 1.
         mean = min(mean / (_ONE - min(mean, _HALF)), _HALF * (_ONE + mean))
     rate = min(max(mean, _LEAST_RATE), _ONE - _LEAST_RATE)
     return np.float32(math.log(rate / (_ONE - rate)))
@@ -123,7 +134,7 @@ def record_label(
         new_mean = mean + share * (label - mean)
         store(known, _MEAN, new_mean)
 
-        if loss == SQUARED:
+        if loss == SQUARED:  # Welford's update of the variance
             variance = load(known, _DISPERSION)
             store(
                 known,

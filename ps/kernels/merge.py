@@ -2,6 +2,10 @@
 
 A change set holds the newest change of each feature ID: a removal or a new row. An open-addressing index of
 32-bit entry numbers locates the entries; -1 marks an empty position.
+
+To apply changes to a part of a base snapshot, call overlay_changes() and then gather_new_rows(). The first marks the
+changes that it has used as PLACED, and the second copies the rows that are left. In both, `kinds` and the `changed_*`
+arrays are the change set, and order[begin:end] lists the numbers of the entries to apply.
 """
 
 from __future__ import annotations
@@ -54,8 +58,8 @@ def fill_index(index: I32, fids: U64, n: Int) -> None:
     for slot in range(index.shape[0]):
         store(index, slot, np.int32(-1))
     for entry in range(n):
-        soon = load(fids, min(entry + 2 * _AHEAD, n - 1))
-        prefetch_line(index, np.int64(mix64(soon)) & (index.shape[0] - 1))
+        later_fid = load(fids, min(entry + 2 * _AHEAD, n - 1))
+        prefetch_line(index, np.int64(mix64(later_fid)) & (index.shape[0] - 1))
         store(index, _find_index_position(index, fids, load(fids, entry)), np.int32(entry))
 
 
@@ -103,8 +107,10 @@ def merge_into_change_set(
     last = new_fids.shape[0] - 1
     for i in range(new_fids.shape[0]):
         # Prefetch in two stages: the index position of a later ID, and the entry of a nearer one.
-        prefetch_line(index, np.int64(mix64(load(new_fids, min(i + 2 * _AHEAD, last)))) & mask)
-        ahead = np.int64(load(index, np.int64(mix64(load(new_fids, min(i + _AHEAD, last)))) & mask))
+        later_fid = load(new_fids, min(i + 2 * _AHEAD, last))
+        prefetch_line(index, np.int64(mix64(later_fid)) & mask)
+        nearer_fid = load(new_fids, min(i + _AHEAD, last))
+        ahead = np.int64(load(index, np.int64(mix64(nearer_fid)) & mask))
         ahead = ahead if ahead >= 0 else np.int64(0)
         prefetch_line(fids, ahead)
         _prefetch_entry(kinds, last_seen_s, weights, state, ahead, width, state_width)
@@ -163,7 +169,7 @@ def overlay_changes(
         slot = _find_index_position(index, changed_fids, load(changed_fids, entry))
         store(index, slot, np.int32(entry))
 
-    # List the base snapshot's rows that have a change.
+    # List the base snapshot's rows that have a change, in ascending order. Row matched_rows[i] has the entry matched[i].
     n: Int = fids.shape[0]
     n_matched = np.int64(0)
     for at in range(n):
@@ -195,7 +201,7 @@ def overlay_changes(
             copy_floats(weights, row * width, changed_weights, entry * width, width)
             copy_floats(state, row * state_width, changed_state, entry * state_width, state_width)
 
-    # Go backward, so that the row that fills a gap is never a removed row itself.
+    # Remove rows. Go backward, so that the row that fills a gap is never one that is still to be removed.
     for back in range(n_matched):
         last = n_matched - 1 - back
         if load(kinds, load(matched, last)) == REMOVED:

@@ -135,18 +135,16 @@ def _apply_rowwise_adagrad(
     hyper: np.ndarray,
     h_at: Int,
 ) -> None:
-    """Apply an AdaGrad step with one sum of squares for the whole row.
-
-    The hyperparameters are the rate, the initial sum, epsilon and the decay.
-    """
+    """Apply an AdaGrad step with one sum of squares for the whole row."""
     mean_square = sum_of_squares(grads, g_at, width) / np.float32(width)
-    squares = _next_sum_of_squares(
-        load(words, s_at), mean_square, load(hyper, h_at + 1), load(hyper, h_at + 3)
-    )
+    initial = load(hyper, h_at + 1)
+    decay = load(hyper, h_at + 3)
+    squares = _next_sum_of_squares(load(words, s_at), mean_square, initial, decay)
     store(words, s_at, squares)
 
     rate = load(hyper, h_at)
-    scale = math.sqrt(squares) + load(hyper, h_at + 2)
+    epsilon = load(hyper, h_at + 2)
+    scale = math.sqrt(squares) + epsilon
     for i in range(width):
         step = rate * load(grads, g_at + i) / scale
         store(words, w_at + i, load(words, w_at + i) - step)
@@ -175,9 +173,11 @@ def _apply_adam(
     epsilon = load(hyper, h_at + 3)
     rest1 = load(hyper, h_at + 4)  # 1 - beta1, rounded once
     rest2 = load(hyper, h_at + 5)
-    # Compute 1 - beta^step from log(beta), because powers of a beta near 1 lose precision.
-    unbias1 = np.float32(-1.0 / math.expm1(np.float64(step) * load(hyper, h_at + 6)))
-    unbias2 = np.float32(-1.0 / math.expm1(np.float64(step) * load(hyper, h_at + 7)))
+    # Compute the bias corrections 1 / (1 - beta^step) from log(beta), because powers of a beta near 1 lose precision.
+    log_beta1 = load(hyper, h_at + 6)
+    unbias1 = np.float32(-1.0 / math.expm1(np.float64(step) * log_beta1))
+    log_beta2 = load(hyper, h_at + 7)
+    unbias2 = np.float32(-1.0 / math.expm1(np.float64(step) * log_beta2))
 
     for i in range(width):
         gradient = load(grads, g_at + i)
@@ -221,8 +221,11 @@ def ftrl_step(
     """
     alpha = load(hyper, h_at)
     z, n = _ftrl_accumulate(weight, z, n, gradient, alpha)
-    denominator = (load(hyper, h_at + 1) + math.sqrt(n)) / alpha + load(hyper, h_at + 3)
-    size = max(abs(z) - load(hyper, h_at + 2), _ZERO) / denominator
+    beta = load(hyper, h_at + 1)
+    l1 = load(hyper, h_at + 2)
+    l2 = load(hyper, h_at + 3)
+    denominator = (beta + math.sqrt(n)) / alpha + l2
+    size = max(abs(z) - l1, _ZERO) / denominator
     # 0 - size, not -size: a pruned weight is +0
     return _ZERO - size if z > _ZERO else size, z, n
 
@@ -288,7 +291,8 @@ def _apply_group_lasso_ftrl(
 
     # Shrink the row's norm by the group penalty times sqrt(width), or prune the row.
     norm = math.sqrt(sum_of_squares(words, w_at, width))
-    threshold = load(hyper, h_at + 4) * np.float32(math.sqrt(np.float32(width)))
+    group_penalty = load(hyper, h_at + 4)
+    threshold = group_penalty * np.float32(math.sqrt(np.float32(width)))
     kept = _ONE - threshold / norm if norm > threshold else _ZERO
     for i in range(width):
         curvature = (beta + math.sqrt(load(words, n_at + i))) / alpha + l2
@@ -313,7 +317,9 @@ def _init_ftrl(
 ) -> None:
     """Initialize a row's FTRL state so that regularization pulls toward the initial weights, not zero."""
     # With z = -weight * beta / alpha and no penalties, ftrl_step() reproduces the weight.
-    stiffness = load(hyper, h_at + 1) / load(hyper, h_at)
+    alpha = load(hyper, h_at)
+    beta = load(hyper, h_at + 1)
+    stiffness = beta / alpha
     for i in range(width):
         store(words, s_at + i, _ZERO - stiffness * load(words, w_at + i))
         store(words, s_at + width + i, _ZERO)
@@ -332,15 +338,15 @@ def init_state(
     """Write a new row's optimizer state at words[s_at]. Its initial weights must already be written."""
     if kind == MOMENTUM:
         _fill(words, s_at, width, _ZERO)
-    elif kind == ADAGRAD:
+    elif kind == ADAGRAD:  # both kinds of AdaGrad start at their initial sum of squares
         _fill(words, s_at, width, load(hyper, h_at + 1))
     elif kind == ROWWISE_ADAGRAD:
         store(words, s_at, load(hyper, h_at + 1))
-    elif kind == ADAM:
+    elif kind == ADAM:  # two moments per weight, and the step count
         _fill(words, s_at, 2 * width + 1, _ZERO)
     elif kind == FTRL_PROXIMAL or kind == GROUP_LASSO_FTRL:
         _init_ftrl(words, w_at, s_at, width, hyper, h_at)
-    elif kind == KALMAN:
+    elif kind == KALMAN:  # the linear weight's variance and trace, and the embedding's variance
         store(words, s_at, load(hyper, h_at + KALMAN_WEIGHT))
         store(words, s_at + 1, _ZERO)
         if width > 1:

@@ -22,10 +22,14 @@ _SLOT_SHIFT = np.uint64(48)
 class SlotPolicies(NamedTuple):
     """The optimizer, TTL, initializer and admission settings of a table and of each feature slot in it.
 
-    slot_policy: uint8[65536], each slot's index into ttl_s (int64[k], NEVER_S for no TTL) and hyper
-        (float32[k * HYPER_WIDTH]). expires: 1 if any slot has a TTL, else 0.
-    frozen: The index of the slots whose rows take no steps, or -1.
-    The admit_* arrays belong to ps.admission.AdmissionFilter.
+    Each slot has one of k *policies*, which consist of a TTL and hyperparameters.
+
+    slot_policy: uint8[65536], the index of each slot's policy.
+    ttl_s: int64[k], with NEVER_S for no TTL. expires: 1 if any slot has a TTL, else 0.
+    hyper: float32[k * HYPER_WIDTH], the optimizer's packed hyperparameters.
+    frozen: The index of the policy whose rows take no steps, or -1.
+    init_kind, leading_zeros, init_scale, seed: The arguments of ps.kernels.initialize.init_weights().
+    The admit_* arrays belong to ps.admission.AdmissionFilter, and have the order of its `kernel_arrays`.
     """
 
     slot_policy: U8

@@ -37,12 +37,14 @@ def pull(
     width = layout.width
     clock_s = load(t.counters, CLOCK_S)
     missing = 0
+    reach = layout.weights_at + width  # prefetch each row only up to its last weight
 
     for group in range(groups + STAGES - 1):
-        advance(t, layout.stride, layout.weights_at + width, fids, group, groups, mixed, found)
+        advance(t, layout.stride, reach, fids, group, groups, mixed, found)
         if group < STAGES - 1:
-            continue
+            continue  # the pipeline is still filling
 
+        # Handle the group that entered the pipeline STAGES - 1 calls ago.
         begin = (group - STAGES + 1) * GROUP
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)

@@ -1,4 +1,11 @@
-"""The push kernels, which apply summed gradients to rows and create the rows of newly admitted IDs."""
+"""The push kernels, which apply summed gradients to rows and create the rows of newly admitted IDs.
+
+A push calls push_existing(), and then push_missing_rows() for the IDs that it lists as missing.
+
+now_s: The event time at which the rows count as seen. epoch: The stamp that marks a row as changed in this sync epoch.
+salt: Seeds the admission draws. removed: Receives the IDs of the rows that expire or are evicted.
+mixed: One ID's hash, mix64(fid). In push_existing(), it and `found` are scratch arrays for ps.kernels.lookup.
+"""
 
 from __future__ import annotations
 
@@ -116,8 +123,9 @@ def push_existing(
     for group in range(groups + STAGES - 1):
         advance(t, layout.stride, layout.stride, fids, group, groups, mixed, found)
         if group < STAGES - 1:
-            continue
+            continue  # the pipeline is still filling
 
+        # Handle the group that entered the pipeline STAGES - 1 calls ago.
         begin = (group - STAGES + 1) * GROUP
         for i in range(begin, min(n, begin + GROUP)):
             row = verified_row(t, layout.stride // 2, fids, i, mixed, found)

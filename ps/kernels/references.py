@@ -2,6 +2,10 @@
 
 numba otherwise passes seven values for each array, so a call with a table and its policies would have 150
 arguments. Compiling those calls would take longer than compiling the functions themselves.
+
+The module registers a numba type, _Reference, through numba's extension points. by_reference() gives a tuple that type,
+_ReferenceModel represents it as a pointer, _Fields and _read_field() type and compile an access to a field, and _unbox()
+converts the Python tuple when a kernel is called. `kind` is always the _Reference, and `kind.target` the tuple's type.
 """
 
 from __future__ import annotations
@@ -53,7 +57,8 @@ class _ReferenceModel(extending.models.PrimitiveModel):  # type: ignore[misc]
 
     def from_argument(self, builder: Any, value: Any) -> Any:
         """Tell LLVM that it may read fields before a loop, because no write to an array changes them."""
-        value.attributes.dereferenceable, value.attributes.align = self._size_bytes, 8
+        value.attributes.dereferenceable = self._size_bytes
+        value.attributes.align = 8
         try:
             value.add_attribute("captures(none)")
         except ValueError:  # an older llvmlite
@@ -68,7 +73,8 @@ class _Fields(templates.AttributeTemplate):  # type: ignore[misc]
     key = _Reference
 
     def generic_resolve(self, kind: Any, name: str) -> Any:
-        return dict(zip(kind.target.fields, kind.target, strict=True)).get(name)
+        field_types = dict(zip(kind.target.fields, kind.target, strict=True))
+        return field_types.get(name)
 
 
 @extending.lower_getattr_generic(_Reference)  # type: ignore[untyped-decorator]
@@ -87,7 +93,7 @@ def _unbox(kind: Any, value: Any, unboxer: Any) -> Any:
         address = cgutils.gep_inbounds(builder, pointer, 0, index)
         if isinstance(field, types.Array):
             status = python.numba_array_adaptor(item, builder.bitcast(address, python.voidptr))
-            failed = builder.or_(failed, cgutils.is_not_null(builder, status))
+            failed = builder.or_(failed, cgutils.is_not_null(builder, status))  # 0 means success
         else:
             native = unboxer.unbox(field, item)
             builder.store(native.value, address)

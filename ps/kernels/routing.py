@@ -44,7 +44,9 @@ def group_by_shard(
         grouped[starts[s]:starts[s + 1]].
     """
     n = fids.shape[0]
-    # Counts are offset by two, so that filling advances starts[s + 1] from shard s's start to its end.
+    # This is a counting sort. Counts are offset by two, so that filling advances starts[s + 1] from shard s's start to
+    # its end. For shards with 2 and 3 IDs, `starts` is [0, 0, 2, 3] after counting, [0, 0, 2, 5] after summing, and
+    # [0, 2, 5, 5] after filling.
     for i in range(n):
         shard = np.int64(load(shard_map, bucket_of_fid(load(fids, i))))
         starts[shard + 2] += 1

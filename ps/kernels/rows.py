@@ -1,4 +1,12 @@
-"""Single-row operations: allocate, free, mark as dirty and copy out."""
+"""Single-row operations: allocate, free, mark as dirty and copy out.
+
+A changed row has its bit set in `t.touched`, and stores the current `epoch` stamp, so that marking it again costs only
+one comparison. The current stamp is never 0 or FREE_EPOCH, and advances whenever a snapshot of the changed rows starts.
+
+That snapshot is copied to the t.out_* arrays gradually (ps.kernels.cut), so a row that it still waits for must be copied
+before it changes. For each 64 rows, `t.cut` has a bit per row in the snapshot (FROZEN), a bit per row that is not copied
+yet (WAITING), and the output position of the first FROZEN row (PLACE).
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
 """Kernels for history rows, which hold an ID's latest events, each as a time and a 48-bit value.
 
-A row of k events has 5 k words of 32 bits. It begins with three words per event: the time in 2-second ticks,
-and the value in two 24-bit halves. The events' tie-breaking sort keys follow (ps.state.event_order). The latest
+A row of k events has 5 k words of 32 bits: k *entries* of ENTRY words, and then k sort keys of ORDER_WORDS words.
+
+    entry: the time in 2-second ticks | the low 24 bits of the value | its high 24 bits
+
+A sort key (`order`) breaks ties within a tick, and its low bits are a sequence number (ps.state.event_order). The latest
 event is first, and a time of 0 ends the row. Merging rows is commutative and idempotent.
 """
 
@@ -54,8 +57,12 @@ def _first_not_after(words: U32, at: Int, entries: Int, tick: Int, order: Int) -
 
 @inlined
 def next_sort_key(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int:
-    """Return a sort key that places a new event after the history row's other events with the same time."""
+    """Return a sort key that places a new event after the history row's other events with the same time.
+
+    order: The new event's sort key before it gets a sequence number.
+    """
     entries = _entry_capacity(width)
+    # Find the latest entry that counts as earlier than the new event. Only one in the same tick affects the key.
     n = _first_not_after(words, at, entries, tick, last_preceding_key(order))
     previous_key = np.int64(order)
     if n < entries and np.int64(load(words, at + ENTRY * n)) == tick:
@@ -63,7 +70,8 @@ def next_sort_key(words: U32, at: Int, width: Int, tick: Int, order: Int) -> Int
         previous_key = max(previous_key, entry_key)
 
     # Take the next sequence number, unless it would overflow.
-    return previous_key if previous_key & LAST_SEQUENCE == LAST_SEQUENCE else previous_key + 1
+    sequence_number = previous_key & LAST_SEQUENCE
+    return previous_key if sequence_number == LAST_SEQUENCE else previous_key + 1
 
 
 @inlined
@@ -75,7 +83,7 @@ def insert_history_event(words: U32, at: Int, width: Int, tick: Int, order: Int,
     entries = _entry_capacity(width)
     sort_keys_at = at + ENTRY * entries
     place = _first_not_after(words, at, entries, tick, order)
-    if place == entries:
+    if place == entries:  # the row is full of later events
         return
 
     # Look for a duplicate among the entries with the same time and sort key.
@@ -111,7 +119,7 @@ def merge_sequences(rows: U32, more: U32, width: Int) -> None:
     """Merge the event histories in `more` into `rows` in place. Both are uint32[n * width]."""
     entries = _entry_capacity(width)
     for at in range(0, rows.shape[0], width):
-        for n in range(entries - 1, -1, -1):
+        for n in range(entries - 1, -1, -1):  # from the oldest event to the latest
             i = at + ENTRY * n
             tick = np.int64(load(more, i))
             if tick > 0:

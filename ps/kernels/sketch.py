@@ -10,6 +10,8 @@ cell saturates, and is too high only if other IDs share all four cells. A period
 (two per line) or half the time window, so lines never fill up. At the end of a full period, about 1 ID in 70
 is overcounted with narrow cells, and 1 in 12 with wide cells, where it matters less.
 
+    line: period (8 bytes) | that period's cells (28 bytes) | the previous period's cells (28 bytes)
+
 Narrow cells are uint8, in four groups of 7. Wide cells, for thresholds above 255, are uint16, in four groups
 of 3. cells (uint8[64 * lines]), wide_cells (uint16[32 * lines]) and periods (int64[8 * lines]) view the same
 memory. clock: int64[CLOCK_WIDTH], see the constants. changed: uint64[lines / 64], a dirty bit per line.
@@ -43,7 +45,8 @@ WIDE_CEILING = 65535
 _HEADER_BYTES = 8
 _NARROW_GROUP = 7
 _WIDE_GROUP = 3
-_HALF_BYTES = 28
+_HALF_BYTES = 28  # the cells of one period
+_PERIODS_STRIDE = LINE_BYTES // 8  # the distance between two lines in `periods`
 # Decorrelates the sketch's hash from the hash that selects the fid's bucket, shard and index line.
 _APART = np.uint64(0xD6E8FEB86659FD93)
 _LOW_32 = np.uint64(0xFFFFFFFF)
@@ -64,10 +67,10 @@ def _start_next_period(clock: np.ndarray) -> None:
 @inlined
 def _age_line(cells: np.ndarray, periods: np.ndarray, line: Int, period: Int) -> None:
     """Age one cache line of the sketch: keep its counts as the previous period's, or clear them if older."""
-    behind = period - load(periods, line * (LINE_BYTES // 8))
+    behind = period - load(periods, line * _PERIODS_STRIDE)
     if behind == 0:
         return
-    store(periods, line * (LINE_BYTES // 8), period)
+    store(periods, line * _PERIODS_STRIDE, period)
     new_at = line * LINE_BYTES + _HEADER_BYTES
     for i in range(new_at, new_at + _HALF_BYTES):
         kept = load(cells, i) if behind == 1 else np.uint8(0)
@@ -109,7 +112,10 @@ def _raise_to(cells: np.ndarray, wide_cells: np.ndarray, wide: Int, at: Int, val
 
 @inlined
 def _counter_offsets(mixed: np.uint64, line: Int, wide: Int) -> tuple[Int, Int, Int, Int]:
-    """Return the offsets of the four sketch counters that a hash selects for the current time period."""
+    """Return the offsets of the four cells that a hash selects in the newer half of a line.
+
+    The offsets index `wide_cells` if the sketch is wide, and `cells` otherwise.
+    """
     group_size = _WIDE_GROUP if wide else _NARROW_GROUP
     at = (line * LINE_BYTES + _HEADER_BYTES) // (2 if wide else 1)
 
@@ -133,7 +139,7 @@ def sketch_count(
     """Return a feature ID's estimated count over the current and previous periods, without writing."""
     mixed = mix64(fid ^ _APART)
     line = np.int64(mixed & _LOW_32) & load(clock, LINE_MASK)
-    behind = load(clock, PERIOD) - load(periods, line * (LINE_BYTES // 8))
+    behind = load(clock, PERIOD) - load(periods, line * _PERIODS_STRIDE)
     if behind > 1:
         return np.int64(0)
     wide = load(clock, WIDE)
@@ -181,6 +187,6 @@ def sketch_add(
     _raise_to(cells, wide_cells, wide, b, new_count)
     _raise_to(cells, wide_cells, wide, c, new_count)
     _raise_to(cells, wide_cells, wide, d, new_count)
-    if current_count == 0:
+    if current_count == 0:  # the ID is new in this period
         store(clock, KEYS, load(clock, KEYS) + 1)
     return new_count + previous_count
