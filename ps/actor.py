@@ -78,6 +78,7 @@ class ShardActor:
         access = spec.access
         self._stopped = threading.Event()
 
+        # Use the job's reservation, if it has one, but no more than this process can get.
         memory_bytes = min(filter(None, (spec.memory_bytes, memory_limit_bytes())))
         self.shard_server = ShardServer(
             spec.instance,

@@ -118,7 +118,7 @@ class AdmissionFilter:
         self._needs_counts = any(n > 1 for n in thresholds)
         self._can_grow = self._needs_counts and remembered_fids is None
 
-        lines = 1
+        lines = 1  # a filter that counts nothing keeps one unused line
         max_fids = remembered_fids or DEFAULT_REMEMBERED_FIDS
         while self._needs_counts and lines * sketch.KEYS_PER_LINE < max_fids:
             lines *= 2
@@ -134,11 +134,15 @@ class AdmissionFilter:
             _FIRST_REMEMBERED_FIDS // sketch.KEYS_PER_LINE if self._can_grow else lines
         )
         self._clock[sketch.WIDE] = any(n > sketch.NARROW_CEILING for n in thresholds)
-        self._clock[sketch.SEED : sketch.SEED + 1].view(np.uint64)[0] = seed & (2**64 - 1)
+        self._clock.view(np.uint64)[sketch.SEED] = seed & (2**64 - 1)  # it may not fit an int64
 
     @property
     def kernel_arrays(self) -> FilterArrays:
-        """The filter's arrays, in the order in which the kernel admits() takes them."""
+        """The filter's arrays, in the order in which the kernel observe_and_admit() takes them.
+
+        They are each slot's policy number, the policies, the sketch viewed as uint8, uint16 and int64, its clock, and
+        its dirty bits.
+        """
         return (
             self._slot_policy,
             self._policies,
@@ -164,14 +168,15 @@ class AdmissionFilter:
         if not self._can_grow:
             return
         lines = self._line_count
-        limit = self._clock.item(sketch.KEY_LIMIT)
-        is_half_full = 2 * self._clock.item(sketch.KEYS) >= limit
-        has_rejected_enough = rejected >= _REJECTED_PER_FID * 2 * limit
+        capacity = self._clock.item(sketch.KEY_LIMIT)
+        doubled_capacity = 2 * capacity
+        is_half_full = 2 * self._clock.item(sketch.KEYS) >= capacity
+        has_rejected_enough = rejected >= _REJECTED_PER_FID * doubled_capacity
         if is_half_full and has_rejected_enough and lines < self._max_lines:
             self._set_line_count(2 * lines)
             # Each ID now hashes either to its old line or to the same line of the new half, so copy the counts there.
             self._cells_by_line[lines:] = self._cells_by_line[:lines]
-            self._clock[sketch.KEYS] *= 2
+            self._clock[sketch.KEYS] *= 2  # the copies occupy as much space as the originals
             self.mark_all_changed()
 
     def advance_clock(self, now_s: int) -> None:
@@ -194,13 +199,12 @@ class AdmissionFilter:
             clock[sketch.PERIOD_START_S] += elapsed_periods * self._half_window_s
 
     def estimate_count(self, fid: int) -> int | None:
-        """Estimate the recent occurrences of a feature ID that has no embedding yet. It may overcount
-        slightly.
+        """Estimate the recent occurrences of a feature ID that has no embedding yet. It may overcount slightly.
 
         Return None if the feature's admission policy does not count occurrences.
         """
-        # See _policy_arrays() for the layout.
-        kind = self._policies[2 * int(self._slot_policy[fid >> _SLOT_BITS])]
+        policy_number = int(self._slot_policy[fid >> _SLOT_BITS])
+        kind = self._policies[2 * policy_number]  # each policy is a (kind, parameter) pair
         if kind != admit.ADMIT_AFTER:
             return None
         _, _, cells, wide_cells, periods, clock, _ = self.kernel_arrays
@@ -284,10 +288,10 @@ class AdmissionFilter:
 
     def mark_all_changed(self) -> None:
         """Mark the whole sketch as changed, so that the next take_delta() returns all of it."""
-        whole, rest = divmod(self._line_count, _WORD_BITS)
-        self._dirty_lines[:whole] = np.uint64(2**64 - 1)
-        if rest:
-            self._dirty_lines[whole] = np.uint64((1 << rest) - 1)
+        full_words, remaining_bits = divmod(self._line_count, _WORD_BITS)
+        self._dirty_lines[:full_words] = np.uint64(2**64 - 1)
+        if remaining_bits:
+            self._dirty_lines[full_words] = np.uint64((1 << remaining_bits) - 1)
 
     def mark_differences(self, other: AdmissionFilter) -> None:
         """Mark the parts of the count sketch that differ from `other`, so that the next take_delta() returns them.
@@ -307,9 +311,9 @@ class AdmissionFilter:
             cells = self._cells_by_line[part].view(np.uint64)
             other_cells = other._cells_by_line[part].view(np.uint64)
             differ = (cells != other_cells).any(axis=1)
-            differ |= (self._line_periods[part] >= oldest) & (
-                other._line_periods[part] < other_oldest
-            )
+            is_unexpired_here = self._line_periods[part] >= oldest
+            is_expired_there = other._line_periods[part] < other_oldest
+            differ |= is_unexpired_here & is_expired_there
 
             octets = np.packbits(differ, bitorder="little")
             # Pad the bits to whole 64-bit words. Only the last chunk can need this.
@@ -319,7 +323,10 @@ class AdmissionFilter:
             self._dirty_lines[first : first + words.size] |= words
 
     def rewind_to(self, earlier: AdmissionFilter) -> None:
-        """Copy the counts and clock of a filter with the same settings, and mark the counts that change."""
+        """Copy the counts and clock of a filter with the same settings, and mark the counts that change.
+
+        The differing lines are also marked as changed in `earlier`.
+        """
         earlier.mark_differences(self)
         self.apply(earlier._export_lines(earlier._changed_lines()), replace=False)
         self._dirty_lines |= earlier._dirty_lines
@@ -357,12 +364,12 @@ class AdmissionFilter:
         if not self._needs_counts:
             return
         # A growing sketch can adopt any power of two up to its largest size.
-        is_possible = delta.total_lines.bit_count() == 1 and delta.total_lines <= self._max_lines
-        self._check_size(
-            delta, delta.total_lines if self._can_grow and is_possible else self._line_count
-        )
+        is_power_of_two = delta.total_lines.bit_count() == 1
+        can_adopt_size = self._can_grow and is_power_of_two and delta.total_lines <= self._max_lines
+        self._check_size(delta, delta.total_lines if can_adopt_size else self._line_count)
 
     def _check_size(self, delta: FilterDelta, lines: int) -> None:
+        """Raise SpecError unless `delta` is from a sketch of this many lines, with this filter's counter width."""
         wide = bool(self._clock[sketch.WIDE])
         if (delta.wide, delta.total_lines) != (wide, lines):
             raise SpecError(
@@ -389,10 +396,12 @@ class AdmissionFilter:
         return self._cells_by_line.view(np.int64)[:, 0]
 
     def _changed_lines(self) -> I64:
+        """Return the numbers of the lines whose dirty bit is set, in ascending order."""
+        # Unpack only the words that have a bit set, into one row of 64 bits each.
         words = np.flatnonzero(self._dirty_lines)
         octets = self._dirty_lines[words].view(np.uint8).reshape(words.size, _WORD_BITS // 8)
-        which, bit = np.nonzero(np.unpackbits(octets, axis=1, bitorder="little"))
-        return words[which] * _WORD_BITS + bit
+        rows, bits = np.nonzero(np.unpackbits(octets, axis=1, bitorder="little"))
+        return words[rows] * _WORD_BITS + bits
 
     def _export_lines(self, lines: I64) -> FilterDelta:
         numbers: U32 = lines.astype(np.uint32)
@@ -415,7 +424,8 @@ class AdmissionFilter:
 def enlarge_filter_export(export: FilterDelta, lines: int) -> FilterDelta:
     """Return a filter's exported counts as they would be after its sketch has grown to `lines` cache lines.
 
-    `lines` must be a multiple of `export.total_lines`.
+    `lines` must be a multiple of `export.total_lines`. Growth repeats the sketch, so line 1 of a sketch of 4 lines
+    becomes lines 1 and 5 of a sketch of 8.
     """
     begins = np.arange(0, lines, export.total_lines, dtype=np.uint32)
     return dataclasses.replace(
@@ -428,7 +438,7 @@ def enlarge_filter_export(export: FilterDelta, lines: int) -> FilterDelta:
 
 
 def _recent_period_counts(lines: U8, period: int, cell: type[np.uint8 | np.uint16]) -> U8 | U16:
-    """Extract the counts of the current and the previous period from the sketch's cache lines, uint8[n, 64]."""
+    """Return a copy of the counters in `lines` (uint8[n, 64]), aged as if each line had been written in `period`."""
     periods = lines[:, :_HEADER_BYTES].copy().view(np.int64)[:, 0]
     counted = cast("U8 | U16", lines[:, _HEADER_BYTES:].copy().view(cell))
 

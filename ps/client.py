@@ -71,7 +71,10 @@ def route_fids(fids: U64, shard_map: U16, shards: int) -> Route:
 
 @dataclass(frozen=True, slots=True)
 class _MultiShardPull:
-    """An in-flight pull from several shards. result() restores the requested order of the rows."""
+    """An in-flight pull from several shards. result() restores the requested order of the rows.
+
+    routes: By table. parts: The number and the pending call of each shard that was asked.
+    """
 
     routes: Mapping[str, Route]
     parts: Sequence[tuple[int, PendingCall[PulledWeights]]]
@@ -86,10 +89,10 @@ class _MultiShardPull:
                 route = self.routes[table]
                 if table not in rows:
                     rows[table] = np.empty((len(route.fids), shard_rows.shape[1]), dtype=np.float32)
-                row_dtype = f"V{shard_rows.itemsize * shard_rows.shape[1]}"  # a row copies faster as one element
-                rows[table].view(row_dtype).put(
-                    route.order[route.shard_slice(number)], shard_rows.view(row_dtype)
-                )
+                # This is rows[table][positions] = shard_rows, but a row copies faster as one opaque element.
+                row_dtype = f"V{shard_rows.itemsize * shard_rows.shape[1]}"
+                positions = route.order[route.shard_slice(number)]
+                rows[table].view(row_dtype).put(positions, shard_rows.view(row_dtype))
             dense |= pulled.dense
 
         versions = tuple(version for pulled in collected for version in pulled.versions)
@@ -128,9 +131,11 @@ class RoutingClient(ShardHandle):
         self.shards = tuple(shards)
         self._bundling_shards = [shard for shard in shards if isinstance(shard, BundlingShard)]
         self._shard_map = even_shard_map(len(self.shards))
+        # A cache of the shard that owns each unsliced dense variable.
         self._dense_owners: dict[str, int] = {}
         # The names of the dense variables that are split across all shards. None until the first pull of dense variables.
         self._sliced: frozenset[str] | None = None
+        # The buffers in which pulls reassemble the sliced variables, by name.
         self._joined_memory = defaultdict[str, RecycledMemory](RecycledMemory)
 
     def push(self, push: Push) -> PushReceipt:
@@ -145,7 +150,11 @@ class RoutingClient(ShardHandle):
     def begin_pull(
         self, fids: Mapping[str, U64], *, dense: DensePull
     ) -> PendingCall[PulledWeights]:
-        """Start a pull, with one request to each shard that holds any of the requested data."""
+        """Start a pull, with at most one request per shard.
+
+        If dense variables are requested, every shard is asked for every table. Otherwise a shard is asked only for the
+        tables of which it owns a requested ID.
+        """
         if len(self.shards) == 1:
             return self.shards[0].begin_pull(fids, dense=dense)
 
@@ -188,6 +197,7 @@ class RoutingClient(ShardHandle):
         return False
 
     def _checked_parts(self, push: Push) -> Iterable[tuple[ShardHandle, Push]]:
+        """Return each shard with its part of a push. Check the whole push first, or only some shards might reject it."""
         if len(self.shards) == 1:
             return [(self.shards[0], push)]
         for table, gradients in push.rows.items():
@@ -254,6 +264,7 @@ class RoutingClient(ShardHandle):
         return tuple({name: positions.get(name, 0) for name in partitions} for positions in reached)
 
     def _join_dense_slices(self, pulled: dict[str, F32]) -> dict[str, F32]:
+        """Reassemble the sliced variables of a pull. The first pull that has dense variables also sets `_sliced`."""
         if self._sliced is None and pulled:
             self._sliced = frozenset(
                 piece.name for piece in map(parse_slice_key, pulled) if piece is not None

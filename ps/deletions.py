@@ -17,8 +17,10 @@ if TYPE_CHECKING:
 class Deletions:
     """An immutable list of deleted IDs, by the column that holds them, so that it applies to any model.
 
-    ids: Sorted identities, the low 48 bits of feature IDs. version: Identifies a saved list, and only rises.
-    purged_at: For each ID, the epoch from which checkpoints lack all its rows, or 0 if there is none yet.
+    ids: Sorted identities, which are the low 48 bits of feature IDs.
+    purged_at: For each entry of `ids`, the epoch from which checkpoints lack all its rows. It is 0 while the ID is
+        *pending*, which means that there is no such checkpoint yet.
+    version: Identifies a saved list, and only rises.
     """
 
     ids: dict[str, U64] = field(default_factory=dict, compare=False)
@@ -35,7 +37,7 @@ class Deletions:
         }
 
     def with_ids(self, added: Mapping[str, U64], purged_at: int = 0) -> Deletions:
-        """Return a copy that lists these IDs. Those without an epoch get `purged_at`."""
+        """Return a copy that also lists the IDs in `added`. Those of them that are new or pending get `purged_at`."""
         ids = dict(self.ids)
         epochs = dict(self.purged_at)
         for column, new_ids in added.items():
@@ -52,7 +54,7 @@ class Deletions:
         return Deletions(ids, epochs, self.version)
 
     def as_of(self, epoch: int) -> Deletions:
-        """Return a copy in which the IDs that the checkpoint `epoch` may hold are pending."""
+        """Return a copy in which the IDs that were purged after `epoch` are pending, as that checkpoint may hold them."""
         epochs = {
             column: np.where(purged_at <= epoch, purged_at, np.uint64(0))
             for column, purged_at in self.purged_at.items()

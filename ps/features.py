@@ -1,6 +1,9 @@
 """Descriptions of features that are saved with checkpoints, to detect changes to a job's features.
 
 Shards know only slot numbers and named parts of dense variables. These descriptions map both to features.
+
+In the functions that compare features, `stored` describes those of the checkpoint, and `job` those of the job. `reset`
+holds the names of the features, slots (TABLE.SLOT) and tables whose weights the user has asked to drop.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ class FeatureDescription:
 
     @property
     def borrows_rows(self) -> bool:
-        """Whether the rows in its slot belong to the item feature that its key `of` names."""
+        """Whether the rows in its slot belong to another feature: the item feature in `members` (the job-file key `of`)."""
         return self.kind in ("history", "sequence") and bool(self.members)
 
     def is_reset(self, reset: Collection[str]) -> bool:
@@ -109,10 +112,13 @@ def renamed_features(stored: Features, job: Features) -> dict[str, str]:
         if feature.name in stored_names:
             continue
         for old in removed:
-            is_candidate = (
-                old.reset_name == feature.reset_name and old.name not in old_names.values()
-            )
-            if is_candidate and not _describe_difference(old, feature, {}):
+            has_same_slot = old.reset_name == feature.reset_name
+            is_taken = old.name in old_names.values()
+            if (
+                has_same_slot
+                and not is_taken
+                and not _describe_difference(old, feature, renamed={})
+            ):
                 old_names[feature.name] = old.name
                 break
     return old_names
@@ -149,6 +155,7 @@ def feature_differences(
     vacated = _vacated_slots(stored, job)
 
     reasons: dict[str, str] = {}
+    # A feature that is reset gets no reason, but it still counts as changed for the crosses that contain it.
     changed: set[str] = set()
     # Check crosses last, because a cross has changed if any of its members has.
     for feature in sorted(_in_use(job), key=lambda feature: bool(feature.members)):
@@ -162,7 +169,7 @@ def feature_differences(
             old = vacated[feature.reset_name]
             reason = f"has slot {feature.slot}, which holds the embeddings of {old.name}"
         else:
-            continue
+            continue  # a new feature, which inherits no embeddings
 
         if reason:
             changed.add(feature.name)
@@ -267,20 +274,27 @@ def _format_features(features: Sequence[FeatureDescription]) -> str:
 def _describe_difference(
     stored: FeatureDescription, job: FeatureDescription, renamed: Mapping[str, str]
 ) -> str:
-    """Describe how a feature differs between the checkpoint store and the job, or return "" if it does not."""
+    """Describe how a feature differs between the checkpoint store and the job, or return "" if it does not.
+
+    Only settings that both descriptions have are compared.
+    renamed: The old name of each renamed feature, so that renaming a member does not count as a change.
+    """
     if stored.kind != job.kind:
         return f"kind is {job.kind} in the job, {stored.kind} in the store"
 
     stored_settings = dict(stored.settings)
-    pairs = [
+    # Each comparison is (key, value in the job, value in the store).
+    comparisons = [
         (key, value, stored_settings[key]) for key, value in job.settings if key in stored_settings
     ]
     members = tuple(renamed.get(name, name) for name in job.members)
-    pairs.append(("of", ", ".join(members), ", ".join(stored.members)))
-    pairs += [
+    comparisons += [
+        ("of", ", ".join(members), ", ".join(stored.members)),
         ("table", str(job.table), str(stored.table)),
         ("slot", str(job.slot), str(stored.slot)),
     ]
     return "; ".join(
-        f"{key} is {now} in the job, {was} in the store" for key, now, was in pairs if now != was
+        f"{key} is {now} in the job, {was} in the store"
+        for key, now, was in comparisons
+        if now != was
     )

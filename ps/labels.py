@@ -42,7 +42,11 @@ class LabelTarget(NamedTuple):
 
 
 def statistics_variable(labels: Mapping[str, LabelTarget]) -> str:
-    """Return the name of the dense variable with these labels' running statistics, as in Loss.variable."""
+    """Return the name of the dense variable with these labels' running statistics, as in Loss.variable.
+
+    It is "base_rate" for one binary label, and "labels.LOSS" for one numeric label. Several labels are listed in the
+    format of _ENTRY.
+    """
     if len(labels) == 1:
         [target] = labels.values()
         return _STATISTICS + target.loss if target.is_numeric else "base_rate"
@@ -65,6 +69,7 @@ def parse_statistics_variable(variable: str) -> dict[str, LabelTarget]:
 
     labels = {}
     for entry in _ENTRY.finditer(variable.removeprefix(_STATISTICS)):
+        # The chain starts with the label's direct condition.
         conditions = entry["conditions"] or ""
         given = conditions.split(":")[0] or None
         labels[entry["name"]] = LabelTarget(

@@ -114,9 +114,9 @@ class KeepLatest(MergeRule):
     stored_as = LATEST
 
     def merge(self, rows: F32, updates: F32) -> F32:
-        is_later = np.ones(len(rows), np.bool_)
+        is_later = np.ones(len(rows), np.bool_)  # whether the update wins
         # A row starts with its time bucket, and ends with the low and high word of its sort key (ps.state.event_order).
-        # Compare from the least significant word to the most significant.
+        # Compare from the least significant word to the most significant, so that the last word that differs decides.
         for word in (-2, -1, 0):
             stored = rows[:, word].view(np.uint32)
             pushed = updates[:, word].view(np.uint32)

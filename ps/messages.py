@@ -28,8 +28,12 @@ BATCH_SHARE = "\tbatch share"
 # This key holds the factors of the gradients (clipping) and of the step (warm-up), float32[2].
 STEP_SCALES = "\tstep scales"
 
-# Whether a pull copies the dense variables. "small" omits the large layers. With "views", a shard in this process returns
-# them as read-only views, which the next push changes, so only a model's sole writer may request that.
+# Which dense variables a pull returns:
+# - False: No variables.
+# - True: Copies of all.
+# - "small": Copies of all but the large layers.
+# - "views": All, but a shard in this process returns the large layers as read-only views. The next push changes those, so
+#   only a model's sole writer may request this.
 DensePull = bool | Literal["small", "views"]
 
 
@@ -87,7 +91,8 @@ class Origin:
 class Turn(NamedTuple):
     """A push's place in a stream that workers share. A token is a hash of a rotation's batches up to some point.
 
-    after: The token that the shard must have reached, or 0. token: The token that it reaches with this push.
+    after: The token that the shard must have reached before it applies this push, or 0.
+    token: The token that the shard reaches with this push.
     wait_ms: How long the shard waits for `after`.
 
     If the two tokens are equal, the push waits for its turn, but does not end it.
@@ -168,20 +173,32 @@ class PulledWeights:
 
 @dataclass(frozen=True, slots=True)
 class ExamplePush:
-    """A batch of raw examples that the shard trains on one at a time, in one table.
+    """A batch of raw examples that the shard trains on one at a time, in the table that `table` names.
 
-    fids: uint64[m] feature IDs, by example and then by field. offsets: int64[n + 1], each example's start.
-    fields: Fields per example. field_offsets: int64[n * fields + 1], or None if each field has one ID.
-    values: float32[m] multipliers of the weights, None for 1. distinct: No example repeats an ID (unchecked).
-    inputs: float32[n, k], the inputs to the variable `dense`, which is float32[1 + k] with the bias first.
-    labels: float32[n], in the form that `loss` (ps.kernels.losses) expects.
-    known: The dense variable with overall label statistics, which is skipped if it does not exist.
-    importance: Optional float32[n] sample weights. logits: Optional float32[n] logit terms from other layers.
-    vectors: Those layers' row gradients, applied after the examples to the rows that exist by then.
-    statistics: Gradients of other dense variables. observed: Computes more of them from the predictions.
-        A shard also passes it the DenseStore, whose variables it may train in place.
-    slates: Optional int64[n] slate IDs. All examples of a slate are predicted before any is trained on.
-    origin: The weight version behind `vectors` and `statistics`. Push describes the remaining fields.
+    The batch has n examples with m feature IDs in all. Push describes the fields that are not listed here.
+
+    The inputs:
+        fids: uint64[m], ordered by example and then by field.
+        offsets: int64[n + 1], the start of each example in `fids`.
+        fields: The number of fields per example.
+        field_offsets: int64[n * fields + 1], the start of each field in `fids`, or None if each field has one ID.
+        values: float32[m], the multipliers of the weights, or None if all are 1.
+        distinct: Whether no example repeats an ID. The shard does not check this.
+        inputs: float32[n, k], the inputs to the variable that `dense` names, which is float32[1 + k], bias first.
+        logits: Optional float32[n] logit terms from other layers.
+        slates: Optional int64[n] slate IDs. All examples of a slate are predicted before any is trained on.
+
+    The targets:
+        labels: float32[n], in the form that `loss` (ps.kernels.losses) expects.
+        importance: Optional float32[n] sample weights.
+        known: The name of the dense variable with overall label statistics, which is skipped if it does not exist.
+
+    The other updates of the batch:
+        vectors: The row gradients of the layers behind `logits`, applied after the examples to the rows that exist by then.
+        statistics: The gradients of other dense variables.
+        observed: Computes more such gradients from the predictions. A shard also passes it the DenseStore, whose
+            variables it may train in place.
+        origin: The version of the weights at which `vectors` and `statistics` were computed.
     """
 
     spans: Spans

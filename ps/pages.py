@@ -32,11 +32,12 @@ def address_space_per_table() -> int | None:
     """Return each table's share of the address space, or None if that is unlimited."""
     if (limit := address_space_limit()) is None:
         return None
+    share_bytes = limit // MOST_TABLES
     logging.getLogger(__name__).warning(
         "ulimit or strict overcommit limits address space, so tables without capacity_rows hold %d MiB each",
-        limit // MOST_TABLES >> 20,
+        share_bytes >> 20,
     )
-    return limit // MOST_TABLES
+    return share_bytes
 
 
 def reserve_memory(size_bytes: int, *, huge_pages: bool = True) -> U8:
@@ -56,7 +57,7 @@ def reserve_memory(size_bytes: int, *, huge_pages: bool = True) -> U8:
         prefer_huge_pages(mapping)
 
     whole = np.frombuffer(mapping, dtype=np.uint8)
-    start = -whole.ctypes.data % HUGE_PAGE_BYTES
+    start = -whole.ctypes.data % HUGE_PAGE_BYTES  # the distance to the next aligned address
     return whole[start : start + rounded]
 
 

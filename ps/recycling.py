@@ -32,20 +32,21 @@ _HEADROOM = 1.4
 _MOST_SURPLUS = 1.75
 # Rows keep changing while their buffer is prepared, so prepare this multiple of the size known so far.
 _GROWTH = 1.25
-# Reserve this multiple of the size, so that a piece can grow in place, unless address space is limited.
+# Reserve this multiple of the size, so that a buffer can grow in place, unless address space is limited.
 _ADDRESSES = 8
-# One piece being gathered, one being saved, and one or two held by readers.
-_SPARE_PIECES = 4
+# One buffer being gathered, one being saved, and one or two held by readers.
+_SPARE_BUFFERS = 4
 
 
 class RecycledMemory:
     """A pool that lends memory, and reclaims it when the last array that uses it is freed.
 
-    Arrays may be freed by any thread.
+    Arrays may be freed by any thread. The pool needs no lock: a buffer is either lent, being prepared, or in `_spare`,
+    and a deque's appends and pops are atomic. `_last_bytes` only guides the sizes.
     """
 
     def __init__(self) -> None:
-        self._spare: deque[U8] = deque(maxlen=_SPARE_PIECES)
+        self._spare: deque[U8] = deque(maxlen=_SPARE_BUFFERS)
         # The sizes of the last two allocations, oldest first.
         self._last_bytes = (0, 0)
 
@@ -57,12 +58,13 @@ class RecycledMemory:
         if size_bytes < LEAST_BYTES:
             return np.empty(size_bytes, dtype=np.uint8)
 
-        piece = self._acquire_buffer(size_bytes)
-        release_pages(piece, int(size_bytes * _MOST_SURPLUS))
-        # Create a new base array per loan, so that views reference it rather than the pooled piece.
-        root = np.frombuffer(piece.data, dtype=np.uint8, count=size_bytes)
-        weakref.finalize(root, self._spare.append, piece).atexit = False
-        return root
+        buffer = self._acquire_buffer(size_bytes)
+        release_pages(buffer, int(size_bytes * _MOST_SURPLUS))
+        # Create a new base array per loan, so that views reference it rather than the pooled buffer. It is then freed
+        # together with its last view, which returns the buffer to the pool.
+        loan = np.frombuffer(buffer.data, dtype=np.uint8, count=size_bytes)
+        weakref.finalize(loan, self._spare.append, buffer).atexit = False
+        return loan
 
     def allocate_floats(self, size: int) -> F32:
         """Return an uninitialized float32[size] array, like allocate()."""
@@ -76,17 +78,17 @@ class RecycledMemory:
         # The smaller of the last two sizes is used, so that a single large epoch does not count.
         size_bytes = int(max(min(self._last_bytes) * _HEADROOM, known_bytes * _GROWTH))
         if size_bytes >= LEAST_BYTES:
-            piece = self._acquire_buffer(size_bytes)
-            populate_pages(piece, size_bytes)
-            self._spare.appendleft(piece)
+            buffer = self._acquire_buffer(size_bytes)
+            populate_pages(buffer, size_bytes)
+            self._spare.appendleft(buffer)  # so that it is the next one to be lent
 
     def _acquire_buffer(self, size_bytes: int) -> U8:
         """Return a spare buffer that is large enough, or a new one. Smaller ones that come first are dropped."""
         for _ in range(len(self._spare)):
             try:
-                piece = self._spare.popleft()
+                buffer = self._spare.popleft()
             except IndexError:  # another thread was faster
                 break
-            if size_bytes <= piece.size:
-                return piece
+            if size_bytes <= buffer.size:
+                return buffer
         return reserve_memory(size_bytes * (_ADDRESSES if address_space_per_table() is None else 1))

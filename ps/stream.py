@@ -33,17 +33,22 @@ class Span:
             )
 
 
-# A partition identified by its content has a fingerprint after its name. A part of a sorted file also has a
-# record range, which titles omit for the first part. A shuffled part has its order before the range.
+# The suffixes of a partition's name that its display name omits. A partition that is identified by its content has a
+# fingerprint after its name. A part of a sorted file also has a record range, and a shuffled part has its order before
+# that range. For example:
+#   a.csv@0123456789ab~0-500    is shown as  a.csv
+#   a.csv@0123456789ab~500-900  is shown as  a.csv~500-900
+#   a.csv@0123456789ab#2        is shown as  a.csv#2
 _FINGERPRINT = re.compile(
     r"@[0-9a-f]{12}(\+[0-9]+)?"  # the fingerprint
     r"(~shuffled[-0-9a-f]+)?"  # the order
     r"(~0-[0-9]*)?"  # the record range of the first part
-    r"(?=(~[0-9]+-[0-9]*)?(#[0-9]+)?$)"  # a later range and a number stay in the display name
+    r"(?=(~[0-9]+-[0-9]*)?(#[0-9]+)?$)"  # a later range and a pass number stay in the display name
 )
 
 # If a job trains on history before a live stream, each partition belongs to one of the two stages.
 Stage = Literal["history", "live"]
+# The prefix that stage_partition_name() adds. A display name keeps only the stage, as in "live/".
 _STAGED = re.compile(r"(history|live)@([0-9]+)/")
 
 
@@ -59,7 +64,8 @@ def display_names(partitions: Iterable[str]) -> dict[str, str]:
     """
     titles = {name: display_name(name) for name in partitions}
 
-    # A title such as "live/1" has the prefix "live". The log's title is the unnumbered one with the same prefix.
+    # A title such as "live/1" has the prefix "live", and "1" has the prefix "". The log's title is the unnumbered one
+    # with the same prefix, so "live/examples" turns "live/1" into "live/examples/1".
     log_titles: dict[str, str] = {}
     numbered_partitions = []
     for name in filter(has_fingerprint, titles):

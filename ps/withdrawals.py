@@ -37,7 +37,8 @@ class Cause(IntEnum):
 class WithdrawalChange(NamedTuple):
     """Withdrawals that begin or end. For each key, the latest time wins, and then the last change.
 
-    times_us: None follows all earlier changes. A change that may be retried or delayed needs a time.
+    is_withdrawn, times_us: Either one value for each key, or one for all. If `times_us` is None, the change counts
+        as later than all earlier ones. A change that may be retried or delayed needs a time.
     only_reverses: Whether to change only the entries that are listed with the opposite state.
     """
 
@@ -58,9 +59,11 @@ class WithdrawalChange(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Withdrawals:
-    """An immutable list of withdrawals: sorted keys, the times of their last changes, and a rising version.
+    """An immutable list of withdrawals, both active and ended.
 
-    ended: The keys whose withdrawal has ended. They outrank delayed changes, and older values in a model.
+    keys: The sorted keys of all entries. times_us: The time of each entry's last change. version: Rises with changes.
+    ended: The sorted subset of `keys` whose withdrawal has ended. They stay listed so that they outrank delayed
+        changes, and older values in a model.
     """
 
     keys: I64 = field(default_factory=lambda: np.empty(0, np.int64))
@@ -70,12 +73,14 @@ class Withdrawals:
 
     @cached_property
     def is_withdrawn(self) -> Bool:
+        """A mask of the entries of `keys` whose withdrawal has not ended."""
         return _find(self.ended, self.keys) < 0
 
     @cached_property
     def items(self) -> I64:
         """The sorted identities of the items that are withdrawn whatever their attributes are."""
-        keys = self.keys[self.is_withdrawn & (self.keys >> _IDENTITY_BITS != Cause.UNAVAILABLE)]
+        causes = self.keys >> _IDENTITY_BITS
+        keys = self.keys[self.is_withdrawn & (causes != Cause.UNAVAILABLE)]
         return np.sort(keys & _IDENTITY_MASK)
 
     def restocked_items(self) -> I64:
@@ -84,7 +89,7 @@ class Withdrawals:
         return keys & _IDENTITY_MASK
 
     def contains(self, items: I64) -> Bool:
-        """Return a mask of the given identities that are among `items`."""
+        """Return a mask of the given identities that are among `self.items`."""
         return _find(self.items, items) >= 0
 
     def look_up(self, keys: I64) -> tuple[Bool, I64]:
@@ -93,9 +98,9 @@ class Withdrawals:
             return np.zeros(len(keys), np.bool_), np.full(len(keys), -1)
         indexes = _find(self.keys, keys)
         is_listed = indexes >= 0
-        return is_listed & self.is_withdrawn[indexes], np.where(
-            is_listed, self.times_us[indexes], -1
-        )
+        # An unlisted key has the index -1, so it reads the last entry, which `is_listed` then masks.
+        is_withdrawn = is_listed & self.is_withdrawn[indexes]
+        return is_withdrawn, np.where(is_listed, self.times_us[indexes], -1)
 
     def apply(self, changes: Iterable[WithdrawalChange]) -> Withdrawals:
         """Return the next version with these changes, or this object if they have no effect."""
@@ -103,6 +108,7 @@ class Withdrawals:
         return self if changed is self else replace(changed, version=self.version + 1)
 
     def _with_change(self, change: WithdrawalChange) -> Withdrawals:
+        """Return a copy with this change and the same version, or this object if the change has no effect."""
         # An unlisted key has the time -1. A change without a time counts as just after the listed entry.
         were_withdrawn, since_us = self.look_up(change.keys)
         changed_us = since_us + 1 if change.times_us is None else change.times_us
@@ -116,25 +122,31 @@ class Withdrawals:
         if not change.only_reverses:
             wins |= times_us > since_us
 
-        # A change may repeat a key. Sorted by key and then time, the last entry of each key is its latest.
+        # A change may repeat a key. Sorted by key and then time, the last entry of each key is its latest. That entry is
+        # followed by another key, or by the appended -1, which is no key.
         order = np.lexsort((times_us, keys))
         is_latest_of_key = np.diff(keys[order], append=-1) != 0
         winners = order[is_latest_of_key & wins[order]]
         if not len(winners):
             return self
 
-        # A key's first occurrence counts, which is the new one.
-        keys, first = np.unique(np.append(keys[winners], self.keys), return_index=True)
-        is_active = np.append(is_active[winners], self.is_withdrawn)[first]
-        times_us = np.append(times_us[winners], self.times_us)[first]
+        return self._with_entries(keys[winners], is_active[winners], times_us[winners])
+
+    def _with_entries(self, new_keys: I64, new_is_active: Bool, new_times_us: I64) -> Withdrawals:
+        """Return a copy in which these entries, whose keys are unique, are added or replace the listed ones."""
+        # np.unique() returns a key's first occurrence, which is the new one.
+        keys, first = np.unique(np.append(new_keys, self.keys), return_index=True)
+        is_active = np.append(new_is_active, self.is_withdrawn)[first]
+        times_us = np.append(new_times_us, self.times_us)[first]
 
         # Keep all active withdrawals, and the most recently ended ones of each cause.
         is_kept = is_active.copy()
         for cause in Cause:
             ended = np.flatnonzero(~is_active & (keys >> _IDENTITY_BITS == cause))
-            is_kept[ended[np.argsort(times_us[ended])[-_MAX_ENDED:]]] = True
+            oldest_first = ended[np.argsort(times_us[ended])]
+            is_kept[oldest_first[-_MAX_ENDED:]] = True
         return Withdrawals(
-            keys[is_kept], times_us[is_kept], self.version, keys[is_kept & ~is_active]
+            keys[is_kept], times_us[is_kept], self.version, ended=keys[is_kept & ~is_active]
         )
 
 

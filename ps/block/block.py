@@ -90,8 +90,7 @@ class ServedLayers(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """The changes to one shard in one model version (epoch) or, if `base` is set, a full snapshot of the
-    shard.
+    """The changes to one shard in one model version (epoch) or, if `base` is set, a full snapshot of the shard.
 
     after: The version that these changes apply to. None means the previous version from the same writer. It
         is set after a failover, restore or rollback, and when several versions are merged into one block.

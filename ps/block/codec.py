@@ -2,6 +2,17 @@
 
     magic 4 | version u16 | flags u16 | header bytes u32 | body bytes u64 | header | body | xxh3-128
 
+The *prelude* is the part before the header. The header is a list of the block's fields, in the order of
+_header_and_arrays(). Four of its fields list one entry per name, sorted by name. The body has the entries' arrays, in
+the same order:
+
+    tables    [name, rows, width, state width, removals]    fids, last_seen_s, weights, state, removed
+    dense     [name, shape, state size, has indexes]        weights, state, and indexes if it has them
+    filters   [name, six settings and clock values, lines]  lines, cells
+    counters  [name, four counts]                           no arrays
+
+A dense entry has its last field only if the block has the flag _PARTIAL.
+
 The header gives the number and width of the rows, and the version fixes the dtypes and array order. Arrays
 are aligned to 8 bytes. Equal blocks serialize to equal bytes. Decoding uses no pickle, and verifies the
 checksum and sizes before it creates an array.
@@ -30,6 +41,7 @@ if TYPE_CHECKING:
 
     # Returns the bytes at an offset and size.
     Read = Callable[[int, int], bytes | memoryview]
+    # A block's rows and removals in small parts, each with the name of its table.
     Pieces = Iterator[tuple[str, TableDelta]]
 
 MAGIC = b"TLBK"
@@ -40,9 +52,11 @@ PIECE_BYTES = 16 << 20
 _PRELUDE = struct.Struct("<4sHHIQ")
 # The flags of a block. Releases reject unknown flags.
 _PARTIAL = 1  # a dense variable has only a part of its optimizer state
-_COUNTED = 2  # the header ends with a count of examples
+_HAS_EXAMPLE_COUNT = 2  # the header ends with a count of examples
 _LACKS_LAYERS = 4  # see Block.lacks_layers
-_ALL_FLAGS = _PARTIAL | _COUNTED | _LACKS_LAYERS
+_ALL_FLAGS = _PARTIAL | _HAS_EXAMPLE_COUNT | _LACKS_LAYERS
+# The number of fields that _header_and_arrays() writes, without the count of examples.
+_HEADER_FIELDS = 17
 _CHECKSUM_BYTES = 16
 _ALIGNMENT = 8
 _U64 = np.dtype("<u8")
@@ -91,12 +105,13 @@ def _block_flags(block: Block) -> int:
     is_partial = any(delta.indexes is not None for delta in block.dense.values())
     return (
         (_PARTIAL if is_partial else 0)
-        | (_COUNTED if block.examples else 0)
+        | (_HAS_EXAMPLE_COUNT if block.examples else 0)
         | (_LACKS_LAYERS if block.lacks_layers else 0)
     )
 
 
 def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
+    """Return a block's packed header, and the arrays of its body in order. _read_block() is the inverse."""
     arrays: list[npt.NDArray[Any]] = []
     tables = []
     for name, delta in sorted(block.tables.items()):
@@ -160,7 +175,7 @@ def _header_and_arrays(block: Block) -> tuple[bytes, list[npt.NDArray[Any]]]:
             counters,
             block.pushes_applied,
             block.pushes_repeated,
-            *([block.examples] if flags & _COUNTED else []),
+            *([block.examples] if flags & _HAS_EXAMPLE_COUNT else []),
         ]
     )
     return header, arrays
@@ -172,11 +187,14 @@ def decode_block(data: bytes | bytearray | memoryview) -> Block:
     Raises only CorruptBlockError for invalid bytes, or ForeignBlockError for another format version.
     """
     view = memoryview(data).cast("B").toreadonly()
-    return _decode_verified_block(lambda at, size: view[at : at + size], len(view), None)
+    return _decode_verified_block(lambda at, size: view[at : at + size], len(view), skipped=None)
 
 
 def decode_in_pieces(read: Read, size: int) -> tuple[Block, Pieces]:
-    """Verify a block, and return its header and an iterator that reads its rows again, removals first."""
+    """Verify a block, and return it without its tables, together with an iterator over the tables' pieces.
+
+    The iterator reads the bytes a second time. It yields each table's removals before its rows.
+    """
     skipped: list[Iterator[TableDelta]] = []
     block = _decode_verified_block(read, size, skipped)
     tables = zip(block.tables, skipped, strict=True)
@@ -186,6 +204,7 @@ def decode_in_pieces(read: Read, size: int) -> tuple[Block, Pieces]:
 def _decode_verified_block(
     read: Read, size: int, skipped: list[Iterator[TableDelta]] | None
 ) -> Block:
+    """Verify and decode a block. If `skipped` is a list, the tables stay empty, and it gets an iterator for each."""
     header, body_at, flags = _verify_envelope(read, size)
     body = _BodyReader(read, body_at, size - _CHECKSUM_BYTES - body_at, skipped)
     try:
@@ -204,11 +223,11 @@ class _BodyReader:
     """A bounds-checked reader for the consecutive arrays in a block's body."""
 
     read: Read
-    begin: int
+    begin: int  # the body's offset in the block
     size: int
     # If this is a list, tables are not read. It receives an iterator over the pieces of each.
     skipped: list[Iterator[TableDelta]] | None
-    at: int = 0
+    at: int = 0  # the next array's offset in the body
 
     def read_array(self, dtype: np.dtype[Any], *shape: int) -> npt.NDArray[Any]:
         size = math.prod(shape)
@@ -283,12 +302,16 @@ def _unpack_header(header: bytes | memoryview, flags: int) -> FieldReader:
         fields = msgpack.unpackb(header, use_list=True, strict_map_key=True)
     except (ValueError, TypeError, RecursionError, msgpack.UnpackException) as error:
         raise _header_error(f"the header is not msgpack ({error})") from error
-    # The last argument is the number of fields that _header_and_arrays() writes.
-    return FieldReader("block", fields, "header", 18 if flags & _COUNTED else 17)
+    length = _HEADER_FIELDS + 1 if flags & _HAS_EXAMPLE_COUNT else _HEADER_FIELDS
+    return FieldReader("block", fields, "header", length)
 
 
 def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
-    """Read the fields in the order in which _header_and_arrays() writes them. Each number is the length of an entry."""
+    """Read the fields in the order in which _header_and_arrays() writes them.
+
+    Each argument below consumes the next field, so the arguments must stay in this order.
+    """
+    dense_length = 4 if flags & _PARTIAL else 3
     block = Block(
         model=header.read_str(),
         shard=header.read_int(),
@@ -300,25 +323,31 @@ def _read_block(header: FieldReader, body: _BodyReader, flags: int) -> Block:
         ingest_us=header.read_optional_time_us(),
         positions=header.read_ints_by_name("positions"),
         tables={
-            name: _read_table(entry, body) for name, entry in header.read_named_entries("tables", 5)
+            name: _read_table(entry, body)
+            for name, entry in header.read_named_entries("tables", length=5)
         },
         dense={
             name: _read_dense(entry, body, flags)
-            for name, entry in header.read_named_entries("dense", 4 if flags & _PARTIAL else 3)
+            for name, entry in header.read_named_entries("dense", length=dense_length)
         },
         filters={
             name: _read_filter(entry, body)
-            for name, entry in header.read_named_entries("filters", 8)
+            for name, entry in header.read_named_entries("filters", length=8)
         },
         after=header.read_optional_cursor(),
         owners=header.read_ints_by_name("owners"),
         counters={
-            name: TableCounter(*(entry.read_int() for _ in range(4)))
-            for name, entry in header.read_named_entries("counters", 5)
+            name: TableCounter(
+                rows_admitted=entry.read_int(),
+                rows_expired=entry.read_int(),
+                rows_evicted=entry.read_int(),
+                occurrences_refused=entry.read_int(),
+            )
+            for name, entry in header.read_named_entries("counters", length=5)
         },
         pushes_applied=header.read_int(),
         pushes_repeated=header.read_int(),
-        examples=header.read_int() if flags & _COUNTED else 0,
+        examples=header.read_int() if flags & _HAS_EXAMPLE_COUNT else 0,
         lacks_layers=bool(flags & _LACKS_LAYERS),
     )
     body.finish()
@@ -348,7 +377,7 @@ def _read_table(entry: FieldReader, body: _BodyReader) -> TableDelta:
 
     def iter_pieces() -> Iterator[TableDelta]:
         row_bytes = _U64.itemsize + _U32.itemsize + _F32.itemsize * (width + state_width)
-        step = PIECE_BYTES // row_bytes + 1
+        step = PIECE_BYTES // row_bytes + 1  # the rows or removals per piece, at least 1
         # Even an unchanged table yields one piece, which shows its row shape.
         for first in range(0, max(removed, 1), step):
             yield read_piece(first, row_count=0, removal_count=step)
@@ -393,9 +422,11 @@ def _table_shape(name: str, delta: TableDelta) -> tuple[int, int, int, int]:
     """Return a delta's row count, width, state width and number of removed feature IDs."""
     # -1 matches no shape, so IDs of the wrong rank fail the check.
     rows = delta.fids.shape[0] if delta.fids.ndim == 1 else -1
-    shapes = (delta.last_seen_s.shape, delta.weights.shape[:1], delta.state.shape[:1])
-    ranks = (delta.weights.ndim, delta.state.ndim, delta.removed.ndim)
-    if shapes != ((rows,),) * 3 or ranks != (2, 2, 1):
+    lengths_agree = (
+        delta.last_seen_s.shape == delta.weights.shape[:1] == delta.state.shape[:1] == (rows,)
+    )
+    ranks_are_valid = delta.weights.ndim == delta.state.ndim == 2 and delta.removed.ndim == 1
+    if not (lengths_agree and ranks_are_valid):
         raise ShapeError(
             f"table {name!r} has inconsistent shapes: fids {list(delta.fids.shape)}, last_seen_s "
             f"{list(delta.last_seen_s.shape)}, weights {list(delta.weights.shape)}, state "

@@ -17,7 +17,10 @@ _MOST = (1 << 63) - 1
 
 
 class FieldReader:
-    """A reader of one list's fields in order. Its methods raise CorruptFileError for invalid fields."""
+    """A reader of one list's fields in order. Its methods raise CorruptFileError for invalid fields.
+
+    name, what: The file and the list, as errors name them. value: The list. length: Its required length, if any.
+    """
 
     def __init__(self, name: str, value: object, what: str, length: int | None = None) -> None:
         self._name = name

@@ -45,7 +45,9 @@ def merge_headers(before: Block | None, block: Block) -> Block:
         raise BlockGapError(block.shard, before.epoch + 1, block.epoch)
 
     # Merged blocks keep their earliest ingest_us, from which staleness is measured. A base snapshot takes `block`'s.
-    read_us = (None if before.base else before.ingest_us, block.ingest_us)
+    ingest_times_us = (None if before.base else before.ingest_us, block.ingest_us)
+    ingest_us = min((us for us in ingest_times_us if us is not None), default=None)
+
     filters = {**before.filters}
     for name, change in block.filters.items():
         filters[name] = merge_filter_deltas(filters.get(name), change, counting_only=before.base)
@@ -53,7 +55,7 @@ def merge_headers(before: Block | None, block: Block) -> Block:
         block,
         base=before.base,
         after=None if before.base else before.previous_cursor,
-        ingest_us=min((us for us in read_us if us is not None), default=None),
+        ingest_us=ingest_us,
         tables={},
         dense={**before.dense, **merge_dense_deltas(before.dense, block.dense)},
         filters=filters,
@@ -74,13 +76,13 @@ def merge_dense_deltas(
         old = before.get(name)
         if new.indexes is None or old is None:
             continue
-        if old.indexes is None:
+        if old.indexes is None:  # the earlier state is whole, and so is the result
             check_state_indexes(name, new, old.state.size)
             state = old.state.copy()
             state[new.indexes] = new.state
             merged[name] = DenseDelta(new.weights, state)
         else:
-            # np.unique() returns each index's first occurrence, so the newer value wins.
+            # Both states are partial. np.unique() returns each index's first occurrence, so the newer value wins.
             indexes, first = np.unique(np.append(new.indexes, old.indexes), return_index=True)
             merged[name] = DenseDelta(new.weights, np.append(new.state, old.state)[first], indexes)
     return merged
@@ -105,7 +107,7 @@ def merge_filter_deltas(
     """Merge two updates of an admission filter, which counts how often new feature IDs have occurred.
 
     The clock and any counts that both hold come from `change`. If the configurations differ, `before` is ignored.
-    counting_only: Whether to drop expired counts.
+    counting_only: Whether to drop expired counts, as a base snapshot does.
     """
     shape = (change.wide, change.total_lines)
     if before is None or (before.wide, before.total_lines) != shape:

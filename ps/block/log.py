@@ -25,6 +25,7 @@ _BLOCK_OVERHEAD_BYTES = 4096
 def block_bytes(block: Block) -> int:
     """Estimate a model update's memory use in bytes."""
     served = {} if block.served is None else block.served.weights
+    # A served variable that is also in `dense` is counted only there.
     served_bytes = sum(served[key].nbytes for key in served.keys() - block.dense.keys())
     return _BLOCK_OVERHEAD_BYTES + payload_bytes(block) + served_bytes
 
@@ -46,6 +47,24 @@ def payload_bytes(block: Block) -> int:
 class _Entry(NamedTuple):
     block: Block
     size_bytes: int
+
+
+def _continues(block: Block, newest: Block) -> bool:
+    """Return True if `block` directly follows `newest`, or False if a newer leader continues from another version.
+
+    Raises ForeignBlockError for a block of an older leader, and BlockGapError for a gap under the same leader.
+    """
+    if block.generation < newest.generation:
+        raise ForeignBlockError(
+            f"shard {block.shard}: rejected an update from leader generation "
+            f"{block.generation}, because that leader has been replaced by generation "
+            f"{newest.generation}"
+        )
+    if block.previous_cursor == newest.cursor:
+        return True
+    if block.generation == newest.generation:
+        raise BlockGapError(block.shard, newest.epoch + 1, block.previous_cursor.epoch + 1)
+    return False
 
 
 class BlockLog:
@@ -83,21 +102,9 @@ class BlockLog:
             )
 
         with self._changed:
-            if self._blocks:
-                newest = self._blocks[-1].block
-                if block.generation < newest.generation:
-                    raise ForeignBlockError(
-                        f"shard {block.shard}: rejected an update from leader generation "
-                        f"{block.generation}, because that leader has been replaced by generation "
-                        f"{newest.generation}"
-                    )
-                if block.previous_cursor != newest.cursor:
-                    if block.generation == newest.generation:
-                        raise BlockGapError(
-                            block.shard, newest.epoch + 1, block.previous_cursor.epoch + 1
-                        )
-                    self._blocks.clear()
-                    self.size_bytes = 0
+            if self._blocks and not _continues(block, self._blocks[-1].block):
+                self._blocks.clear()
+                self.size_bytes = 0
 
             size = block_bytes(block)
             self._blocks.append(_Entry(block, size))
@@ -161,6 +168,7 @@ class BlockLog:
             self._changed.notify_all()
 
     def _has_newer_block(self, after: Cursor) -> bool:
+        """Return whether a reader at `after` is behind, or follows another leader. The caller holds the lock."""
         if not self._blocks:
             return False
         newest = self._blocks[-1].block

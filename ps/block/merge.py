@@ -25,7 +25,8 @@ A = TypeVar("A", bound=npt.NDArray[Any])
 _FIRST_ENTRIES = 1024
 _MAX_ENTRIES = (1 << 31) - 1  # kernels number entries with int32
 _INDEX_BYTES_PER_ENTRY = 16  # 4 bytes per slot, 2 to 4 slots per entry
-# Pages that are never written cost no memory, but each copy of the rows faults in new ones.
+# A set grows toward its expected size by at most this multiple of the entries that it needs. Large steps are cheap:
+# pages that are never written cost no memory, but each copy of the rows faults in new ones.
 _GROWTH = 8
 
 
@@ -52,6 +53,7 @@ class ChangeSet:
         self.end_bucket = end_bucket
         self._expected = expected
         self._count = 0
+        # The cached result of group_by_bucket().
         self._grouped: tuple[I64, I64] | None = None
 
         # The first `_count` entries of these columns hold one change per ID, and `_index` is a hash table from an ID
@@ -137,12 +139,14 @@ class ChangeSet:
             raise ShapeError(
                 f"too many changes to one table to merge at once ({needed:,}); use a smaller bucket range"
             )
-        if self._index.size < 2 * needed:
+        if self._index.size < 2 * needed:  # keep the index at most half full
             self._build_index(needed)
         if needed <= self.fids.size:
             return
 
-        size = max(needed, self.fids.size * 3 // 2, min(self._expected, _GROWTH * needed))
+        half_larger = self.fids.size * 3 // 2
+        toward_expected = min(self._expected, _GROWTH * needed)
+        size = max(needed, half_larger, toward_expected)
         self.fids = self._enlarged(self.fids, size)
         self.kinds = self._enlarged(self.kinds, size)
         self.last_seen_s = self._enlarged(self.last_seen_s, size)
@@ -161,6 +165,7 @@ def allocate_hash_index(entries: int, memory: I32 | None = None) -> I32:
 
     The index reuses `memory` if that is large enough.
     """
+    # The smallest power of two that is at least 2 * entries, and at least 2.
     size = 1 << max(1, (2 * entries - 1).bit_length())
     if memory is not None and size <= memory.size:
         return memory[:size]

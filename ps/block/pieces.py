@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 def make_opening_block(model: str, shard: int, rows: Mapping[str, int]) -> Block:
     """Return the piece that starts a stream, and announces about how many rows each table will have."""
+    # A block has no field for the announcement, so it travels in the counters. The last piece has the real ones.
     counters = {name: TableCounter(rows_admitted=count) for name, count in rows.items()}
     return Block(
         model,

@@ -1,7 +1,8 @@
 """Split large dense variables into slices, so that each shard holds an equal part (docs/design/parallel-training.md#slices).
 
 In model updates and messages, a slice is a flat dense variable of its own. Its key, such as `mlp.0.weight[2/4
-of 4096x1024]`, lets a reader join slices without knowing the model.
+of 4096x1024]`, lets a reader join slices without knowing the model. In this module, `held` maps keys to values as
+shards hold them, so it can have both slices and whole variables.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class Slice(NamedTuple):
     def copy_from(self, whole: DenseDelta) -> DenseDelta:
         """Copy this slice's weights and optimizer state out of the whole variable."""
         by_element, shared = _split_optimizer_state(whole)
+        # The slice's state has the same layout: its range of each per-element array, and then the shared values.
         state = np.concatenate([*by_element[:, self.flat_range], shared])
         return DenseDelta(whole.weights.reshape(-1)[self.flat_range].copy(), state)
 
@@ -102,10 +104,10 @@ def join_deltas(held: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
     whole, sliced = _group_slices(held)
     for name, (shape, slices) in sliced.items():
         by_element, shared = zip(*map(_split_optimizer_state, slices), strict=True)
-        whole[name] = DenseDelta(
-            np.concatenate([piece.weights for piece in slices]).reshape(shape),
-            np.append(np.concatenate(by_element, axis=1), shared[0]),
-        )
+        weights = np.concatenate([piece.weights for piece in slices]).reshape(shape)
+        # Join each per-element array across the slices, and flatten them. Take the shared values from the first slice.
+        state = np.append(np.concatenate(by_element, axis=1), shared[0])
+        whole[name] = DenseDelta(weights, state)
     return whole
 
 
@@ -129,6 +131,7 @@ def join_weights_lazily(held: Mapping[str, F32], before: Mapping[str, F32]) -> M
         incomplete.
     """
     whole, sliced = _group_slices(held)
+    # The variables of which `held` has only some slices.
     incomplete = {variable_name(key) for key in held} - whole.keys() - sliced.keys()
     if not sliced and not incomplete:
         return whole
@@ -187,8 +190,12 @@ class _LazyJoinedWeights(Mapping[str, F32]):
 def _group_slices(
     held: Mapping[str, T],
 ) -> tuple[dict[str, T], dict[str, tuple[tuple[int, ...], list[T]]]]:
-    """Split `held` into unsliced variables and complete sliced ones, each as (shape, slices in order)."""
+    """Return the unsliced variables by name, and (shape, slices in order) by name for the sliced ones.
+
+    A variable that lacks a slice is in neither result.
+    """
     whole: dict[str, T] = {}
+    # The slices by shard, for each (name, shape, number of shards).
     by_variable: dict[tuple[str, tuple[int, ...], int], dict[int, T]] = {}
     for key, value in held.items():
         piece = parse_slice_key(key)
@@ -196,11 +203,13 @@ def _group_slices(
             whole[key] = value
         else:
             by_variable.setdefault((piece.name, piece.shape, piece.shards), {})[piece.shard] = value
-    return whole, {
+
+    complete = {
         name: (shape, [slices[shard] for shard in range(shards)])
         for (name, shape, shards), slices in by_variable.items()
         if slices.keys() == set(range(shards))
     }
+    return whole, complete
 
 
 def _split_optimizer_state(value: DenseDelta) -> tuple[F32, F32]:

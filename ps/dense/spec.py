@@ -30,7 +30,8 @@ class DenseSpec:
     parts: The named segments of each axis, or None for an axis without any. () means no axis has segments.
     initial: Explicit initial weights, float32[shape]. A row-wise optimizer treats the variable as one row.
     held: The slice on this shard, or None for all. The other fields always describe the whole variable.
-    weight_decay: The decoupled weight decay. If None, clipping and warm-up do not apply either.
+    weight_decay: The decoupled weight decay. With 0, the variable has no decay, but gradient clipping and the warm-up
+        apply to it. With None, none of the three applies.
     """
 
     name: str
