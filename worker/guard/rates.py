@@ -1,4 +1,9 @@
-"""Detect abnormal example rates: far too low when a stream stops, or far too high when a bot clicks."""
+"""Detect abnormal example rates: far too low when a stream stops, or far too high when a bot clicks.
+
+A window gets two *scores*. The low score is log(lowest usual count / count), and the high score is log(count / highest
+usual count). A score is 0 if the count does not deviate in that direction, or if it involves too few visitors to judge.
+Times are measured in window lengths: 7.5 is the middle of window 7.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +23,16 @@ _LOW_LIMIT = float(np.log(12.0))
 _HIGH_LIMIT = float(np.log(7.0))
 # During an alarm, the limits shrink by this factor. Otherwise the hourly change of the baseline could end the
 # alarm while the fault persists.
-_WHILE_OUT = 0.7
+_LIMIT_SCALE_IN_ALARM = 0.7
 # Other days' rates at this hour are scaled down for the upper limit, because today may be a quiet day.
 _OTHER_DAYS = 0.55
-# The rate of this good window (0 is the newest) also counts as normal, because a sale may start during
-# another. The newest is not used, because a bot may have started in it.
-_BEFORE = 1
-# An alarm needs at least this many visitors below or above the usual number.
-_LEAST_MISSING = 60.0
-_LEAST_BEYOND = 100.0
+# The rate of the second newest normal window also counts as usual, because a sale may start during another sale. The
+# newest, at index 0, is not used, because a bot may have started in it.
+_SECOND_NEWEST = 1
+# An alarm for a low rate needs a stretch of time that usually has at least this many visitors.
+_LEAST_EXPECTED_VISITORS = 60.0
+# An alarm for a high rate needs at least this many visitors above the usual number.
+_LEAST_EXTRA_VISITORS = 100.0
 # Silence for this fraction of a window raises an alarm before the window closes.
 _SILENT = 0.75
 # Treat at least this fraction of a window as elapsed, because traffic is bursty.
@@ -46,6 +52,8 @@ class UsualRate(NamedTuple):
 
 
 class _WindowCount(NamedTuple):
+    """A window's number of examples, and the lowest and highest usual number."""
+
     examples: float
     fewest: float
     most: float
@@ -53,11 +61,11 @@ class _WindowCount(NamedTuple):
 
 def usual_rate(examples: SeasonalBaseline, at_us: int) -> UsualRate:
     """Return the usual examples per time window at `at_us`, based on past windows without anomalies."""
-    usual = examples.expected_at(at_us)[:, 0]
+    usual = examples.expected_at(at_us)[:, 0]  # the example count is the baseline's only metric
     if np.isnan(usual).all():
         return UsualRate(0.0, np.nan, np.inf)
     # usual[0] is the recent median, and usual[1:] are the medians of the nearest hours of the day.
-    most = [usual[0], *(_OTHER_DAYS * usual[1:]), examples.recent[_BEFORE, 0]]
+    most = [usual[0], *(_OTHER_DAYS * usual[1:]), examples.recent[_SECOND_NEWEST, 0]]
     return UsualRate(float(np.nanmin(usual)), float(np.nanmedian(usual)), float(np.nanmax(most)))
 
 
@@ -69,8 +77,9 @@ class RateGuard:
     """
 
     def __init__(self) -> None:
-        self.largest = LargestDeviations(2)
+        self.largest = LargestDeviations(2)  # of the low and the high score
         self.clump = 1.0
+        # The windows since the last anomaly, oldest first. A score adds some of them if one window is too little.
         self._windows: deque[_WindowCount] = deque(maxlen=_MOST_WINDOWS)
         # When an example last arrived, in windows, and that window's count at the time.
         self._last_arrival = 0.0
@@ -83,17 +92,21 @@ class RateGuard:
 
         `at` is the current time in windows: 7.5 is the middle of window 7.
         """
-        silent = self._idle_time_in_windows(at, examples)
-        is_silent = silent >= _SILENT and silent * usual.fewest >= _LEAST_MISSING * self.clump
-        # Scale the limit to the elapsed part of the window.
+        silence = self._track_silence(at, examples)
+        missed_examples = silence * usual.fewest
+        is_silent = silence >= _SILENT and missed_examples >= _LEAST_EXPECTED_VISITORS * self.clump
+        if is_silent:
+            return True
+
+        # Scale the limit to the elapsed part of the window. Only a closed window can have too few examples.
         passed = max(at - int(at), _LEAST_PASSED)
-        return is_silent or self._is_out_of_range(
-            0.0, self._high_rate_score(_WindowCount(examples, usual.fewest, usual.most * passed))
-        )
+        so_far = _WindowCount(examples, usual.fewest, usual.most * passed)
+        return self._is_out_of_range(low_score=0.0, high_score=self._high_rate_score(so_far))
 
     def close_window(self, number: int, examples: float, usual: UsualRate) -> tuple[bool, F64]:
-        """Return whether a finished window's example rate is anomalous, and its (low, high) log ratios."""
-        self._idle_time_in_windows(number + 1.0, examples)
+        """Return whether a finished window's example rate is anomalous, and its low and high score."""
+        # Record any examples that arrived since the last check. The next window counts from 0 again.
+        self._track_silence(number + 1.0, examples)
         self._last_arrival_count = 0.0
         self._closed_windows = number + 1
 
@@ -111,10 +124,12 @@ class RateGuard:
         """Stop summing earlier windows with those that follow."""
         self._windows.clear()
 
-    def _idle_time_in_windows(self, at: float, examples: float) -> float:
-        """Return the time since the last example arrived, measured in window lengths."""
+    def _track_silence(self, at: float, examples: float) -> float:
+        """Record the open window's example count at the time `at`, and return the time since that count last grew."""
+        has_new_examples = examples > self._last_arrival_count
         # Windows that were not observed do not count as silence.
-        if examples > self._last_arrival_count or at > self._closed_windows + 1:
+        has_skipped_windows = at > self._closed_windows + 1
+        if has_new_examples or has_skipped_windows:
             self._last_arrival = at
             self._last_arrival_count = examples
             self._closed_windows = int(at)
@@ -122,7 +137,7 @@ class RateGuard:
 
     def _is_out_of_range(self, low_score: float, high_score: float) -> bool:
         limits = np.maximum([_LOW_LIMIT, _HIGH_LIMIT], _BY_LARGEST * self.largest.values)
-        limits *= _WHILE_OUT if self._was_abnormal else 1.0
+        limits *= _LIMIT_SCALE_IN_ALARM if self._was_abnormal else 1.0
         return bool(low_score > limits[0] or high_score > limits[1])
 
     def _high_rate_score(self, window: _WindowCount) -> float:
@@ -134,7 +149,7 @@ class RateGuard:
             most = most + recent.most
             if examples < most:
                 return 0.0
-            if examples - most >= _LEAST_BEYOND * self.clump:
+            if examples - most >= _LEAST_EXTRA_VISITORS * self.clump:
                 return float(np.log((examples + 1) / (most + 1)))
         return 0.0
 
@@ -145,6 +160,6 @@ class RateGuard:
         for recent in (window, *reversed(self._windows)):
             examples = examples + recent.examples
             fewest = fewest + recent.fewest
-            if fewest >= _LEAST_MISSING * self.clump:
+            if fewest >= _LEAST_EXPECTED_VISITORS * self.clump:
                 return max(0.0, float(np.log((fewest + 1) / (examples + 1))))
         return 0.0

@@ -16,6 +16,8 @@ HOURS = 24
 _DAYS = 7
 # The number of windows that count as recent.
 _RECENT = 12
+# The columns of SeasonalBaseline._newest.
+_DAY, _WINDOWS = range(2)
 
 
 class SeasonalBaseline:
@@ -27,10 +29,11 @@ class SeasonalBaseline:
     def __init__(self, width: int) -> None:
         # The latest windows, newest first, as float64[12, width].
         self.recent: F64 = np.full((_RECENT, width), np.nan)
+        # For each hour of the day, the mean of its windows on each of the last _DAYS days that had any, newest first.
         self._hours: F64 = np.full((HOURS, _DAYS, width), np.nan)
-        # Per hour: the day of its newest value, and the number of windows averaged in it.
+        # For each hour of the day, the _DAY of its newest mean and the number of _WINDOWS in that mean, or -1.
         self._newest: F64 = np.full((HOURS, 2), -1.0)
-        # The cached result of expected_at(), and its hour.
+        # The cached result of expected_at(). Row 0 is always current, and the others were computed for `_hour`.
         self._hour = -1
         self._usual: F64 = np.full((4, width), np.nan)
 
@@ -41,7 +44,8 @@ class SeasonalBaseline:
         """
         if self._hour != at_us // HOUR_US:
             self._hour = at_us // HOUR_US
-            self._usual[1:] = nan_median(self._hours[adjacent_hours(at_us)].transpose(1, 0, 2))
+            by_day = self._hours[adjacent_hours(at_us)].transpose(1, 0, 2)  # [day, hour, metric]
+            self._usual[1:] = nan_median(by_day)
         return self._usual
 
     def add_window(self, begin_us: int, row: F64) -> None:
@@ -51,16 +55,17 @@ class SeasonalBaseline:
         self._usual[0] = nan_median(self.recent)
 
         day, hour = divmod(begin_us // HOUR_US, HOURS)
-        if self._newest[hour, 0] != day:
+        if self._newest[hour, _DAY] != day:
             self._hours[hour] = np.roll(self._hours[hour], 1, axis=0)
             self._hours[hour, 0] = row
             self._newest[hour] = day, 1
             return
 
-        self._newest[hour, 1] += 1
+        # Update today's running mean. An unknown value leaves it unchanged, and a known one replaces an unknown mean.
+        self._newest[hour, _WINDOWS] += 1
         mean = self._hours[hour, 0]
-        later = mean + np.nan_to_num(row - mean) / self._newest[hour, 1]
-        self._hours[hour, 0] = np.where(np.isnan(mean), row, later)
+        updated = mean + np.nan_to_num(row - mean) / self._newest[hour, _WINDOWS]
+        self._hours[hour, 0] = np.where(np.isnan(mean), row, updated)
 
     def forget_recent(self) -> None:
         """Forget the latest windows, but keep the values by hour."""
@@ -94,6 +99,7 @@ def nan_median(values: F64) -> F64:
         middle: F64 = (ordered[(rows - 1) // 2] + ordered[rows // 2]) / 2
         return middle
 
+    # Each column's known values come first. Average the two middle ones, which are the same if their number is odd.
     known = np.count_nonzero(~np.isnan(values), axis=0)
     low = np.take_along_axis(ordered, np.maximum(known - 1, 0)[None] // 2, axis=0)[0]
     high = np.take_along_axis(ordered, np.minimum(known // 2, rows - 1)[None], axis=0)[0]

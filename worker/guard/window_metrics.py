@@ -3,6 +3,7 @@
 All metrics of a window form one vector, in the order of MetricSet.names. _REPORTED says what each kind measures. Value
 counts (Observation.values) are [column, value bucket, label], with the ID columns first. The last bucket counts missing
 values, and label 1 is positive. `references` stacks usual distributions of that shape, the long-term one first.
+Each column of a reference sums to 1. `seen` is the Observation of one window.
 """
 
 from __future__ import annotations
@@ -31,17 +32,22 @@ STREAM = (
     *OF_SERVED,
 )
 LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(7)
+# If the model optimizes only an order, one of these (ObservedColumns.order_metric) takes the place of "ranking".
 _OF_ORDER = ("rank correlation", "hit rate")
+# The kinds of metric of each ID column and of each numeric column. "heaviest" is the share of the fullest bucket.
 OF_IDS = ("missing", "heaviest", "distribution", "unseen")
 OF_NUMBERS = ("missing", "heaviest", "distribution", "mean")
 
-# A column that is nearly constant within a window (the hour, a campaign) says nothing about data quality.
+# A column that is nearly constant within a window (the hour, a campaign) says nothing about data quality. A column
+# is varied if its "heaviest" share is usually below this limit.
 _VARIED = 0.9
+# This lower bound keeps divisors and the arguments of logarithms above 0.
 _TINY = 1e-12
+# The positive rate is kept this far from 0 and 1, so that its log odds are finite.
 _LEAST_RATE = 1e-6
 # With fewer labels of either class, a window's loss is too noisy.
 _LEAST_LABELS = 5.0
-# The served predictions may be few of a window's examples.
+# Few of a window's examples may have a served prediction, or any prediction. Such a subset is judged from this size on.
 _LEAST_SERVED = 100.0
 
 
@@ -86,14 +92,15 @@ class MetricSet:
         self.overdispersion: F64 = np.array([_OVERDISPERSION.get(kind, 0.0) for kind in kinds])
         self.falls: Bool = np.array([kind in _FALLS for kind in kinds])
         self.rises: Bool = np.array([kind not in _NEVER_RISES for kind in kinds])
-        counted = columns.numbers[len(columns.numbers) - columns.counted :]
-        self.of_counts: Bool = np.array([column in counted for column in column_of])
+        # The statistics and pair counts are the last `columns.counted` numeric columns.
+        count_columns = columns.numbers[len(columns.numbers) - columns.counted :]
+        self.of_counts: Bool = np.array([column in count_columns for column in column_of])
         self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
         self.of_fit: Bool = np.isin(kinds, ("entropy", "calibration", "gradient"))
         self._is_calibration: Bool = np.array(kinds) == "calibration"
         self._is_checked: Bool = np.array([column not in columns.unchecked for column in column_of])
 
-        # The positions of the mean metrics.
+        # The positions of the mean metrics, which come last.
         self.means = slice(len(kinds) - len(columns.numbers), len(kinds))
         places = {name: place for place, name in enumerate(self.names)}
         # The metrics that need a varying column, and the position of that column's most-frequent-value
@@ -112,32 +119,37 @@ class MetricSet:
         sums = WindowTotals(*seen.sums.tolist())
         sample = max(seen.sampled_count, _TINY)
         standard_error = 1 / np.sqrt(sample)
-        counts = seen.values.sum(axis=2)
+        counts = seen.values.sum(axis=2)  # [column, bucket]
         totals = np.maximum(counts.sum(axis=1), _TINY)
         present = counts[:, :MISSING]
         largest = present.max(axis=1, initial=0.0)
-        stream, noise = self._stream_metrics(seen, sums, references)
+        stream, stream_noise = self._stream_metrics(seen, sums, references)
 
-        ids = len(self.columns.ids)
+        # These three metrics have one entry per column.
         missing = arcsine_transform(counts[:, MISSING], totals)
         heaviest = arcsine_transform(largest, totals)
-        distribution = _js_divergence(counts / totals[:, None], references) - _divergence_bias(
-            present, totals
-        )
-        unseen = arcsine_transform(seen.unseen[:, 1], np.maximum(seen.unseen[:, 0], _TINY))
-        unseen[seen.unseen[:, 0] == 0] = np.nan
+        divergence = _js_divergence(counts / totals[:, None], references)
+        distribution = divergence - _divergence_bias(present, totals)
+
+        # `unseen` has one entry per ID column, and `mean` one per numeric column.
+        looked_up_ids = seen.unseen[:, 0]
+        new_ids = seen.unseen[:, 1]
+        unseen = arcsine_transform(new_ids, np.maximum(looked_up_ids, _TINY))
+        unseen[looked_up_ids == 0] = np.nan
         mean, deviation = numeric_moments(seen)
 
         # The order is that of `names`: the stream, OF_IDS for the ID columns, and OF_NUMBERS for the others.
-        parts = (missing, heaviest, distribution)
-        values = [stream, *(part[:ids] for part in parts), unseen]
-        values += [*(part[ids:] for part in parts), mean]
-        noises = [
-            noise,
-            np.full(len(OF_IDS) * ids + (len(OF_NUMBERS) - 1) * len(mean), standard_error),
-        ]
-        noises.append(deviation * standard_error)
-        return WindowMetrics(np.concatenate(values), np.concatenate(noises))
+        ids = len(self.columns.ids)
+        of_ids = [missing[:ids], heaviest[:ids], distribution[:ids], unseen]
+        of_numbers = [missing[ids:], heaviest[ids:], distribution[ids:], mean]
+        values = np.concatenate([stream, *of_ids, *of_numbers])
+
+        # All per-column metrics have the same standard error, except for the means, which come last.
+        n_before_means = len(values) - len(stream) - len(mean)
+        noise = np.concatenate(
+            [stream_noise, np.full(n_before_means, standard_error), deviation * standard_error]
+        )
+        return WindowMetrics(values, noise)
 
     def metrics_to_check_mask(self, usual: F64) -> Bool:
         """Return a mask of the metrics to check. Some metrics are skipped for nearly constant columns."""
@@ -147,6 +159,7 @@ class MetricSet:
 
     def nearest_normal(self, values: F64, usual: F64) -> F64:
         """Return the baselines for `values`. Any calibration between the usual and a perfect one is normal."""
+        # Calibration is the logarithm of a ratio, so 0 is perfect.
         improved = np.clip(values, np.minimum(usual, 0.0), np.maximum(usual, 0.0))
         return np.where(self._is_calibration, improved, usual)
 
@@ -160,6 +173,7 @@ class MetricSet:
     def _stream_metrics(
         self, seen: Observation, sums: WindowTotals, references: F64
     ) -> tuple[F64, F64]:
+        """Return the values of the metrics in STREAM, which are NaN if unknown, and their standard errors."""
         n = max(sums.sample, _TINY)
         values = np.full(len(STREAM), np.nan)
         noise = np.full(len(STREAM), 1 / np.sqrt(n))
@@ -177,6 +191,7 @@ class MetricSet:
             # Only a negative correlation is anomalous, so all positive ones count as 0. The same holds for the ranking.
             values[ASSOCIATION] = min(_label_correlation(seen, sums.labels / n, references), 0.0)
 
+        # Judge the predictions by the examples that have one, if these are all examples or enough of them.
         of_predictions = slice(ENTROPY, RANKING + 1)
         sample, labels, squares = (seen.sums[LABEL_SUMS] - seen.unscored).tolist()
         scored = sums._replace(sample=sample, labels=labels, labels_squared=squares)
@@ -186,7 +201,8 @@ class MetricSet:
         # `seen.served` lacks the first two fields, `examples` and `rejected`.
         served = WindowTotals(0.0, 0.0, *seen.served.tolist())
         if served.sample >= _LEAST_SERVED:
-            values[-len(OF_SERVED) :], noise[-len(OF_SERVED) :] = self._prediction_metrics(served)
+            of_served = slice(-len(OF_SERVED), None)
+            values[of_served], noise[of_served] = self._prediction_metrics(served)
 
         hits, requests = seen.hits
         if self.columns.order_metric == "hit rate" and requests:
@@ -195,12 +211,31 @@ class MetricSet:
         return values, noise
 
     def _prediction_metrics(self, sums: WindowTotals) -> tuple[F64, F64]:
-        """Return the entropy, calibration and ranking metrics, and their standard errors."""
+        """Return the entropy, calibration and ranking metrics, and their standard errors. Unknown metrics are NaN.
+
+        The entropy is the mean loss divided by that of the best constant. The calibration is log(predicted positives /
+        positives). The ranking is the correlation of predictions and labels if that is negative, and 0 otherwise.
+        """
         n = max(sums.sample, _TINY)
         standard_error = 1 / np.sqrt(n)
         rate = sums.labels / n
         predicted = sums.predictions / n
         label_variance = max(sums.labels_squared / n - rate * rate, 0.0)
+        covariance = sums.products / n - rate * predicted
+        rarer_labels = n if self.columns.of_numbers else min(sums.labels, n - sums.labels)
+
+        if self.columns.order_metric:
+            # The scores are not calibrated, so only the ranking is measured.
+            ranking = np.nan
+            if rarer_labels >= _LEAST_LABELS and label_variance > 0:
+                # The predictions are ranks, with a variance of at most 1/12. For a binary label, the result is about
+                # 2 * GAUC - 1 (Somers' D), which does not depend on the positive rate.
+                deviation_product = np.sqrt(label_variance / 12)
+                unit = deviation_product if self.columns.of_numbers else label_variance / 2
+                ranking = covariance / unit
+                standard_error *= deviation_product / unit
+            return np.array([np.nan, np.nan, ranking]), np.full(3, standard_error)
+
         entropy = calibration = ranking = np.nan
         entropy_noise = calibration_noise = standard_error
 
@@ -213,18 +248,6 @@ class MetricSet:
             calibration = np.log((sums.predictions + 1) / (sums.labels + 1))
             calibration_noise = 1 / np.sqrt(min(sums.labels, sums.predictions) + 1)
 
-        rarer_labels = min(sums.labels, n - sums.labels) if not self.columns.of_numbers else n
-        if self.columns.order_metric:
-            if rarer_labels >= _LEAST_LABELS and label_variance > 0:
-                # The predictions are ranks, with a variance of at most 1/12. For a binary label, the result is about
-                # 2 * GAUC - 1 (Somers' D), which does not depend on the positive rate.
-                unit = (
-                    np.sqrt(label_variance / 12) if self.columns.of_numbers else label_variance / 2
-                )
-                ranking = (sums.products / n - rate * predicted) / unit
-                standard_error *= np.sqrt(label_variance / 12) / unit
-            return np.array([np.nan, np.nan, ranking]), np.full(3, standard_error)
-
         if rarer_labels >= _LEAST_LABELS and baseline_loss > 0:
             entropy = sums.losses / n / baseline_loss
             loss_noise = (
@@ -236,7 +259,6 @@ class MetricSet:
             entropy_noise = loss_noise + entropy / np.sqrt(rarer_labels)
             prediction_variance = max(sums.predictions_squared / n - predicted * predicted, 0.0)
             if prediction_variance > 0 and label_variance > 0:
-                covariance = sums.products / n - rate * predicted
                 ranking = min(covariance / np.sqrt(prediction_variance * label_variance), 0.0)
         values = np.array([entropy, calibration, ranking])
         return values, np.array([entropy_noise, calibration_noise, standard_error])
@@ -244,7 +266,10 @@ class MetricSet:
 
 def numeric_moments(seen: Observation) -> tuple[F64, F64]:
     """Return the mean and standard deviation of asinh(value) per numeric column, or NaN if it has no values."""
-    n, total, squares = np.where(seen.moments[:, :1] > 0, seen.moments, np.nan).T
+    has_values = (
+        seen.moments[:, :1] > 0
+    )  # each column's moments are a count, a sum and a sum of squares
+    n, total, squares = np.where(has_values, seen.moments, np.nan).T
     mean = total / n
     return mean, np.sqrt(np.maximum(squares / n - mean * mean, 0.0))
 
@@ -269,7 +294,7 @@ def _js_divergence(shares: F64, references: F64) -> F64:
     """Return each column's Jensen-Shannon divergence from its nearest reference, in bits."""
     if not len(references):
         return np.full(len(shares), np.nan)
-    usual = references.sum(axis=3)
+    usual = references.sum(axis=3)  # [reference, column, bucket]
     middle = np.maximum((shares + usual) / 2, _TINY)
     bits = shares * np.log2(np.maximum(shares, _TINY) / middle)
     bits = bits + usual * np.log2(np.maximum(usual, _TINY) / middle)
@@ -295,12 +320,12 @@ def _label_correlation(seen: Observation, rate: float, references: F64) -> float
         return np.nan
 
     usual = references[0]
-    weight = usual.sum(axis=2)
+    bucket_share = usual.sum(axis=2)
     overall_rate = usual[..., 1].sum(axis=1, keepdims=True)
-    # Fraction × (the bucket's rate - the overall rate).
-    effect = usual[..., 1] - weight * overall_rate
+    # A bucket's effect is its usual positive rate minus the overall rate, as [column, bucket].
+    weighted_effect = usual[..., 1] - bucket_share * overall_rate
     with np.errstate(invalid="ignore", divide="ignore"):
-        effect = np.where(weight > 0, effect / weight, 0.0)
+        effect = np.where(bucket_share > 0, weighted_effect / bucket_share, 0.0)
 
     counts = seen.values.sum(axis=2)
     # This is Pearson's correlation over all (column, example) pairs, between the bucket's effect and the label.
@@ -312,6 +337,7 @@ def _label_correlation(seen: Observation, rate: float, references: F64) -> float
 def describe_anomaly(name: str, value: float, usual: float) -> str:
     """Describe an anomalous metric and its usual value."""
     kind, _, column = name.partition(" of ")
+    # Undo the transform under which the metric is monitored.
     if kind in _SHARES:
         value, usual = (
             float(invert_arcsine_transform(np.array(number))) for number in (value, usual)
@@ -328,6 +354,7 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
     return f"{what} {value:{form}}, usually {usual:{form}}"
 
 
+# These kinds are fractions, which are stored as angles (arcsine_transform).
 _SHARES = frozenset({"label", "rejected", "missing", "heaviest", "unseen", "hit rate"})
 _REPORTED = {
     "label": "positive labels:",
@@ -370,6 +397,7 @@ _LEAST = {
     "unseen": 0.7,
     "mean": 0.75,
 }
+# MetricSet describes this table, and the masks that it builds from the sets below.
 _OVERDISPERSION = {
     "label": 2.0,
     "missing": 2.0,

@@ -27,7 +27,9 @@ class _WorkerObservations:
     clock_us: int = 0
     # The first window that the worker still has. A later window that is not in `windows` had no examples.
     first: int = 0
+    # How long the worker has been idle since `clock_us` last changed.
     quiet_us: int = 0
+    # Whether it has reported while the workers took turns (GuardWindows.waits_for_all).
     took_turns: bool = False
     windows: dict[int, Observation] = field(default_factory=dict)
 
@@ -37,6 +39,8 @@ class GuardWindows:
 
     A window closes once every worker is past its end, but a lagging worker delays that by at most one window length.
     The time that a worker is idle is added to its event time, so windows also close if the stream stops.
+
+    A `source` is any key that identifies a worker and its partitions. Window n begins at n times the window length.
     """
 
     def __init__(
@@ -46,7 +50,9 @@ class GuardWindows:
         self._columns = columns
         self._window_us = round(window_s * 1e6)
         self._sources: dict[Hashable, _WorkerObservations] = {}
+        # The oldest window that has not closed, or None until the first one is chosen.
         self._next_window: int | None = None
+        # Without a backfill, this is 0, so no event is historical.
         self._until_us = until_us or 0
         # The latest event time that any worker has reported from the historical data of a backfill.
         self._history_us = 0
@@ -65,16 +71,17 @@ class GuardWindows:
         self._next_window = number
 
     def record(self, source: Hashable, observed: ObservedWindows) -> None:
+        """Store a worker's report. Its statistics of a window replace those that it reported earlier."""
         if not observed.clock_us:
             # Ignore a worker without examples. If the other workers discarded a window's statistics, its report would
             # suggest that the window had no traffic.
             return
 
         known = self._sources.setdefault(source, _WorkerObservations())
-        was_open = self.window_index_at(known.clock_us)
-        if was_open < observed.first:
+        last_open_window = self.window_index_at(known.clock_us)
+        if last_open_window < observed.first:
             # The worker discarded this window before it reported the final statistics, so drop the partial ones.
-            known.windows.pop(was_open, None)
+            known.windows.pop(last_open_window, None)
         if observed.clock_us != known.clock_us:
             known.clock_us = observed.clock_us
             known.quiet_us = 0
@@ -95,7 +102,7 @@ class GuardWindows:
         if clock_us is None:
             return
 
-        end = clock_us // self._window_us
+        end = clock_us // self._window_us  # the first window that stays open
         if self._next_window is None:
             # Skip the first window, which began before the job did.
             self._next_window = 1 + min(source.first for source in self._sources.values())
@@ -105,7 +112,9 @@ class GuardWindows:
         first_kept = min(min([source.first, *source.windows]) for source in self._sources.values())
         resume_at = max(first_kept, end if is_long_gap else 0)
         if resume_at > self._next_window:
-            self.skipped = range(self.skipped[0] if self.skipped else self._next_window, resume_at)
+            # Extend a skipped range that the coordinator has not handled yet.
+            first_skipped = self.skipped[0] if self.skipped else self._next_window
+            self.skipped = range(first_skipped, resume_at)
             self._next_window = resume_at
 
         while self._next_window < end:
@@ -114,6 +123,7 @@ class GuardWindows:
             if not (self._lacks_statistics(number) or self._is_between_stages(number)):
                 yield number, self._merge_window(number)
 
+        # Forget the closed windows, and the inactive workers that have no others.
         for key, source in list(self._sources.items()):
             source.windows = {
                 n: seen for n, seen in source.windows.items() if n >= self._next_window
@@ -135,6 +145,7 @@ class GuardWindows:
         return self._next_window, self._merge_window(self._next_window), min(max(passed, 0.0), 1.0)
 
     def _lacks_statistics(self, number: int) -> bool:
+        """Return whether a window must be skipped because workers discarded its statistics or began after it."""
         sources = self._sources.values()
         lacking = [
             source for source in sources if number < source.first and number not in source.windows
@@ -153,9 +164,14 @@ class GuardWindows:
             for key, source in self._sources.items()
             if key in live and source.clock_us
         ]
+        if not clocks:
+            return None
+
+        slowest_us = min(clocks)
         if self.waits_for_all:
-            return min(clocks, default=None)
-        return max(min(clocks), max(clocks) - self._window_us) if clocks else None
+            return slowest_us
+        # Wait for the slowest worker only while it is within one window length of the fastest.
+        return max(slowest_us, max(clocks) - self._window_us)
 
     def _merge_window(self, number: int) -> Observation:
         merged = Observation.empty(self._columns)

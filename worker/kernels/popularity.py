@@ -1,4 +1,8 @@
-"""Kernels for the popularity baseline, which scores items by their recent clicks before each slate."""
+"""Kernels for the popularity baseline, which scores items by their recent clicks before each slate.
+
+An item's counts are a counter row (ps.kernels.counters) with one window. Times are ticks, counted from 1. A row counts
+each outcome in two *panes* of panes[0] ticks: the pane of its last event, and the one before it.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,7 @@ from trilith.base.jit.decorators import inlined, kernel, with_signature
 from trilith.ps.kernels.counters import LAST, CounterLayout, advance_windows, count_outcome
 from trilith.ps.kernels.intrinsics import load
 
+# The multiplier of Fibonacci hashing: 2^64 divided by the golden ratio.
 _GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 # Smoothing: the global CTR counts as this many views of each item.
 _PRIOR = 10.0
@@ -28,7 +33,8 @@ _ALL_ITEMS = 0
 def find_rows(fids: U64, keys: U64, index: I32, known: Int, places: I64) -> Int:
     """Find or add each feature ID's row, write it to `places` (-1 if full), and return the new row count.
 
-    keys: uint64[capacity], with `known` in use. index: int32[power of two > capacity], a hash table of rows.
+    keys: uint64[capacity], the feature ID of each row. The first `known` rows are in use.
+    index: int32[power of two > capacity], a hash table of row numbers with linear probing. A free slot holds -1.
     """
     mask = np.uint64(len(index) - 1)
     for i in range(len(fids)):
@@ -54,17 +60,17 @@ def _recent_count(
         return 0.0
 
     tick = max(tick, last)
-    behind = (tick - 1) // panes[0] - (last - 1) // panes[0]
-    if behind > 1:
+    panes_since_last = (tick - 1) // panes[0] - (last - 1) // panes[0]
+    if panes_since_last > 1:
         return 0.0
 
-    # The previous time bucket counts by the share of it that the window still covers.
-    i = at + layout.counts_at + 2 * outcome
+    # The window is one pane long. The pane before that of `tick` counts by the share that the window still covers.
+    newest_at = at + layout.counts_at + 2 * outcome  # the older pane's count follows
     overlap: float = 1.0 - ((tick - 1) % panes[0]) / panes[0]
-    newest = float(load(rows, i))
-    if behind == 1:
+    newest = float(load(rows, newest_at))
+    if panes_since_last == 1:
         return overlap * newest
-    return newest + overlap * float(load(rows, i + 1))
+    return newest + overlap * float(load(rows, newest_at + 1))
 
 
 @inlined
@@ -89,10 +95,13 @@ def score_by_clicks(
 ) -> None:
     """Score items by their clicks and CTR before each slate, then count the slate's outcomes.
 
-    places: int64[n], each item's row, or -1. Row 0 counts all items. slates: int64[p + 1], slate offsets.
-    ticks, weights: int64[n]. rows: uint32[u * width] (ps.kernels.counters), updated in place. before: Like
-        rows, with other workers' counts, or empty. scores: float32[2, n]. histogram: int64[2, 2, BINS], by
-        score, click and bin.
+    places: int64[n], each item's row, or -1 if it has none. Row 0 counts all items.
+    slates: int64[p + 1]. Slate s has the examples from slates[s] up to slates[s + 1].
+    ticks, weights: int64[n], each example's time, and its weight in the histogram.
+    rows: uint32[row count * layout.width], the counter rows, which are updated in place.
+    before: Restored counts in the layout of `rows`, which are only read. It is empty if there are none.
+    scores: float32[2, n], which receives each item's clicks and its CTR.
+    histogram: int64[2, 2, BINS], the weights by score (clicks or CTR), label and bin, which are updated in place.
     """
     has_before = len(before) > 0
     for slate in range(len(slates) - 1):

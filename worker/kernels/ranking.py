@@ -22,7 +22,7 @@ def number_impressions(keys: U64, places: I64, reach: Int, numbers: I64) -> None
     """Group examples into impressions, and write each example's impression number (from 0) to `numbers`.
 
     keys: uint64[n], sorted. places: int64[n], stream positions, ascending within a key. The examples of an
-        impression have the same key and are fewer than `reach` positions apart.
+        impression have the same key and are fewer than `reach` positions after its first example.
     """
     number = np.int64(-1)
     first = np.int64(0)
@@ -42,6 +42,7 @@ def rank_impressions(
 
     scores: float32[n], descending within an impression. begins: int64[m + 1], impression offsets.
     ideal: float64[k + 1], the DCG of i clicks in the top positions. Metrics average over all orders of ties.
+    sums: Must be all zeros, because an impression's undefined metrics are not written.
     """
     k = ideal.shape[0] - 1
     for i in range(begins.shape[0] - 1):
@@ -71,23 +72,22 @@ def rank_impressions(
                 tie_clicks += clicked[other]
 
             if tie_clicks > 0:
-                above = at - begin
+                above = at - begin  # the number of examples with higher scores
 
                 # Each of its clicks beats the non-clicks below the run, and ties with those in it.
-                won += tie_clicks * (
-                    2 * (end - tie_end - (clicks - clicks_above - tie_clicks))
-                    + tie_size
-                    - tie_clicks
-                )
+                clicks_below = clicks - clicks_above - tie_clicks
+                non_clicks_below = end - tie_end - clicks_below
+                tied_non_clicks = tie_size - tie_clicks
+                won += tie_clicks * (2 * non_clicks_below + tied_non_clicks)
 
-                # Each click gets the mean discount of the run's positions.
-                dcg += (
-                    tie_clicks * (ideal[min(above + tie_size, k)] - ideal[min(above, k)]) / tie_size
-                )
+                # Each click gets the mean discount of the run's positions. Positions beyond the top k have none.
+                run_discounts = ideal[min(above + tie_size, k)] - ideal[min(above, k)]
+                dcg += tie_clicks * run_discounts / tie_size
+
                 if clicks_above == 0:
                     # The first click can be at any position that leaves space for the other clicks.
                     p_no_click_yet = 1.0
-                    for place in range(tie_size - tie_clicks + 1):
+                    for place in range(tied_non_clicks + 1):
                         p_first_click = p_no_click_yet * tie_clicks / (tie_size - place)
                         reciprocal += p_first_click / (above + place + 1)
                         p_no_click_yet -= p_first_click
@@ -100,9 +100,8 @@ def rank_impressions(
         if clicks < n:
             sums[i, _WITH_BOTH] = 1
             sums[i, _AUC_WEIGHT] = n
-            sums[i, _WEIGHTED_AUC] = np.int64(
-                np.rint(0.5 * won * n / (clicks * (n - clicks)) * unit)
-            )
+            pairs = clicks * (n - clicks)
+            sums[i, _WEIGHTED_AUC] = np.int64(np.rint(0.5 * won * n / pairs * unit))
 
 
 @with_signature(matrices="others sums")
@@ -110,9 +109,12 @@ def rank_impressions(
 def compare_impressions(others: F32, clicked: Bool, begins: I64, unit: float, sums: I64) -> None:
     """Write each impression's AUC terms for k baseline scores to `sums` (int64[m, 1 + k]).
 
-    others: float32[n, k], unsorted; NaN means unknown. Column 0 is the impression's size if it has both
-        clicks and non-clicks, and the rest are size * AUC. All pairs are compared, since slates have few
-        clicks.
+    Column 0 gets the impression's size, and the others get size * AUC in units of 1 / unit. A row is left unchanged
+    unless the impression has known scores, a click and a non-click. All pairs are compared, since slates have few
+    clicks.
+
+    others: float32[n, k], the baselines' scores, unsorted. NaN means unknown.
+    begins: int64[m + 1], impression offsets.
     """
     for i in range(begins.shape[0] - 1):
         begin, end = begins[i], begins[i + 1]
@@ -124,6 +126,7 @@ def compare_impressions(others: F32, clicked: Bool, begins: I64, unit: float, su
             continue
 
         sums[i, 0] = n
+        pairs = clicks * (n - clicks)
         for k in range(others.shape[1]):
             # A correctly ordered (click, non-click) pair counts 2, and a tie counts 1.
             won = np.int64(0)
@@ -132,7 +135,6 @@ def compare_impressions(others: F32, clicked: Bool, begins: I64, unit: float, su
                     click_score = others[at, k]
                     for other in range(begin, end):
                         if not clicked[other]:
-                            won += 2 * (click_score > others[other, k]) + (
-                                click_score == others[other, k]
-                            )
-            sums[i, 1 + k] = np.int64(np.rint(0.5 * won * n / (clicks * (n - clicks)) * unit))
+                            other_score = others[other, k]
+                            won += 2 * (click_score > other_score) + (click_score == other_score)
+            sums[i, 1 + k] = np.int64(np.rint(0.5 * won * n / pairs * unit))

@@ -27,7 +27,7 @@ _SLOPE_DECAY = 0.99975
 # A slope below 1 keeps a run of equal labels from moving the baseline to 0 or 1.
 _MOST_BINARY_SLOPE = 0.98
 
-# The indices of its `sums`.
+# The indices of the `sums` of add_running_rate(). worker.metrics.running_rate._Sums has the same order.
 (
     _EXAMPLES,
     _WEIGHT,
@@ -58,12 +58,14 @@ def add_scores(
 ) -> None:
     """Add examples to the running sums for log loss, calibration and AUC of each group of examples.
 
-    logits: float64[n] within +-limit. labels: bool[n]. rows: int64[n], each example's group, or empty for 0.
-    examples, losses, predictions: int64[n_rows], the last two in units of 1 / unit.
-    histogram: int64[n_rows * 2 * n_bins], by group, label and bin.
-    weights: int64[n] in units of 1 / weight_unit, or empty if unweighted. With weights, the histogram sums
-        weights, `losses` and `predictions` get only the fractional parts, and `weighted` (int64[3 * n_rows])
-        gets their integer parts and the number of positives.
+    logits: float64[n], within +-limit.
+    rows: int64[n], each example's group. If it is empty, all examples are in group 0.
+    weights: int64[n] in units of 1 / weight_unit, or empty if the examples are unweighted.
+    examples: int64[n_rows], the number of examples in each group.
+    losses, predictions: int64[n_rows], sums in units of 1 / unit. A weighted example adds only its fractional parts.
+    histogram: int64[n_rows * 2 * n_bins], the counts or weights by group, label and bin of the logit.
+    weighted: int64[3 * n_rows], used only with weights. Its three sections sum the integer parts of the losses, the
+        integer parts of the predictions, and the number of positives.
     """
     bins_per_logit = n_bins / (2.0 * limit)
     n_rows = examples.shape[0]
@@ -79,7 +81,8 @@ def add_scores(
         loss = max(wrong_logit, 0.0) + math.log1p(small)
         probability = (1.0 if logit >= 0.0 else small) / (1.0 + small)
 
-        cell = 2 * row * n_bins + min(np.int64((logit + limit) * bins_per_logit), n_bins - 1)
+        score_bin = min(np.int64((logit + limit) * bins_per_logit), n_bins - 1)
+        cell = 2 * row * n_bins + score_bin
         if positive:
             cell += n_bins
 
@@ -93,10 +96,11 @@ def add_scores(
             loss_units = np.int64(np.rint(loss_units * weight))
             prediction_units = np.int64(np.rint(prediction_units * weight))
             store(weighted, row, load(weighted, row) + loss_units // units_per_one)
-            at = n_rows + row
-            store(weighted, at, load(weighted, at) + prediction_units // units_per_one)
-            at += n_rows
-            store(weighted, at, load(weighted, at) + np.int64(positive))
+            predictions_at = n_rows + row
+            whole_prediction = prediction_units // units_per_one
+            store(weighted, predictions_at, load(weighted, predictions_at) + whole_prediction)
+            positives_at = predictions_at + n_rows
+            store(weighted, positives_at, load(weighted, positives_at) + np.int64(positive))
             loss_units = loss_units % units_per_one
             prediction_units = prediction_units % units_per_one
 
@@ -112,9 +116,14 @@ def add_running_rate(
 ) -> None:
     """Predict each label from the labels of earlier slates, and compare the model's loss with that baseline's.
 
-    The baseline is the mean label, moved toward the best of four moving averages by its least-squares slope.
-    state: float64[25]. For the horizons 1, 8, 64, 512 and infinity, it holds the weight, the label sum, the
-        offset from the mean and the slope's two sums. sums: float64[8], see worker.metrics.running_rate.
+    A moving average's *offset* is its distance from the mean of all labels. Its *slope* is the share of that offset
+    that later labels have kept, by least squares. The baseline is mean + slope * offset, for the best of four averages.
+
+    slates: int64[n], each example's slate number. The baseline changes only where that number changes.
+    binary: Nonzero if the labels are 0 or 1.
+    state: float64[25], with _FIELDS values for each of the horizons 1, 8, 64, 512 and infinity. `k` is the index of an
+        average's first value, its weight.
+    sums: float64[8], the running sums of the comparison.
     """
     mean = baseline = 0.0
     for i in range(labels.shape[0]):
@@ -141,15 +150,16 @@ def add_running_rate(
 
         # The loss is the squared error, or the log loss for binary labels.
         error = (label - baseline) ** 2
-        rate = 1.0
         baseline_loss = error
         model_loss = (label - predictions[i]) ** 2
         if binary:
+            # Half a positive and half a negative example keep the baseline away from 0 and 1.
             smoothed = (baseline * sums[_EXAMPLES] + 0.5) / (sums[_EXAMPLES] + 1)
             baseline_loss = -math.log(smoothed if label else 1 - smoothed)
             model_loss = -math.log(max(predictions[i] if label else 1 - predictions[i], 1e-7))
 
         # Update the averages, which forget at the rates 1, 1/8, 1/64, 1/512 and 0.
+        rate = 1.0
         for k in range(0, _STATE_WIDTH, _FIELDS):
             state[k] = state[k] * (1 - rate) + weight
             state[k + _LABEL_SUM] = state[k + _LABEL_SUM] * (1 - rate) + weight * label
