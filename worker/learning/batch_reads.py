@@ -30,7 +30,10 @@ class BatchReads:
     def prefetch(
         self, keys: Iterable[tuple[str, U64]], *, dense: DensePull = False
     ) -> PulledWeights:
-        """Pull the rows of pairs of a table and its keys in one round trip, and keep them."""
+        """Pull rows and the `dense` variables in one round trip, and keep the rows for pull().
+
+        keys: Pairs of a table and some of its keys. A table may occur several times. Local shards ignore this argument.
+        """
         if not self._is_remote:
             return self._client.begin_pull({}, dense=dense).result()
 
@@ -53,15 +56,18 @@ class BatchReads:
         for table, fids in wanted.items():
             for keys, rows in self._held.get(table, ()):
                 indexes = keys.searchsorted(fids)
-                if indexes.max(initial=-1) < len(keys) and (keys[indexes] == fids).all():
+                are_in_range = indexes.max(initial=-1) < len(keys)
+                if are_in_range and (keys[indexes] == fids).all():
                     cached[table] = rows.take(indexes, axis=0)
                     break
 
         missing = {table: fids for table, fids in wanted.items() if table not in cached}
-        return cached | self._client.pull(missing) if missing else cached
+        if not missing:
+            return cached
+        return cached | self._client.pull(missing)
 
 
 def _sorted_distinct(fids: U64) -> U64:
-    """Return np.unique(fids), which is several times slower."""
+    """Return the same result as np.unique(fids), several times faster."""
     fids = np.sort(fids)
     return np.concatenate([fids[:1], fids[1:][fids[1:] != fids[:-1]]])

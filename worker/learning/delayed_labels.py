@@ -3,7 +3,7 @@
 The stream delivers each record twice: in its own partition when it is shown, and in a *label partition* when its label
 arrives. That partition's name is the original one with a suffix that starts with "#". `Arrivals` describes each
 delivery of a batch: `places` has its position in the merged stream, and `offsets` has the record's offset in the
-source, which is the same both times and so addresses the saved values.
+source, which is the same both times and so addresses the saved values. A *row* indexes the arrays of `Arrivals`.
 """
 
 from __future__ import annotations
@@ -69,6 +69,7 @@ class DelayedLabels:
 
         A label is dropped if its record was discarded instead of predicted, and lost if its saved features are missing.
         """
+        # A delivery is usable if it is in `seen`, because it was neither rejected nor dropped as a duplicate.
         usable = np.empty(0, np.int64) if prepared.seen is None else prepared.seen.places
         is_dropped, is_lost = np.zeros((2, len(arrivals.places)), np.bool_)
         is_usable = np.isin(arrivals.places, usable)
@@ -76,20 +77,19 @@ class DelayedLabels:
         for span, rows in _group_by_partition(arrivals, labels=True):
             offsets = arrivals.offsets[rows]
             with _translate_disk_errors():
-                is_saved, dropped = self._values.find(span.partition, offsets)
+                is_saved, was_discarded = self._values.find(span.partition, offsets)
 
             # Records that are shown in this same batch have not been saved yet, so look for them in the batch.
             for shown, shown_rows in _group_by_partition(arrivals, labels=False):
                 if span.partition.startswith(f"{shown.partition}#"):
-                    is_here = (shown.begin <= offsets) & (offsets < shown.end)
-                    is_served = np.isin(
-                        offsets, arrivals.offsets[shown_rows[is_usable[shown_rows]]]
-                    )
-                    is_saved[is_here] = is_served[is_here]
-                    dropped[is_here] = ~is_served[is_here]
+                    is_shown_now = (shown.begin <= offsets) & (offsets < shown.end)
+                    served_offsets = arrivals.offsets[shown_rows[is_usable[shown_rows]]]
+                    is_served = np.isin(offsets, served_offsets)
+                    is_saved[is_shown_now] = is_served[is_shown_now]
+                    was_discarded[is_shown_now] = ~is_served[is_shown_now]
 
-            is_dropped[rows] = dropped
-            is_lost[rows] = ~is_saved & ~dropped
+            is_dropped[rows] = was_discarded
+            is_lost[rows] = ~is_saved & ~was_discarded
         return arrivals.places[is_dropped & is_usable], arrivals.places[is_lost & is_usable]
 
     def record_predictions(
@@ -101,15 +101,17 @@ class DelayedLabels:
         enriched: The same records with their stateful features filled in.
         """
         places = np.empty(0, np.int64) if seen is None else seen.places
-        records = arrivals.rows_at_positions(places)
-        is_shown = ~arrivals.is_labeled[records]
+        arrival_rows = arrivals.rows_at_positions(places)
+        is_shown = ~arrivals.is_labeled[arrival_rows]
         if seen is not None:
             # A record without a slate only updates state (CountedExamples.with_reads_at_slate_starts).
             is_shown &= seen.groups >= 0
+
+        # Select the shown examples in stream order, because ServedValues.put() needs ascending offsets.
         shown = np.flatnonzero(is_shown)
         shown = shown[np.argsort(places[shown], kind="stable")]
         batch = replace(select_rows(enriched, shown), labels=None)
-        records = records[shown]
+        shown_rows = arrival_rows[shown]
 
         predictions = np.empty(0, np.float32)
         if batch.size:
@@ -117,11 +119,10 @@ class DelayedLabels:
         batch = replace(batch, served=predictions)
 
         for span, rows in _group_by_partition(arrivals, labels=False):
-            examples = np.flatnonzero(np.isin(records, rows))
+            examples = np.flatnonzero(np.isin(shown_rows, rows))
+            offsets = arrivals.offsets[shown_rows[examples]]
             with _translate_disk_errors():
-                self._values.put(
-                    span, arrivals.offsets[records[examples]], select_rows(batch, examples)
-                )
+                self._values.put(span, offsets, select_rows(batch, examples))
 
     def with_served_values(
         self, prepared: PreparedBatch, arrivals: Arrivals, batch: Batch
@@ -129,11 +130,11 @@ class DelayedLabels:
         """Return the training batch with the stateful features and predictions that were served."""
         assert batch.labels is not None  # noqa: S101  # a training batch has labels
         batch = replace(batch, served=np.full_like(batch.labels, np.nan))
-        records = arrivals.rows_at_positions(prepared.records.places)
+        arrival_rows = arrivals.rows_at_positions(prepared.records.places)  # one for each example
         items = prepared.records.item_indices()
         for span, rows in _group_by_partition(arrivals, labels=True):
-            examples = np.flatnonzero(np.isin(records, rows))
-            offsets = arrivals.offsets[records[examples]]
+            examples = np.flatnonzero(np.isin(arrival_rows, rows))
+            offsets = arrivals.offsets[arrival_rows[examples]]
             with _translate_disk_errors():
                 batch = self._values.restore_into(
                     batch, examples, span.partition, offsets, items[examples]
@@ -146,14 +147,15 @@ class DelayedLabels:
 
         oldest: The source offset before which no record still waits for its label.
         """
-        segment, position = self._oldest.get(span.partition, (0, 0))
-        if oldest // SEGMENT_RECORDS > segment:
+        previous_segment, previous_release = self._oldest.get(span.partition, (0, 0))
+        first_needed_segment = oldest // SEGMENT_RECORDS
+        if first_needed_segment > previous_segment:
             if self._folder.is_temporary:
                 # No checkpoint uses a temporary folder, so the stream rewinds only if a standby takes over. A standby
                 # lags by less than one segment, so the segments that earlier calls marked can be deleted now.
-                self._folder.retain_from({span.partition: position})
+                self._folder.retain_from({span.partition: previous_release})
             self._folder.mark_segments_done(span.partition, oldest, span.end)
-            self._oldest[span.partition] = oldest // SEGMENT_RECORDS, span.end
+            self._oldest[span.partition] = first_needed_segment, span.end
 
 
 def _group_by_partition(arrivals: Arrivals, *, labels: bool) -> Iterator[tuple[Span, I64]]:

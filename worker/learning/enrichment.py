@@ -80,6 +80,7 @@ class EnrichmentStep:
         """Return a batch without its duplicates, and with its stateful features and state updates."""
         prepared = ready.prepared
         keys = ready.prepared.keys
+        # `ready.lookups` and `ready.flat` list the batch's IDs, so they are invalid once IDs or examples change.
         are_lookups_stale = self._changes_ids
 
         # Drop duplicates first, so that the enrichers read state only for the remaining examples.
@@ -93,6 +94,7 @@ class EnrichmentStep:
         updates = {} if keys is None else keys.state_updates()
         pending = [PendingUpdate(table, update) for table, update in updates.items()]
 
+        # In a replay with delayed labels, drop the labels whose examples have no saved features.
         if self._delayed is not None and prepared.arrivals is not None:
             dropped, lost = self._delayed.find_unmatched_labels(prepared, prepared.arrivals)
             if len(dropped) or len(lost):
@@ -116,6 +118,7 @@ class EnrichmentStep:
         batch = prepared.batch
         seen = prepared.seen
         arrivals = prepared.arrivals
+        # This becomes the records of `seen` with their stateful features, while `batch` has the training examples.
         enriched = batch
         state = BatchState(updates)
 
@@ -123,6 +126,7 @@ class EnrichmentStep:
             needs_all = arrivals is not None
             examples, event_ts_us = self._enrich(seen, updates, pending, needs_all=needs_all)
             batch = _copy_stateful_features(batch, examples, seen.learned)
+            # If the worker lags (`is_late`), the stored state may include later events, so no record may use it.
             enriched = seen.batch if seen.is_late else examples.to_batch()
             if prepared.updates is not None:
                 updates |= _new_item_updates(prepared.updates, prepared.batch.names, seen.batch)
@@ -150,9 +154,12 @@ class EnrichmentStep:
         needs_all: bool,
     ) -> tuple[Examples, int]:
         """Fill in stateful features and collect their updates. Return the examples and the latest event time."""
-        pulls = any(enricher.needs_dense_variables for enricher in self._enrichers)
+        needs_variables = any(enricher.needs_dense_variables for enricher in self._enrichers)
         batch = seen.batch
+        # Plain examples need no masks, because each one counts a view and stores its attributes.
         is_plain = batch.kinds is None and not seen.has_drawn_negatives
+        # The feature values are needed only if some example uses them. Otherwise the records just update state.
+        needs_inputs = needs_all or seen.learned is None or bool((seen.learned >= 0).any())
         examples = Examples.for_training(
             batch,
             seen.groups,
@@ -161,8 +168,10 @@ class EnrichmentStep:
             stores=None if is_plain else seen.stores_attributes,
             outside=None if batch.impressions is None else ~batch.has_effect(Effect.IS_IMPRESSION),
             numbers=seen.numbers,
-            needs_inputs=needs_all or seen.learned is None or bool((seen.learned >= 0).any()),
-            variables=self._client.begin_pull({}, dense="small").result().dense if pulls else {},
+            needs_inputs=needs_inputs,
+            variables=self._client.begin_pull({}, dense="small").result().dense
+            if needs_variables
+            else {},
             awaits_labels=needs_all,
         )
 
@@ -178,9 +187,11 @@ class EnrichmentStep:
 
             # Later batches must see this update, but cannot tell whether the shard has applied it yet. If applying it
             # twice is harmless, they merge it into the rows that they pull. Otherwise they use the rows computed here.
-            rule = enricher.rule if enricher.rule.is_idempotent else None
-            later = update if rule else StateUpdate(result.fids, result.rows)
-            pending.append(PendingUpdate(enricher.table, later, rule))
+            if enricher.rule.is_idempotent:
+                pending.append(PendingUpdate(enricher.table, update, enricher.rule))
+            else:
+                new_rows = StateUpdate(result.fids, result.rows)
+                pending.append(PendingUpdate(enricher.table, new_rows, rule=None))
 
         times_us = [result.event_ts_us for _, result in results]
         return examples, max(times_us or [int(seen.batch.event_ts_us.max())])
@@ -208,12 +219,11 @@ def _new_item_updates(
         return {}
     renewals = {table: StateUpdate.for_ttl_renewal(fids) for table, fids in updates.items.items()}
 
-    both = [updates.names] if trained is None else [updates.names, trained]
-    fids, first = np.unique(np.concatenate([names.fids for names in both]), return_index=True)
-    texts = np.concatenate([names.texts for names in both])
-    return renewals | id_string_updates(
-        replace(seen, names=updates.names._replace(fids=fids, texts=texts[first]))
-    )
+    all_names = [updates.names] if trained is None else [updates.names, trained]
+    fids, first = np.unique(np.concatenate([names.fids for names in all_names]), return_index=True)
+    texts = np.concatenate([names.texts for names in all_names])
+    distinct_names = updates.names._replace(fids=fids, texts=texts[first])
+    return renewals | id_string_updates(replace(seen, names=distinct_names))
 
 
 def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) -> Batch:
@@ -227,6 +237,7 @@ def _copy_stateful_features(batch: Batch, examples: Examples, rows: I64 | None) 
     filled = Batch(source.size, examples.columns, examples.dense, source.event_ts_us)
     if (rows < 0).any():
         # An example that maps to -1 keeps the feature values that it came with. The current state could leak its label.
+        # So append the original examples, and point each -1 to the example's own row among them.
         rows = np.where(rows < 0, source.size + np.arange(batch.size), rows)
         original = Batch(batch.size, batch.columns, batch.dense, batch.event_ts_us)
         filled = concat_batches([filled, original])

@@ -83,7 +83,10 @@ def feed_updates(
     items: U64,
     pull: Pull,
 ) -> dict[str, StateUpdate]:
-    """Return the updates to a feed's own tables, such as view counts. `users` has one ID per record of `seen`."""
+    """Return the updates to a feed's own tables, such as view counts.
+
+    users, guests, items: One ID per record of `seen`. `guests` is None unless the job has guest IDs.
+    """
     assert retrieval.exposure is not None  # noqa: S101  # the caller has a feed
     shown = extract_exposures(seen, users, items)
     moves = {} if guests is None else _guest_transfers(retrieval, users, guests, pull)
@@ -106,7 +109,7 @@ def _guest_transfers(
     new_owners = users[logins[first]]
 
     views = pull({VIEWS: former_guests})[VIEWS].view(np.uint32)
-    filled = np.flatnonzero(views[:, HISTORY_USED])
+    filled = np.flatnonzero(views[:, HISTORY_USED])  # the guests that have views
     moves = {
         VIEWS: guest_history_transfers(views[filled], former_guests[filled], new_owners[filled])
     }
@@ -130,8 +133,10 @@ def click_model_step(
     """Predict a batch's impressions. Return the predictions, and the dense updates that train the click model.
 
     If the server did not log the click model's inputs for an impression, they are computed from the current state.
-    That state may already include the impression's own click, which would leak the label. Such an impression is
+    If that state may already include the impression's own click, it would leak the label, so the impression is
     skipped. The prediction is NaN for skipped impressions, and for records that are not impressions.
+
+    users, items: One ID per training example.
     """
     batch = prepared.batch
     seen = prepared.seen
@@ -142,15 +147,16 @@ def click_model_step(
     labels = batch.impressions.clicks
     inputs = batch.impressions.inputs.copy()
     is_impression = batch.has_effect(Effect.IS_IMPRESSION)
-    of_sources = inputs[:, : clicks.scorer_inputs.start]  # a view, so writes change `inputs`
-    is_lacking = is_impression & np.isnan(of_sources).all(axis=1)
+    retrieval_inputs = inputs[:, : clicks.scorer_inputs.start]  # a view, so writes change `inputs`
+    is_lacking = is_impression & np.isnan(retrieval_inputs).all(axis=1)
     if seen is not None:
-        rows = np.flatnonzero(is_lacking & (seen.training_rows >= 0))
-        if len(rows):
-            current = _recompute_inputs(retrieval, prepared, rows, users, items, dense, reads)
-            of_sources[rows] = current[:, : clicks.scorer_inputs.start]
+        lacking = np.flatnonzero(is_lacking & (seen.training_rows >= 0))
+        if len(lacking):
+            current = _recompute_inputs(retrieval, prepared, lacking, users, items, dense, reads)
+            retrieval_inputs[lacking] = current[:, : clicks.scorer_inputs.start]
 
-    rows = np.flatnonzero(is_impression & ~np.isnan(of_sources).all(axis=1))
+    # Predict and train on the impressions whose inputs are known.
+    rows = np.flatnonzero(is_impression & ~np.isnan(retrieval_inputs).all(axis=1))
     predictions = np.full(batch.size, np.nan, np.float32)
     if not len(rows):
         return predictions, {}
@@ -170,15 +176,20 @@ def _recompute_inputs(
     dense: Mapping[str, F32],
     reads: BatchReads,
 ) -> F32:
-    """Recompute the click model's inputs for some impressions by repeating retrieval. Unknown inputs are NaN."""
+    """Recompute the click model's inputs for some impressions by repeating retrieval.
+
+    Returns one row of inputs for each of the training examples `rows`. Unknown inputs are NaN.
+    """
     users = users[rows]
     wanted = fids_to_values(items[rows])
     times_us = prepared.batch.event_ts_us[rows]
     slates = prepared.records.slate_starts[rows]
 
     # Consecutive impressions of a user form one request if they share their time or their slate.
-    starts_request = (users[1:] != users[:-1]) | ((np.diff(times_us) != 0) & (np.diff(slates) != 0))
-    firsts = np.flatnonzero(np.append(True, starts_request))
+    has_new_user = users[1:] != users[:-1]
+    has_new_time_and_slate = (np.diff(times_us) != 0) & (np.diff(slates) != 0)
+    starts_request = has_new_user | has_new_time_and_slate  # for each impression but the first
+    firsts = np.flatnonzero(np.append(True, starts_request))  # each request's first impression
     request_of_row = np.append(0, np.cumsum(starts_request))
 
     # Each request's shown items become extra candidates: int64[request, place], padded with -1.
@@ -200,7 +211,8 @@ def _recompute_inputs(
     matched, candidates = retrieved.listed.find(request_of_row, wanted)
 
     # Skip an impression if the user's history has later events, because they may include its click.
-    in_time = (requests.times_s[:, 0] <= requests.now_s)[request_of_row[matched]]
+    newest_event_s = requests.times_s[:, 0]  # a history lists its newest event first
+    in_time = (newest_event_s <= requests.now_s)[request_of_row[matched]]
     current = np.full((len(rows), inputs.shape[1]), np.nan, np.float32)
     current[matched[in_time]] = inputs[candidates[in_time]]
     return current

@@ -48,7 +48,7 @@ def label_step(
     """Train on the labels other than the click.
 
     Returns the updates of dense variables, the updates of state tables, and the records of `seen` that the caller
-    should go on to count as views and events.
+    should count as views and events. The table PROMISING is updated even if no record has a label.
 
     predicted: The click model's prediction for each training example, or NaN if it made none.
     """
@@ -68,9 +68,9 @@ def label_step(
 
     # The click's probability is an input of the other labels. Prefer the predictions that training has just made.
     clicks = _click_probabilities(retrieval, impressions, dense, counted.outcomes.overall_ctr)
-    learned = seen.training_rows
-    is_predicted = (learned >= 0) & ~np.isnan(predicted)
-    clicks[learned[is_predicted]] = predicted[is_predicted]
+    seen_rows = seen.training_rows
+    is_predicted = (seen_rows >= 0) & ~np.isnan(predicted)
+    clicks[seen_rows[is_predicted]] = predicted[is_predicted]
 
     batch = select_rows(seen.batch, rows)
     groups = model.affinities.example_groups(batch, items[rows], np.arange(len(rows)))
@@ -79,14 +79,14 @@ def label_step(
     pairs = Pairs(users[rows], groups, numbers, clicks[rows], logits)
 
     scaled = scale_sample_weights(replace(batch, labels=impressions.clicks[rows]), LOGISTIC, dense)
-    samples, parts = model.train(pairs, labels[rows], pull, scaled.batch.weights)
-    updates = concat_updates(*parts)
+    dense_updates, table_updates = model.train(pairs, labels[rows], pull, scaled.batch.weights)
+    updates = concat_updates(*table_updates)
     updates[PROMISING] = model.list_update(
         counted.items, counted.outcomes, updates[LABEL_SUMS], pull
     )
 
     # Remove the records that only deliver a final label. They can be days old, so they are not new events or logins.
-    return samples, updates, seen.without_kind(Kind.FINAL_LABEL)
+    return dense_updates, updates, seen.without_kind(Kind.FINAL_LABEL)
 
 
 def _click_probabilities(

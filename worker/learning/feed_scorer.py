@@ -71,6 +71,7 @@ class ScorerTraining:
         pulled = self._client.begin_pull(fids, dense=True).result()
         shown = _impressions(batch)
 
+        # Fill in the logits that the server did not log, with those of the current weights.
         logits = shown.inputs[:, self._logits]
         if np.isnan(logits).any():
             request = replace(batch, labels=None, impressions=None)
@@ -80,6 +81,7 @@ class ScorerTraining:
             np.copyto(logits, current, where=np.isnan(logits) & np.isfinite(current))
             self._write_logits(prepared, rows, late_rows, logits)
 
+        # The first label is the click. A scorer with several heads has the other labels after it.
         labels = shown.clicks.copy()
         if self._model.loss.heads:
             # A record that delivers a final label must not train the click again, as its impression already did.
@@ -93,9 +95,11 @@ class ScorerTraining:
 
         trained = self._gradients(Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates))
         step = replace(step, rows=trained.rows, dense=trained.dense)
-        if trained.dropped is None and trained.spoilers is None:
-            numbers = np.arange(batch.size) if slates is None else slates
-            step = replace(step, scorer_batch=PredictedBatch(batch, trained.probabilities, numbers))
+        has_trained_on_all = trained.dropped is None and trained.spoilers is None
+        if has_trained_on_all:
+            slate_numbers = np.arange(batch.size) if slates is None else slates
+            predicted = PredictedBatch(batch, trained.probabilities, slate_numbers)
+            step = replace(step, scorer_batch=predicted)
         return self._compensation.apply_to(step, prepared, pulled)
 
     def _late_labels(self, prepared: PreparedBatch) -> tuple[I64, list[Batch]]:

@@ -33,10 +33,12 @@ if TYPE_CHECKING:
 _LEAST_EXAMPLES = 64
 # A copy is used until its age reaches this multiple of the configured delay.
 _LATEST = 1.5
-# Copying a row costs about 0.15 us, and reading and training on a fid costs 1 us or more. The fixed cost of a
-# batch is given in fids, and that of a copy in rows.
+# Each trained feature ID earns this many rows of the budget for copies. Copying a row costs about 0.15 us, and reading
+# and training on an ID costs 1 us or more, so copies take at most about 1.5% of the time.
 _ROWS_PER_FID = 0.1
+# The fixed cost of training on a batch, in feature IDs.
 _FIDS_PER_BATCH = 150
+# The fixed cost of a copy, in rows.
 _ROWS_PER_COPY = 2_000
 # Copying more rows would block the shard for too long and use too much memory.
 _MOST_ROWS = 2_000_000
@@ -64,13 +66,16 @@ class FrozenModel:
         self._model = model
         self._lookups = LookupBuilder(layout.tables)
         self._fields = len(layout.fields)
+        # The shards to copy from. Without any, the frozen model is disabled.
         self._shards: Sequence[WeightsShard] = ()
+        # Tables without rows, which all copies share. They are created with the first copy.
         self._empty: Mapping[str, Table] | None = None
         self._weights: FrozenWeights | None = None
         # The event time of the copy, and the latest event time seen.
         self._frozen_us = self._clock_us = 0
         # The remaining budget of examples to predict and rows to copy.
         self._example_budget = self._row_budget = 0.0
+        # The size of the last copy, which is the estimate for the next one.
         self._rows_copied = 0
 
     def reset(self, shards: Sequence[ShardHandle]) -> None:
@@ -96,6 +101,7 @@ class FrozenModel:
         self._clock_us = max(self._clock_us, int(batch.event_ts_us.max()))
         compared = None if self._weights is None else self._predict_at_target_age(batch)
 
+        # Discard a copy that is too old or has used up its examples, and make a new one once the budgets allow it.
         is_old = self._clock_us >= self._frozen_us + _LATEST * self._delay_us
         if is_old or self._example_budget < 1:
             self._weights = None
@@ -115,6 +121,7 @@ class FrozenModel:
     def freeze(self) -> None:
         """Copy the current weights. If the model is too large to copy, disable the frozen model."""
         most_rows = _MOST_ROWS // max(1, len(self._shards))
+        # A shard returns None if it has more rows than that.
         results = [shard.copy_weights(most_rows) for shard in self._shards]
         copies = [copy for copy in results if copy is not None]
         if not copies or len(copies) < len(results):

@@ -54,31 +54,34 @@ class ItemSamplingStep:
         if not len(trained):
             return ready._replace(lookups={})
 
+        # The examples and the sampled items share one set of lookups, so that one pull serves both.
         batch, _ = _take(whole, {}, rows)
         lookups = self._lookups.build(batch)
+        # With drawn negatives, all rows give sampled items. Otherwise only the positives do.
         sampled = np.flatnonzero(is_positive[rows] | self._has_drawn_negatives)
-        # A module never gets fewer than two rows (see ModuleSpec.outputs).
+        # A module never gets fewer than two rows (see ModuleSpec.outputs), so np.resize() pads a shorter array.
         sampled = np.resize(sampled, max(len(sampled), 2))
 
         positives = whole.columns[item.name].fids[is_positive]
         shares = self._shares.estimate(lookups[item.table].fids, self._pull, positives)
-        items = SampledItems(
-            item.name, *_take(batch, lookups, sampled), np.log(shares, dtype=np.float32)
-        )
-        _, lookups = _take(batch, lookups, np.flatnonzero(is_example[rows]))
-        return ready._replace(lookups=lookups, items=items)
+        item_batch, item_lookups = _take(batch, lookups, sampled)
+        items = SampledItems(item.name, item_batch, item_lookups, np.log(shares, dtype=np.float32))
+        _, example_lookups = _take(batch, lookups, np.flatnonzero(is_example[rows]))
+        return ready._replace(lookups=example_lookups, items=items)
 
     def _choose_rows(self, prepared: PreparedBatch, is_positive: Bool) -> tuple[I64, Bool]:
         """Return the rows that the stride selects, and a mask of all rows that are not drawn negatives."""
-        # The salt makes this choice independent of negatives.keep.
+        # Choose each record with the probability 1 / stride. The salt 1 makes this choice independent of negatives.keep.
         is_chosen = hash_uniform(row_position_hashes(prepared.records), 1) * self._stride < 1
         rows = np.arange(len(is_positive))
-        is_copy = rows >= len(is_chosen)  # replayed examples have no records, and are always kept
-        is_example = is_positive | is_copy | (not self._has_drawn_negatives)
+        is_replayed = rows >= len(
+            is_chosen
+        )  # replayed examples have no records, and are always kept
+        is_example = is_positive | is_replayed | (not self._has_drawn_negatives)
 
-        # A drawn negative belongs to the example before it.
+        # A drawn negative is kept together with its owner, which is the last example before it.
         owners = np.maximum.accumulate(rows * is_example)
-        is_kept = np.append(is_chosen, np.ones(np.count_nonzero(is_copy), np.bool_))
+        is_kept = np.append(is_chosen, np.ones(np.count_nonzero(is_replayed), np.bool_))
         return rows[is_kept[owners]], is_example
 
 
@@ -101,8 +104,10 @@ def _select_examples(ready: Ready, rows: I64) -> Ready:
     rows = rows[: len(rows) - prepared.replayed]
     counts = None if prepared.counts is None else prepared.counts[rows]
     prepared = replace(prepared, batch=replace(prepared.batch, names=None), counts=counts)
-    if sample is not None:  # its rows only choose the time window of the metrics
-        sample = (
-            sample._replace(rows=np.searchsorted(rows[:-1], sample.rows)) if len(rows) else None
-        )
+    if not len(rows):
+        sample = None
+    elif sample is not None:
+        # The sample's rows only choose the time window of the metrics. So move each to the next row that is kept, or
+        # else to the last one.
+        sample = sample._replace(rows=np.searchsorted(rows[:-1], sample.rows))
     return ready._replace(prepared=prepared.select_examples(rows), sample=sample)

@@ -61,6 +61,7 @@ class PendingUpdate:
         if not len(order):
             return
 
+        # For each pulled ID, find the only row of the update that can have it, and check whether it does.
         positions = np.searchsorted(self.update.fids, fids, sorter=order)
         matches = order[np.minimum(positions, len(order) - 1)]
         is_updated = self.update.fids[matches] == fids
@@ -120,6 +121,7 @@ class BatchOutcome(NamedTuple):
     def from_result(cls, prepared: PreparedBatch, learned: BatchResult) -> BatchOutcome:
         """Return the outcome, after replacing the examples' training weights with their weights in the metrics."""
         if prepared.counts is not None:
+            # The weights were counts. The metrics leave out the repeats, and give each record its full count.
             return cls(prepared.without_replayed, learned.truncate(len(prepared.counts)))
 
         batch = prepared.batch
@@ -167,7 +169,7 @@ class Learner(Protocol):
         ...
 
     def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
-        """Stop training, and return the results of uncollected batches and of unconfirmed batches.
+        """Stop training, and return the acknowledged batches that were not collected, and the unconfirmed batches.
 
         An unconfirmed batch's gradients may or may not have reached the shards. Its result assumes they did.
         """
@@ -179,7 +181,10 @@ class Learner(Protocol):
 
 
 class SynchronousLearner:
-    """A Learner without pipelining: it reads weights only after the shards confirm its previous update."""
+    """A Learner without pipelining: it reads weights only after the shards confirm its previous update.
+
+    Its queue holds one batch. A subclass implements _train_batch(), which returns once the push is acknowledged.
+    """
 
     needs_lookups = True
 
@@ -276,6 +281,7 @@ class BatchLearner(SynchronousLearner):
         try:
             receipt = self._push(ready, step, pulled)
         except NonFiniteGradientError as error:
+            # The push was rejected. Send it again without the examples that cause the invalid gradients.
             assert pulled is not None  # noqa: S101  # an empty batch has no gradients
             inputs = ready.inputs(pulled)
             step = step_without_outliers(self._model, inputs, non_finite_reason(error))
@@ -306,7 +312,7 @@ def batches_with_lookups(
     flattener = Flattener(layout.fields) if flat else None
     try:
         for prepared in batches:
-            by_table = prepared.lookups
+            by_table = prepared.lookups  # set if they were built once for several models
             if builder is None:
                 by_table = {}
             elif by_table is None:

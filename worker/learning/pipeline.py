@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class _InFlightBatch:
-    """A batch in the pipeline."""
+    """A batch in the pipeline. `pull` is None if the batch is empty and needs no weights."""
 
     number: int
     ready: Ready
@@ -73,6 +73,9 @@ class PipelinedLearner(CloseOnExit):
         self._generation = generation
         self._stages = stages
 
+        # The second thread writes `_acknowledged`, `_settled` and `_failure`, and removes entries from `_in_flight`,
+        # all under this lock. It is also the only one to take calls from `_uncollected`. Otherwise it only reads
+        # `_closed`, so all other fields belong to the training thread.
         self._changed = threading.Condition()
         # Batches are numbered from 0 and acknowledged in order, so batch n is acknowledged once the count exceeds n.
         self._offered = self._acknowledged = 0
@@ -123,6 +126,7 @@ class PipelinedLearner(CloseOnExit):
                 self._start_push()
             with self._stages.measure("pull"):
                 flight = self._ahead.popleft()
+                # All earlier batches must be acknowledged, except for the last `staleness`.
                 self._wait_for_acknowledgments(flight.number - self._staleness)
                 pulled = None if flight.pull is None else flight.pull.result()
             with self._stages.measure("compute"):
@@ -143,7 +147,8 @@ class PipelinedLearner(CloseOnExit):
     def flush(self) -> None:
         with self._capture_failure(), self._stages.measure("push"):
             self._start_push()
-            self._wait_for_acknowledgments(self._offered - len(self._ahead))
+            computed_batches = self._offered - len(self._ahead)
+            self._wait_for_acknowledgments(computed_batches)
 
     def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
         """Stop calling the shards. Return the uncollected batch results as (acknowledged, unacknowledged)."""
@@ -165,6 +170,7 @@ class PipelinedLearner(CloseOnExit):
         return not self._thread.is_alive()
 
     def _wait_for_acknowledgments(self, pushes: int) -> None:
+        """Wait until the first `pushes` batches are acknowledged. Raises the stored error, if there is one."""
         with self._changed:
             self._changed.wait_for(lambda: self._acknowledged >= pushes or self._failure)
             self._raise_failure()
@@ -187,11 +193,11 @@ class PipelinedLearner(CloseOnExit):
 
         # Wait until each partition's first push is acknowledged before sending its second. A shard detects gaps between
         # pushes, but accepts any offset as a partition's start, so it would not notice that the first push was lost.
-        firsts = [
+        first_batches = [
             self._first_batches.setdefault(span.partition, flight.number) for span in step.spans
         ]
-        first = max((number for number in firsts if number != flight.number), default=-1)
-        self._wait_for_acknowledgments(first + 1)
+        last_awaited = max((first for first in first_batches if first != flight.number), default=-1)
+        self._wait_for_acknowledgments(last_awaited + 1)  # with -1, there is nothing to wait for
 
         # Record the push before the call, because even a failed call may have reached some shards.
         # No lock is needed: the append is atomic, and _ack_loop() takes this entry only after it gets the call below.
@@ -233,6 +239,7 @@ class PipelinedLearner(CloseOnExit):
 
     @contextmanager
     def _capture_failure(self) -> Iterator[None]:
+        """Store the first error of either thread and wake all waits. The error still propagates."""
         try:
             yield
         except BaseException as error:

@@ -96,7 +96,9 @@ class PushPlanner:
         self._client = client
         self._k = context.top_k
         self._is_remote = any(isinstance(shard, BundlingShard) for shard in client.shards)
+        # The top-k hits of the popularity baseline so far, for each half-life.
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
+        # The names of the items that check_catalog() has warned about.
         self._unlisted: set[bytes] = set()
 
     def check_catalog(self, ready: Ready) -> Ready:
@@ -112,6 +114,7 @@ class PushPlanner:
             return ready
 
         users, _, items = self._user_guest_item_ids(batch)
+        # A listing adds its item to the catalog, so only the other items need a check.
         is_listing = is_anonymous(users) & batch.is_kind(Kind.LISTING)
         event_items = np.setdiff1d(items, items[is_listing])
         is_listed = self._catalog_mask(event_items)
@@ -166,11 +169,10 @@ class PushPlanner:
             # The bits above an ID's identity are its feature's slot, so one user and one item give both slots.
             bits = np.uint64(IDENTITY_BITS)
             user_and_item_slots = np.append(users[:1], items[:1]) >> bits
-            values = names.fids[~np.isin(names.fids >> bits, user_and_item_slots)]
-            if len(values):
-                planned = planned._replace(
-                    updates=concat_updates(planned.updates, self._renewals(values))
-                )
+            attribute_fids = names.fids[~np.isin(names.fids >> bits, user_and_item_slots)]
+            if len(attribute_fids):
+                updates = concat_updates(planned.updates, self._renewals(attribute_fids))
+                planned = planned._replace(updates=updates)
         return ready._replace(plan=planned)
 
     def _renewals(self, fids: U64) -> dict[str, StateUpdate]:
@@ -193,13 +195,16 @@ class PushPlanner:
         batch = prepared.batch
         counted = batch if prepared.seen is None else prepared.seen.batch
         users, items = self._owner_and_item_ids(counted)
+        # Fetch the users of positive events, and those of impressions whose click inputs must be computed again.
         users = users[np.asarray(counted.labels) > 0]
         if self._retrieval.clicks is not None and batch.impressions is not None:
             lacks_inputs = np.isnan(batch.impressions.inputs[:, 0])
-            users = np.append(users, self._owner_and_item_ids(batch)[0][lacks_inputs])
+            example_users, _ = self._owner_and_item_ids(batch)
+            users = np.append(users, example_users[lacks_inputs])
         yield from self._retrieval.batch_keys(users, items)
 
     def _plan_step(self, prepared: PreparedBatch) -> PlannedPush:
+        """Compute a batch's push. `step` collects its gradients and dense updates, one model after another."""
         batch = prepared.batch
         seen = prepared.seen
         retrieval = self._retrieval
@@ -227,26 +232,28 @@ class PushPlanner:
         )
         step = replace(step, probabilities=probabilities, dense={**step.dense, **click_updates})
 
-        updates: dict[str, StateUpdate] = {}
-        if seen is not None and seen.batch.size:
-            step = replace(
-                step, event_ts_us=max(step.event_ts_us, int(seen.batch.event_ts_us.max()))
-            )
-            if retrieval.labels is not None:
-                from trilith.worker.learning.feed_labels import label_step
-
-                users, guests, items = self._user_guest_item_ids(seen.batch)
-                if guests is not None:
-                    users, _, _ = event_owners(users, guests)
-                samples, updates, seen = label_step(
-                    retrieval, seen, users, items, probabilities, pulled.dense, reads.pull
-                )
-                step = replace(step, dense={**step.dense, **samples})
-
         if seen is None or not seen.batch.size:
-            return PlannedPush(step, updates, sample=None)
+            return PlannedPush(step, {}, sample=None)
+        step = replace(step, event_ts_us=max(step.event_ts_us, int(seen.batch.event_ts_us.max())))
+
+        # It then trains on any labels after the click. That removes the records of `seen` that only deliver a label.
+        label_updates: dict[str, StateUpdate] = {}
+        if retrieval.labels is not None:
+            from trilith.worker.learning.feed_labels import label_step
+
+            seen_users, guests, seen_items = self._user_guest_item_ids(seen.batch)
+            if guests is not None:
+                seen_users, _, _ = event_owners(seen_users, guests)
+            dense_updates, label_updates, seen = label_step(
+                retrieval, seen, seen_users, seen_items, probabilities, pulled.dense, reads.pull
+            )
+            step = replace(step, dense={**step.dense, **dense_updates})
+            if not seen.batch.size:
+                return PlannedPush(step, label_updates, sample=None)
+
+        # Finally, it counts the remaining records as events.
         planned = self._count_and_train_ranker(step, seen.batch, seen, pulled, reads)
-        return planned._replace(updates=concat_updates(planned.updates, updates))
+        return planned._replace(updates=concat_updates(planned.updates, label_updates))
 
     def _owner_and_item_ids(self, batch: Batch) -> tuple[U64, U64]:
         """Return the user ID and the item ID of each record. The guest ID stands in for a user who is not logged in."""
@@ -271,29 +278,32 @@ class PushPlanner:
     ) -> PlannedPush:
         """Plan a push that counts a batch's events and trains the ranker. A feed passes `seen` to count views too."""
         users, guests, items = self._user_guest_item_ids(batch)
-        trained = self._retrieval.total_event_weight(reads.pull)
+
+        # Choose how many events become requests (see _ALL_EVENTS).
+        earlier_events = self._retrieval.total_event_weight(reads.pull)
         least = max(_LEAST_REQUESTS, int(batch.size * _LEAST_SHARE))
-        sampled = max(least, math.ceil(batch.size * _ALL_EVENTS / max(trained, 1)))
+        sample_size = max(least, math.ceil(batch.size * _ALL_EVENTS / max(earlier_events, 1)))
 
         # The changes from hidden items and logins come before those from the events.
         state = self._retrieval.state
         pull: Pull = reads.pull
-        others = (
+        earlier_changes = (
             [hidden_item_changes(state, batch, users, guests, items, pull)] if state.hides else []
         )
         if guests is not None:
             logins = login_changes(state, batch, users, guests, items, pull)
-            others.append(logins)
+            earlier_changes.append(logins)
             users = logins.owners
             pull = logins.wrap_pull(pull)
-        changes = compute_batch_changes(self._retrieval, batch, users, items, sampled, pull)
+        changes = compute_batch_changes(self._retrieval, batch, users, items, sample_size, pull)
         updates = changes.updates
-        for other in others:
-            updates = other.prepend_to(updates)
+        for earlier in earlier_changes:
+            updates = earlier.prepend_to(updates)
         if seen is not None:
             updates |= feed_updates(self._retrieval, seen, users, guests, items, reads.pull)
 
-        # Create or renew the embeddings of the users and items. Without a scorer, they only count events.
+        # Create or renew the embeddings of the users and items. Without a scorer, they only count events, so
+        # each gets the negated number of its events as its gradient.
         fids, counts = np.unique(np.append(users[~is_anonymous(users)], items), return_counts=True)
         if self._scorer is None:
             counted = {
@@ -310,6 +320,7 @@ class PushPlanner:
         if not len(changes.rows):
             return PlannedPush(step, updates, sample=None)
 
+        # Train a copy of the ranker, which _train_ranker() changes in place.
         before = pulled.dense[RANKER]
         after = before.copy()
         reads.prefetch(self._retrieval.request_keys(changes.requests, reads.pull))
@@ -318,15 +329,17 @@ class PushPlanner:
         )
         if seen is not None and seen.learned is not None:
             # The sample refers to rows of `seen`, but the metrics need rows of the training batch.
-            # subset() renumbers the sample's rows as indices into its ascending argument, and so into `rows`.
-            rows = np.flatnonzero(seen.learned >= 0)
-            rows = rows[np.argsort(seen.learned[rows])]
-            sample = sample.subset(seen.learned[rows])
-            sample = sample._replace(rows=rows[sample.rows])
+            # List the training examples that have a row in `seen`, in the order of those rows.
+            examples = np.flatnonzero(seen.learned >= 0)
+            examples = examples[np.argsort(seen.learned[examples])]
+            # subset() renumbers the sample's rows as indices into its ascending argument, and so into `examples`.
+            sample = sample.subset(seen.learned[examples])
+            sample = sample._replace(rows=examples[sample.rows])
 
         # Push the ranker's change in weights in place of a gradient (see _ADDED_STEPS).
+        # The ranker takes one gradient step per STEP_REQUESTS requests. A scorer has already set the step's origin.
         weight = min(len(changes.rows) / (STEP_REQUESTS * _ADDED_STEPS), 1.0)
-        origin = step.origin or Origin(pulled.versions, weight, 1)
+        origin = step.origin or Origin(pulled.versions, weight, fields=1)
         change = {**step.dense, RANKER: (before - after) / np.float32(origin.weight)}
         step = replace(step, dense=change, origin=origin)
         return PlannedPush(step, updates, sample)
@@ -380,10 +393,12 @@ class PushPlanner:
         has_target = targets >= 0
         if has_target.any():
             # A target's rank is the number of its request's candidates that are at least as popular.
-            # The differences of a running count at the requests' offsets give these numbers, as [half-life, request].
+            # A request without a target gets a meaningless rank, which `has_target` leaves out.
             target_shares = np.repeat(shares[:, targets], np.diff(offsets), axis=1)
             running_counts = np.cumsum(shares >= target_shares, axis=1, dtype=np.int32)
-            ranks = np.diff(np.pad(running_counts, ((0, 0), (1, 0)))[:, offsets], axis=1)
+            # With a leading 0, entry j counts the candidates before j, so differences give [half-life, request].
+            counts_before = np.pad(running_counts, ((0, 0), (1, 0)))
+            ranks = np.diff(counts_before[:, offsets], axis=1)
             self._popular_hits += (ranks[:, has_target] <= self._k).sum(axis=1)
         return top
 
@@ -394,13 +409,17 @@ class PushPlanner:
         lengths = np.diff(listed.offsets)
 
         # Each request gets a row of negated scores, so that the best come first and the padding last.
-        padded = np.full((len(lengths), max(int(lengths.max()), k + 1)), np.inf, np.float32)
-        padded[np.arange(padded.shape[1]) < lengths[:, None]] = -scores
-        best = np.argpartition(padded, k, axis=1)[:, :k]
-        indexes = np.arange(len(lengths))[:, None]
-        best = best[indexes, np.argsort(padded[indexes, best], axis=1, kind="stable")]
+        width = max(int(lengths.max()), k + 1)  # argpartition() needs more than k columns
+        padded = np.full((len(lengths), width), np.inf, np.float32)
+        padded[np.arange(width) < lengths[:, None]] = -scores
 
-        is_candidate = np.isfinite(padded[indexes, best])
+        # Find the columns of each request's k best candidates, and sort them by score.
+        best = np.argpartition(padded, k, axis=1)[:, :k]
+        request_rows = np.arange(len(lengths))[:, None]
+        best = best[request_rows, np.argsort(padded[request_rows, best], axis=1, kind="stable")]
+
+        # A column plus its request's offset is an index into the flat list of candidates.
+        is_candidate = np.isfinite(padded[request_rows, best])
         top = np.zeros(best.shape, np.uint64)
         chosen = (listed.offsets[:-1, None] + best)[is_candidate]
         top[is_candidate] = self._retrieval.state.item_fids(listed.items[chosen])

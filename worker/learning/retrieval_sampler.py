@@ -29,7 +29,8 @@ class _Budget(NamedTuple):
     """The CPU budget for sampling, and the estimated costs. Their unit is the time to train on one example.
 
     After n examples, the budget is share * n + allowance * sqrt(min(n, first_examples)). The second term gives short
-    runs a sample too. A round is a group of requests, for which all items are scored.
+    runs a sample too. A round is a group of requests, for which all items are scored. It costs per_round, plus
+    per_item for each known item, plus per_request for each request.
     """
 
     share: float
@@ -40,6 +41,7 @@ class _Budget(NamedTuple):
     per_round: float
 
 
+# The budget of a model without towers.
 _ESTIMATED = _Budget(
     share=0.04, allowance=400, first_examples=10_000, per_item=0.2, per_request=150, per_round=600
 )
@@ -110,9 +112,11 @@ class SeenItems:
         self._k = k
         self._max_items = most
         self._lookups = LookupBuilder({})
+        # `_counts` is [half-life, item], for the items in `_fids`. `_hits` has each half-life's top-k hits so far.
         self._fids: U64 = np.empty(0, np.uint64)
         self._counts: F64 = np.empty((len(_HALF_LIVES), 0))
         self._hits = np.zeros(len(_HALF_LIVES))
+        # The arguments of the add() calls that are not counted yet, and their number of examples.
         self._waiting: list[tuple[U64, Bool]] = []
         self._n_waiting = 0
 
@@ -134,9 +138,11 @@ class SeenItems:
         """Return one row per request i: the k most popular items in `among` but not in `excluded[i]`, padded with 0."""
         self._flush_counts()
         counts = self._counts[np.argmax(self._hits)]
-        if len(among) < len(self._fids):
+        if len(among) < len(self._fids):  # a count of 0 keeps an item out of the top k
             counts = counts * np.isin(self._fids, among)
-        best = self._fids[_top_k_indices(counts, self._k + max(map(len, excluded)))]
+        # Take enough items that k remain after any request's exclusions.
+        most_excluded = max(map(len, excluded))
+        best = self._fids[_top_k_indices(counts, self._k + most_excluded)]
 
         top = np.zeros((len(excluded), self._k), np.uint64)
         for row, forbidden in zip(top, excluded, strict=True):
@@ -145,6 +151,7 @@ class SeenItems:
         return top
 
     def _flush_counts(self) -> None:
+        """Add the buffered examples to the counts."""
         if not self._waiting:
             return
         items, positive = (np.concatenate(parts) for parts in zip(*self._waiting, strict=True))
@@ -155,10 +162,10 @@ class SeenItems:
         is_item = ~is_anonymous(items)
         # The known items come first, so they keep their indices.
         fids, places = self._lookups.unique(np.append(self._fids, items[is_item]))
-        events = places[known:][positive[is_item]]
+        events = places[known:][positive[is_item]]  # the index in `fids` of each positive example
 
         # Score each half-life's old top k on the new events. Then add those events to its decayed counts.
-        ages = np.arange(len(events))[::-1]
+        ages = np.arange(len(events))[::-1]  # the number of events after each one
         counts = np.zeros((len(_HALF_LIVES), len(fids)))
         for row, half_life in enumerate(_HALF_LIVES):
             best = _top_k_indices(self._counts[row], self._k)
@@ -167,7 +174,7 @@ class SeenItems:
             counts[row, :known] += self._counts[row] * 2 ** (-len(events) / half_life)
 
         if len(fids) > self._max_items:
-            # Among equal counts, the newest items stay.
+            # Keep the largest counts of the longest half-life. Among equal counts, the newest items stay.
             kept = np.sort(np.argsort(counts[-1], kind="stable")[-self._max_items :])
             fids = fids[kept]
             counts = counts[:, kept]
@@ -193,6 +200,7 @@ class RetrievalSampler:
         self._k = k
         self._items = SeenItems(k)
         self._budget = _OF_TOWERS if recommender.has_towers else _ESTIMATED
+        # The number of examples so far, which determines the budget, and the part of the budget that is used.
         self._examples = 0
         self._spent = 0.0
         # The number of positive examples since the last sample. The next sample stands for all of them in the metrics.
@@ -257,6 +265,7 @@ class RetrievalSampler:
     def _run_sample_requests(
         self, prepared: PreparedBatch, client: RoutingClient, rows: I64, requests: int
     ) -> RetrievalSample:
+        """Compute recommendations for at most `requests` of the positive examples `rows`, and charge the budget."""
         batch = prepared.batch
         items = self._items.fids()
         if len(rows) > requests:

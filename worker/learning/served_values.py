@@ -1,11 +1,13 @@
 """Files that hold each shown example's prediction and stateful features, addressed by its source offset.
 
-A segment's file is an array of 32-bit words. It begins with one word per record: 0 if the record was not
-shown, _DROPPED, or the position of its first row. A row has the record's number plus 1, the predictions, the numeric
-inputs, and the position and count of the IDs of each stateful feature. An ID takes two words. Rows are only appended.
+A *segment* covers SEGMENT_RECORDS consecutive offsets, and a record's *number* is its index within the segment. Each
+segment is one file of 32-bit words, in which a *position* counts words from the start. The file has two parts:
 
-A segment covers SEGMENT_RECORDS consecutive offsets, and a record's number is its index within the segment. A record
-with several examples has consecutive rows. Positions count words from the start of the file.
+- The index has one word per record: 0 if the record was not shown, _DROPPED, or the position of its first row.
+- Each put() appends one row per example, and then the IDs of those rows. An ID takes two words.
+
+A row has the record's number plus 1, the predictions, the numeric inputs, and the position and count of the IDs of each
+stateful feature. The 1 distinguishes a row from unwritten zeros. A record with several examples has consecutive rows.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class ServedValues:
         self._ids = [*dict.fromkeys(name for enricher in enrichers for name in enricher.id_columns)]
         self._numbers = layout.dense_width if enrichers else 0
 
-        # The positions of the fields in a row.
+        # The indices of the fields in a row. `_id_fields` has the index of each feature's pair (position, count).
         self._served = slice(1, 1 + max(len(heads), 1))
         self._dense = slice(self._served.stop, self._served.stop + self._numbers)
         self._width = self._dense.stop + 2 * len(self._ids)
@@ -66,6 +68,7 @@ class ServedValues:
 
         offsets: The ascending offsets of the examples' records.
         """
+        # `first` is the offset at which a segment begins, and [begin, end) is the part of the span within it.
         for first in range(span.begin - span.begin % SEGMENT_RECORDS, span.end, SEGMENT_RECORDS):
             begin = max(span.begin, first)
             end = min(span.end, first + SEGMENT_RECORDS)
@@ -77,14 +80,14 @@ class ServedValues:
 
             with os.fdopen(os.open(file, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as out:
                 file_words = math.ceil(out.seek(0, os.SEEK_END) / _WORD)
-                position = max(SEGMENT_RECORDS, file_words)
+                position = max(SEGMENT_RECORDS, file_words)  # after the index and all earlier rows
                 words = self._encode_batch(
                     batch.slice(examples, ()), offsets[examples] - first, position
                 )
 
                 index = np.full(end - begin, _DROPPED, np.uint32)
-                records, rows = np.unique(offsets[examples], return_index=True)
-                index[records - begin] = position + rows * self._width
+                shown_offsets, first_rows = np.unique(offsets[examples], return_index=True)
+                index[shown_offsets - begin] = position + first_rows * self._width
 
                 out.seek(position * _WORD)
                 out.write(words.tobytes())
@@ -98,14 +101,18 @@ class ServedValues:
             starts = words[records].astype(np.int64)
             # After a power failure, the index may point to a row that was never written.
             is_within = (starts > _DROPPED) & (starts + self._width <= len(words))
-            is_saved[in_segment] = is_within & (words[starts * is_within] == records + 1)
+            first_words = words[starts * is_within]  # an invalid start reads word 0 instead
+            is_saved[in_segment] = is_within & (first_words == records + 1)
             is_dropped[in_segment] = starts == _DROPPED
         return is_saved, is_dropped
 
     def restore_into(
         self, batch: Batch, rows: I64, partition: str, offsets: I64, items: I64
     ) -> Batch:
-        """Return the batch with the saved values in `rows`. `items` is each row's index in its record."""
+        """Return the batch with the saved values in `rows`. find() must have reported their records as saved.
+
+        offsets, items: For each of `rows`, the offset of its record, and its index among that record's examples.
+        """
         assert batch.served is not None  # noqa: S101  # the caller has allocated it
         served = batch.served.copy()
         dense = batch.dense.copy()
@@ -125,7 +132,8 @@ class ServedValues:
             for name, place in self._id_fields.items():
                 id_starts, id_counts = saved[:, place : place + 2].astype(np.int64).T
                 ids = _decode_ids(words, id_starts, id_counts)
-                ids = FidColumn(ids.fids) if columns[name].offsets is None else ids
+                if columns[name].offsets is None:  # the column has exactly one ID per example
+                    ids = FidColumn(ids.fids)
                 columns[name] = FidColumn.concatenate([columns[name], ids]).take(chosen)
         return replace(batch, served=served, dense=dense, columns=columns)
 
@@ -142,7 +150,8 @@ class ServedValues:
         position += rows.size
         for name, place in self._id_fields.items():
             column = batch.columns[name]
-            rows[:, place] = position + 2 * (np.cumsum(column.lengths) - column.lengths)
+            ids_before = np.cumsum(column.lengths) - column.lengths
+            rows[:, place] = position + 2 * ids_before
             rows[:, place + 1] = column.lengths
             parts.append(np.ascontiguousarray(column.fids).view(np.uint32))
             position += len(parts[-1])

@@ -161,10 +161,10 @@ class TrainingStep:
     def to_result(self, *, applied: bool) -> BatchResult:
         """Return the batch's result. If the push was a duplicate (`applied` is False), `dropped` is left unset."""
         if self.dropped is not None:
-            return BatchResult(None, self.dropped if applied else None)
+            return BatchResult(probabilities=None, dropped=self.dropped if applied else None)
         # A duplicate push reports no predictions, so that they are not scored twice. An empty batch has none anyway.
         if not applied and self.probabilities.size:
-            return BatchResult(None)
+            return BatchResult(probabilities=None)
         return BatchResult(
             self.probabilities,
             spoilers=self.spoilers,
@@ -211,11 +211,13 @@ def add_gradient_projections(gradients: RowGradients, rows: F32) -> RowGradients
 
 def empty_step(batch: Batch) -> TrainingStep:
     """Return a training step without gradients, which only advances the shards' stream offsets."""
+    # The empty predictions have one column per label, if there are several labels.
+    shape = (0,) if batch.labels is None else (0, *batch.labels.shape[1:])
     return TrainingStep(
-        require_offset_ranges(batch),
-        int(batch.event_ts_us.max(initial=0)),
-        batch.ingest_us,
-        np.empty((0,) if batch.labels is None else (0, *batch.labels.shape[1:]), np.float32),
+        spans=require_offset_ranges(batch),
+        event_ts_us=int(batch.event_ts_us.max(initial=0)),
+        ingest_us=batch.ingest_us,
+        probabilities=np.empty(shape, np.float32),
     )
 
 
@@ -223,7 +225,7 @@ def compute_step(model: Model, inputs: Inputs) -> TrainingStep:
     """Predict a non-empty batch and compute its gradients.
 
     The model runs forward and backward, and retains no part of the batch. Raises WorkerError if the batch
-    does not come from a stream.
+    does not come from a stream. If the model's output is not finite, the result is that of step_without_outliers().
     """
     step = _step_excluding_rows(Pipeline.from_model(model), inputs)
     return step or step_without_outliers(model, inputs, "the model's output is not finite")
@@ -250,6 +252,7 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
     largest = np.nan_to_num(np.abs(batch.dense), nan=np.inf).max(axis=1, initial=0.0)
     order = np.argsort(-largest, kind="stable")
 
+    # Leaving out the first `too_few` examples of `order` fails, and leaving out the first `enough` succeeds.
     too_few = 0
     enough = batch.size // 2
     if not enough or _try_step_without_rows(model, inputs, order[:enough]) is None:
@@ -268,6 +271,7 @@ def step_without_outliers(model: Model, inputs: Inputs, reason: str) -> Training
 
 def _try_step_without_rows(model: Model, inputs: Inputs, left_out: I64) -> TrainingStep | None:
     """Compute a step without some rows. Return None if its gradients are still unusable."""
+    # A weight of 0 is not enough, because 0 times an infinite value is NaN. So clear the rows' dense inputs too.
     numbers = inputs.batch.dense.copy()
     numbers[left_out] = 0.0
     inputs = replace(inputs, batch=replace(inputs.batch, dense=numbers))
@@ -286,6 +290,7 @@ def _step_excluding_rows(
     """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
     loss = model.loss
     slates = inputs.slates
+    # `extremes` and `histogram` are updates of dense variables, which track the labels and the weights.
     batch, extremes = neutralize_outliers(inputs.batch, loss, inputs.dense)
     batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
     inputs = Inputs(batch, inputs.lookups, inputs.rows, inputs.dense, items=inputs.items)
@@ -295,6 +300,7 @@ def _step_excluding_rows(
         return None
     predictions = loss.predictions(logits)
 
+    # The excluded rows get the weight 0 in `inputs`, which the stages and a model's own loss read, and no error.
     if left_out is not None:
         weights = np.ones(batch.size, np.float32) if batch.weights is None else batch.weights.copy()
         weights[left_out] = 0.0
@@ -303,8 +309,8 @@ def _step_excluding_rows(
         errors = logit_gradients(batch, loss, logits, predictions)
     else:
         labels = require_labels(batch)
-        weights = _apply_example_weights(loss.label_weights(predictions, labels), inputs.batch)
-        errors = model.own_loss.loss_gradients(logits, labels, weights, slates)
+        loss_weights = _apply_example_weights(loss.label_weights(predictions, labels), inputs.batch)
+        errors = model.own_loss.loss_gradients(logits, labels, loss_weights, slates)
     if left_out is not None:
         errors[left_out] = 0.0
     gradients = model.backward(errors)
@@ -353,13 +359,17 @@ def id_string_updates(batch: Batch) -> dict[str, StateUpdate]:
     named = np.sort(batch.names.fids)
     named_slots = {*(named >> np.uint64(IDENTITY_BITS)).tolist()}
     times_s = (np.maximum(batch.event_ts_us, 0) // 1_000_000).astype(np.uint32)
+
+    # Find the time of each named ID's latest example. It stays 0 for an ID that occurs only in lists.
     latest_s = np.zeros(len(named), np.uint32)
     for column in batch.columns.values():
         has_one_id_per_example = column.offsets is None and batch.size
-        if has_one_id_per_example and int(column.fids[0]) >> IDENTITY_BITS in named_slots:
+        # All IDs of a column have the same slot, so the first one shows whether the column has names.
+        if has_one_id_per_example and (int(column.fids[0]) >> IDENTITY_BITS) in named_slots:
             # Searching all but the last ID keeps every result a valid index.
             indexes = np.searchsorted(named[:-1], column.fids)
-            np.maximum.at(latest_s, indexes, times_s * (named[indexes] == column.fids))
+            is_named = named[indexes] == column.fids
+            np.maximum.at(latest_s, indexes, times_s * is_named)
 
     # The time is the last word of a name's row.
     words = latest_s.view(np.float32)[:, None]
@@ -395,7 +405,7 @@ def logit_gradients(batch: Batch, loss: Loss, logits: F32, predictions: F32) -> 
 def _apply_example_weights(values: F32, batch: Batch) -> F32:
     """Multiply each example's values by its weight, in place."""
     if batch.weights is not None:
-        each_label = values.T
+        each_label = values.T  # a view with the examples on the last axis, for any number of labels
         each_label *= batch.weights
     return values
 

@@ -116,6 +116,7 @@ class StepRunner:
         return self.learner.wait_closed(deadline_s)
 
     def _release_held_batch(self) -> None:
+        """Hand the held batch to the learner, if the other workers have caught up. At most one batch is held."""
         if self._is_holding and self._pacing.may_push():
             self._is_holding = False
             self.learner.enqueue(self.in_flight[-1])
