@@ -1,4 +1,8 @@
-"""Metric sums of finished time windows, stored by column so that the coordinator can merge them quickly."""
+"""Metric sums of finished time windows, stored by column so that the coordinator can merge them quickly.
+
+The columns of binary labels are the fields of SettledSums. Its weights are fixed-point integers, in which an unweighted
+example weighs WEIGHT_ONE, a power of two.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ _COUNT_OF = {"weight": "examples", "positive_weight": "positives"}
 # The other, wide format saves these columns as float64.
 _WIDE = ("losses", "predictions", *_COUNT_OF)
 _INT64_END = 1 << 63
-# Below this weight, a product of two sums of unweighted examples is exact in a float64.
+# An unweighted window below this weight has fewer than 2^26 examples. A product of two such counts is below 2^52, so it
+# is exact in a float64. The same holds for their weights, because a factor of WEIGHT_ONE changes only the exponent.
 _EXACT_WEIGHT = WEIGHT_ONE << 26
 
 
@@ -70,7 +75,7 @@ class ClosedWindows:
         return index < len(self) and self.numbers[index] == number
 
     def sums(self, first: int = 0) -> dict[int, Any]:
-        """Return the sums by window number, starting at index `first`."""
+        """Return the sums by window number, starting at index `first`. A negative index counts from the end."""
         columns = {name: values[first:].tolist() for name, values in self.columns.items()}
         if not self.of_numbers:
             for name in _MAYBE_UNKNOWN:
@@ -89,7 +94,7 @@ class ClosedWindows:
         if not len(self) or not len(other):
             return self if len(self) else other
 
-        if other.numbers[0] > self.numbers[-1]:
+        if other.numbers[0] > self.numbers[-1]:  # all of the other's windows are later
             numbers = np.concatenate([self.numbers, other.numbers])
             columns = {n: np.concatenate([v, other.columns[n]]) for n, v in self.columns.items()}
             return ClosedWindows(self.of_numbers, numbers, columns)
@@ -116,6 +121,7 @@ class ClosedWindows:
         return spread
 
     def to_dict(self) -> dict[str, bytes]:
+        """Serialize the windows. Binary labels use the narrow or the wide format (see _COUNT_OF)."""
         state = {"closed": self.numbers.astype("<i8").tobytes()}
         columns = self.columns
         if self.of_numbers:
@@ -152,7 +158,7 @@ class ClosedWindows:
 
 
 def _load_classification_columns(state: Mapping[str, Any]) -> Columns:
-    is_wide = "weight" in state
+    is_wide = "weight" in state  # the narrow format leaves the weights out
     columns: Columns = {}
     for name in SettledSums._fields:
         if name in _MAYBE_UNKNOWN:
@@ -160,6 +166,7 @@ def _load_classification_columns(state: Mapping[str, Any]) -> Columns:
         elif is_wide and name in _WIDE:
             columns[name] = _floats_to_integers(np.frombuffer(state[name], "<f8"))
         elif name in _COUNT_OF:
+            # The count is loaded already, because SettledSums lists the counts before the weights.
             columns[name] = columns[_COUNT_OF[name]] * WEIGHT_ONE
         else:
             columns[name] = np.frombuffer(state[name], "<i8")
@@ -172,6 +179,7 @@ def _exceeds_int64(columns: Columns) -> bool:
 
 
 def sorted_union(numbers: I64, others: I64) -> I64:
+    """Return the distinct values of two strictly ascending arrays, in ascending order."""
     if np.array_equal(numbers, others):
         return numbers
     both = np.sort(np.concatenate([numbers, others]), kind="stable")
@@ -186,7 +194,11 @@ def check_ascending(numbers: I64) -> None:
 
 
 def _add_columns(left: Columns, right: Columns) -> Columns:
-    """Add the sums of the same windows. A window keeps its AUC only if one side has all its examples."""
+    """Add the sums of the same windows.
+
+    If one side has all of a window's examples, the window keeps that side's AUC and its error. Otherwise it gets a
+    weighted mean of the two AUCs, whose error is unknown.
+    """
     is_only_left = right["examples"] == 0
     is_only_right = left["examples"] == 0
     estimates: dict[str, F64 | float] = {"auc": _mean_auc(left, right), "auc_error": np.nan}
@@ -230,7 +242,7 @@ def _is_weighted(columns: Columns) -> bool:
 def exact_sum(values: npt.NDArray[Any], others: npt.NDArray[Any]) -> npt.NDArray[Any]:
     """Add non-negative integers, switching to Python integers if a sum exceeds an int64."""
     total: npt.NDArray[Any] = values + others
-    has_overflowed = total.min(initial=0) < 0
+    has_overflowed = total.min(initial=0) < 0  # such a sum wraps around to a negative number
     return values.astype(object) + others if has_overflowed else total
 
 

@@ -35,7 +35,11 @@ class Underperformance(NamedTuple):
 
 
 class TrainingSetup(NamedTuple):
-    """The settings of a run that can explain a high loss."""
+    """The settings of a run that can explain a high loss.
+
+    limits_drift: Whether the job sets train.max_drift to more than 0.
+    is_pipelined: Whether the job runs in several processes with a staleness above 1.
+    """
 
     batch_size: int
     limits_drift: bool
@@ -59,6 +63,7 @@ def diagnose_underperformance(
     if recent.examples < _LEAST_EXAMPLES or relative_loss is None:
         return None
 
+    # The floor hides a bad model by shrinking its predictions toward the base rate, so the loss may look fine.
     is_floored = metrics.shrunk > total.examples / 2
     if is_floored:
         text = "The model was losing to the base-rate baseline, so train.floor shrank most of its predictions"

@@ -29,11 +29,12 @@ class DistinctCount:
 
     def add(self, fids: U64) -> None:
         mixed = fids * _ODD[0]
-        mixed = (mixed ^ mixed >> np.uint64(32)) * _ODD[1]
+        mixed = (mixed ^ (mixed >> np.uint64(32))) * _ODD[1]
         mixed ^= mixed >> np.uint64(32)
 
         # The low bits select a register, which keeps the largest position of the first 1 among the other bits.
         registers = (mixed & np.uint64(_REGISTERS - 1)).astype(np.int64)
+        # The other _REST bits are exact as a float64, whose exponent is then their bit length.
         _, bit_lengths = np.frexp((mixed >> np.uint64(_BITS)).astype(np.float64))
         np.maximum.at(self._registers, registers, (_REST + 1 - bit_lengths).astype(np.uint8))
 

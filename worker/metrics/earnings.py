@@ -2,7 +2,7 @@
 
 An *arm* says whether the model's policy or a random choice served a request. Requests are also hashed into GROUPS
 groups, from which margins of error are estimated. A *correction* is a record that reports a late action on an
-impression that was already written.
+impression that was already written. A *key* is the hash of a request's ID. worker.metrics.traffic describes the counts.
 """
 
 from __future__ import annotations
@@ -79,6 +79,7 @@ class Earnings:
         self.reach = Reach()
         self.arms = ArmOutcomes()
         self._periods: dict[int, Traffic] = {}  # keyed by start time in Unix seconds, oldest first
+        # The keys of the latest counted requests, oldest first: those to check against, and those that to_dict() saves.
         self._seen_keys = self._saved_keys = np.zeros(0, np.uint64)
 
     def update(self, batches: Sequence[pa.RecordBatch]) -> None:
@@ -102,16 +103,21 @@ class Earnings:
         keys = (hashes[:, 0] ^ hashes[:, 1])[is_usable]
         shown_s = shown_us[is_usable] // 1_000_000
 
+        # Find the period of each distinct second, and from that the index in `starts` of each record's period.
         seconds, second_of_record = dictionary_encode(arrow_array(shown_s))
         start_of_second = self._period_starts(seconds.to_numpy().tolist())
         starts, period_of_second = np.unique(start_of_second, return_inverse=True)
-        counted = self._count_traffic(records, keys, period_of_second[second_of_record], shown_s)
+        period_of_record = period_of_second[second_of_record]
+        counted = self._count_traffic(records, keys, period_of_record, shown_s)
         self._add_periods(zip(starts.tolist(), counted, strict=True))
 
     def _count_traffic(
         self, records: pa.RecordBatch, keys: U64, period: I64, shown_s: I64
     ) -> list[Traffic]:
-        """Return the traffic of each period. `keys` and `period` give each record's request and period."""
+        """Return the traffic of each period. Also add the records to `reach`, `arms` and `catalog`.
+
+        keys, period, shown_s: Each record's request, the index of its period, and the second of its impression.
+        """
         position, propensity, greedy, randomly = (numeric_column(records, name) for name in _LOGGED)
         is_correction = numeric_column(records, CORRECTS) == 1
         is_impression = ~(is_correction | is_kind(tally_kinds(records), Kind.FINAL_LABEL))
@@ -122,8 +128,9 @@ class Earnings:
 
         # A request is counted at its first impression. `randomly` is 0 (POLICY), 1 (RANDOM) or missing.
         is_first = self._first_impression_mask(keys, position, is_impression)
-        is_ranked = is_first & (randomly != 1)
-        arm = np.where((randomly == 0) | (randomly == 1), randomly, traffic.UNASSIGNED).astype(int)
+        is_ranked = is_first & (randomly != traffic.RANDOM)
+        was_drawn = (randomly == traffic.POLICY) | (randomly == traffic.RANDOM)
+        arm = np.where(was_drawn, randomly, traffic.UNASSIGNED).astype(int)
         group = (keys % np.uint64(GROUPS)).astype(int)
         depth = np.searchsorted(traffic.DEPTHS, position, side="right")
         is_without_slate = np.isnan(greedy) & (position >= 0)
@@ -134,6 +141,7 @@ class Earnings:
 
         def add(part: int, row: int | I64, column: I64, amounts: F64 | Bool) -> None:
             """Add each record's amount to sums[period, part, row, column]."""
+            # These are flat indices into `sums`.
             cells = period * sums[0].size + (part * SHAPE[1] + row) * GROUPS + column
             counted = np.flatnonzero(amounts)
             sums[:] += np.bincount(cells[counted], amounts[counted], sums.size).reshape(sums.shape)
@@ -144,6 +152,7 @@ class Earnings:
         add(traffic.COUNTS, traffic.POSITIONS, depth, is_without_slate & is_impression)
         add(traffic.CLICKS, traffic.POSITIONS, depth, is_without_slate & (clicks != 0))
 
+        # For a job with several labels or an A/B test, also sum each label. `labels` has Traffic.labels for each period.
         labels: list[dict[str, F64]] = [{} for _ in sums]
         if self.spec.labels or AB_ARM in records.schema.names:
             realized = realized_labels(
@@ -152,15 +161,17 @@ class Earnings:
             self.arms.update(records, is_first, realized, label_due_times(self.spec, shown_s))
             for label in self.spec.labels:
                 counts = np.zeros((len(sums), *_LABEL_SHAPE))
-                for part, numbers in enumerate((is_first, realized[label.name])):
-                    np.add.at(counts[:, part], (period, arm, group), numbers)
-                for by_name, pair in zip(labels, counts, strict=True):
-                    by_name[label.name] = pair
+                # `counts` is [period, (requests, the label's sum), arm, group].
+                np.add.at(counts[:, 0], (period, arm, group), is_first)
+                np.add.at(counts[:, 1], (period, arm, group), realized[label.name])
+                for period_labels, period_counts in zip(labels, counts, strict=True):
+                    period_labels[label.name] = period_counts
 
         periods = [Traffic(totals, labels=labels[index]) for index, totals in enumerate(sums)]
         if not self.spec.names_items or ITEM not in records.schema.names:
             return periods
 
+        # Count the item that came first in each request that did not get a random slate.
         items = column_fids(np.uint64(0), to_identifiers(records[ITEM])[0])
         self.catalog.add(items)
         is_ranked &= records[ITEM].is_valid().to_numpy(zero_copy_only=False)
@@ -175,12 +186,14 @@ class Earnings:
         """Mark the top impression of each request that is not yet counted. Positions may start anywhere, or be NaN."""
         rows = np.flatnonzero(is_impression)
         # To make the sort cheaper, drop each row whose previous row has the same request and a lower position.
-        is_lower = (np.diff(keys[rows]) == 0) & (position[rows[1:]] > position[rows[:-1]])
-        rows = np.append(rows[:1], rows[1:][~is_lower])
+        has_same_request = np.diff(keys[rows]) == 0
+        is_below_previous = has_same_request & (position[rows[1:]] > position[rows[:-1]])
+        rows = np.append(rows[:1], rows[1:][~is_below_previous])
 
         # After the sort, a request's first occurrence, which np.unique finds, is its top impression.
         rows = rows[np.argsort(position[rows], kind="stable")]
-        rows = np.sort(rows[np.unique(keys[rows], return_index=True)[1]])
+        _, first_of_request = np.unique(keys[rows], return_index=True)
+        rows = np.sort(rows[first_of_request])
         rows = rows[~np.isin(keys[rows], self._seen_keys, assume_unique=True)]
 
         self._seen_keys = np.append(self._seen_keys, keys[rows])[-_REMEMBERED:]
@@ -191,6 +204,7 @@ class Earnings:
         """Return the start of the period that contains each of these seconds.
 
         A period lasts 2**k seconds, at most half the time since it ended. It starts at a multiple of its length.
+        Each second gets the longest such period that is at most 1 / _LEAST_PERIODS of the whole time range.
         """
         known = [*seconds, *self._periods]
         latest = max(known, default=0)
@@ -198,8 +212,8 @@ class Earnings:
 
         starts = times = np.array(seconds, np.int64)
         for bits in range(1, longest.bit_length()):
-            aligned = times >> bits << bits
             length_s = 1 << bits
+            aligned = (times >> bits) << bits  # rounded down to a multiple of length_s
             is_old_enough = aligned + 3 * length_s <= latest  # it ended two lengths ago
             starts = np.where(is_old_enough, aligned, starts)
         return list(starts.tolist())
@@ -219,6 +233,7 @@ class Earnings:
         self.arms.settle(max(self._periods, default=0))
 
     def total(self, pending_s: float = 0.0) -> Traffic:
+        """Return the traffic of all periods. See periods() for `pending_s`."""
         return combine_traffic(period for _, period in self.periods(pending_s))
 
     def periods(self, pending_s: float = 0.0) -> list[tuple[int, Traffic]]:
@@ -229,7 +244,8 @@ class Earnings:
         periods = list(self._periods.items())
         if not pending_s or not periods:
             return periods
-        [open_from_s] = self._period_starts([int(periods[-1][0] - pending_s)])
+        newest_start_s, _ = periods[-1]
+        [open_from_s] = self._period_starts([int(newest_start_s - pending_s)])
         return [(start, period) for start, period in periods if start < open_from_s]
 
     def recent(self, pending_s: float = 0.0, *, clicks: float = -np.inf) -> Traffic:
@@ -239,13 +255,16 @@ class Earnings:
         """
         periods = self.periods(pending_s)
         requests = 0
+        missing_clicks = clicks
         latest = []
         for start, period in reversed(periods):
-            if requests >= _RECENT_REQUESTS and clicks <= 0 and start < periods[-1][0] - _RECENT_S:
+            newest_start_s, _ = periods[-1]
+            has_enough_traffic = requests >= _RECENT_REQUESTS and missing_clicks <= 0
+            if has_enough_traffic and start < newest_start_s - _RECENT_S:
                 break
             latest.append(period)
             requests += period.requests
-            clicks -= period.clicks
+            missing_clicks -= period.clicks
         return combine_traffic(latest)
 
     def lift(self, *, is_recent: bool) -> Lift | None:
@@ -253,14 +272,15 @@ class Earnings:
 
         A job that ranks by value may give up clicks on purpose, so its gain is in value. Other jobs compare clicks.
         """
-        counted = self.recent if is_recent else self.total
+        traffic_without_pending = self.recent if is_recent else self.total
         pending_s = self.spec.value_pending_s
         if any(label.weight for label in self.spec.labels):
-            return counted(pending_s).value_lift(self.spec.value_weights)
+            return traffic_without_pending(pending_s).value_lift(self.spec.value_weights)
+
         # Include requests whose clicks may still arrive only if they are the majority. The job is then so new that an
         # untrained model served the older requests. Missing clicks lower the model's rate and the random rate alike.
         is_young = 2 * self.total(self.spec.pending_s).requests <= self.total().requests
-        return counted(0.0 if is_young else self.spec.pending_s).lift
+        return traffic_without_pending(0.0 if is_young else self.spec.pending_s).lift
 
     def metrics(self) -> dict[str, float | None]:
         """Return the metrics of all traffic as loop_NAME, and those of recent traffic as loop_recent_NAME."""
@@ -269,11 +289,12 @@ class Earnings:
         has_random_traffic = total.ranked_requests < total.requests
 
         metrics: dict[str, float | None] = {}
-        for prefix, clicked, shown in (
+        # `settled` leaves out the requests whose clicks may still arrive, and `shown` includes them.
+        for prefix, settled, shown in (
             ("loop", self.total(self.spec.pending_s), total),
             ("loop_recent", self.recent(self.spec.pending_s), self.recent()),
         ):
-            metrics[f"{prefix}_clicks_per_request"] = clicked.clicks_per_request
+            metrics[f"{prefix}_clicks_per_request"] = settled.clicks_per_request
             metrics[f"{prefix}_top_item_share"] = shown.top_item_share
             effective = shown.effective_items
             metrics[f"{prefix}_effective_items"] = min(effective, items) if effective else effective
@@ -306,6 +327,7 @@ class Earnings:
         self._add_periods(other._periods.items())
         self.catalog = self.catalog.union(other.catalog)
         self.reach.merge(other.reach)
+        # Keep the saved keys of every worker, so the limit is _REMEMBERED and not _SAVED.
         self._saved_keys = np.append(self._saved_keys, other._saved_keys)[-_REMEMBERED:]
         self._seen_keys = self._saved_keys
 

@@ -68,6 +68,7 @@ class FrozenSums:
         if saved is None:
             return
 
+        # The bytes hold the sums, the constant, all pending keys (as the bits of floats), and then their predictions.
         n_sums = len(_LossSums._fields)
         sums, constant, pending = np.split(np.frombuffer(saved), [n_sums, n_sums + 1])
         keys, predictions = pending.reshape(2, -1)
@@ -98,6 +99,7 @@ class FrozenSums:
         if slates is None:
             errors = np.abs(predictions - labels)
         else:
+            # Rank all three on the same examples, which are those with a frozen prediction.
             labels = np.where(np.isnan(frozen), np.nan, labels)
             errors = np.array([ranking_errors(row, labels, slates) for row in predictions])
 
@@ -113,6 +115,7 @@ class FrozenSums:
         elif of_numbers:
             losses = weights * errors**2
         else:
+            # For a binary label, 1 - error is the probability that the prediction gave to that label.
             losses = weights * -np.log((1 - errors).clip(_LEAST_PROBABILITY))
 
         # The examples of a slate share one error, which widens the margins.
@@ -145,6 +148,7 @@ class FrozenSums:
         )
 
     def merge(self, other: FrozenSums) -> None:
+        """Add the sums of `other`. Its pending predictions and their constant are taken only if this object has none."""
         self._sums = self._sums.plus(other._sums)
         if not self.pending:
             self.constant = other.constant

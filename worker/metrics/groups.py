@@ -41,7 +41,8 @@ class GroupedSums:
     def __init__(self, capacity: int, n_bins: int | None) -> None:
         """Create empty groups. `n_bins` is the size of the score histograms, or None for numeric labels."""
         self.capacity = capacity
-        self._rows: dict[str, int] = {}  # row 0 is OTHER
+        # Each tracked value's row in `_sums`. The rows are 1, 2, 3, ... in the order of the keys, and row 0 is OTHER.
+        self._rows: dict[str, int] = {}
         self._n_bins = n_bins
         self._sums = self._new_sums(2 * capacity + 1)
 
@@ -68,6 +69,7 @@ class GroupedSums:
         names = self._groups_by_count()
         summaries = {name: self._sums.summary(self._rows[name]) for name in names[: self.capacity]}
 
+        # Report the tracked values beyond `capacity` as part of OTHER.
         rare_rows = [self._rows[name] for name in names[self.capacity :]]
         other_rows = np.array([*rare_rows, 0], np.int64)
         other = self._new_sums(1)
@@ -81,6 +83,7 @@ class GroupedSums:
         counts = np.array([other._sums.examples[other._rows[name]] for name in names], np.int64)
         into = self._assign_group_rows(names, counts)
         rows = np.array([other._rows[name] for name in names], np.int64)
+        # The appended zeros add OTHER to OTHER.
         self._sums.add_rows(other._sums, np.append(rows, 0), np.append(into, 0))
 
     def to_dict(self) -> dict[str, Any]:
@@ -102,10 +105,13 @@ class GroupedSums:
         new = [i for i, name in enumerate(names) if name not in self._rows]
         if len(self._rows) + len(new) > 2 * self.capacity:
             self._keep_groups(self._groups_by_count()[: self.capacity])
+            # Some of `names` may just have lost their rows.
             new = [i for i, name in enumerate(names) if name not in self._rows]
 
+        # The most frequent new values get the free rows.
         new.sort(key=lambda i: (-int(counts[i]), names[i]))
-        for i in new[: 2 * self.capacity - len(self._rows)]:
+        free_rows = 2 * self.capacity - len(self._rows)
+        for i in new[:free_rows]:
             self._rows[names[i]] = len(self._rows) + 1
         return np.array([self._rows.get(name, 0) for name in names], np.int64)
 
@@ -148,6 +154,7 @@ def encode_group_keys(keys: GroupKeys) -> tuple[list[str], I64]:
         names = [
             NONE if name is None else name for name in as_strings(encoded.dictionary)[0].to_pylist()
         ]
+        # A null gets the index of the NONE that is appended to the names.
         codes = encoded.indices.fill_null(len(names)).to_numpy(zero_copy_only=False)
         return [*names, NONE], codes.astype(np.int64)
 

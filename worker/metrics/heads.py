@@ -26,6 +26,8 @@ class HeadMetrics(ProgressiveMetrics):
     """
 
     def __init__(self, spec: MetricsSpec) -> None:
+        # The other labels get single-label specs, in which their own index is 0. The top-k and loop metrics belong to
+        # the whole job, so only this object has them.
         single = replace(spec, heads=(), top_k=None, loop=None)
         self.others = {
             name: ProgressiveMetrics(
@@ -33,7 +35,7 @@ class HeadMetrics(ProgressiveMetrics):
             )
             for head, (name, of_numbers) in enumerate(spec.heads[1:], start=1)
         }
-        super().__init__(spec)
+        super().__init__(spec)  # this calls clear(), which needs `others`
 
     def clear(self) -> None:
         for other in self.others.values():
@@ -128,7 +130,8 @@ def metrics_by_label(metrics: ProgressiveMetrics) -> dict[str, ProgressiveMetric
     """Return each label's metrics by name and in order, or nothing for a single-label model."""
     if not isinstance(metrics, HeadMetrics):
         return {}
-    return {metrics.spec.heads[0][0]: metrics, **metrics.others}
+    first_name, _ = metrics.spec.heads[0]
+    return {first_name: metrics, **metrics.others}
 
 
 def metrics_of_each_label(metrics: ProgressiveMetrics) -> list[ProgressiveMetrics]:

@@ -1,4 +1,8 @@
-"""Rate a closed loop, and detect one that has collapsed or is no better than random."""
+"""Rate a closed loop, and detect one that has collapsed or is no better than random.
+
+A loop has *collapsed* if nearly all requests get the same few items first. Its *lift* is its relative gain over random
+slates. Items are *unshown* if they are logged as impressions although users never see them.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +14,9 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.earnings import Earnings
     from trilith.worker.metrics.traffic import Lift, Traffic
 
-# The least traffic that can show a collapse, and unshown items.
+# It takes this many requests to show a collapse.
 _LEAST_REQUESTS = 500
+# It takes this many clicks to show that items are unshown.
 _LEAST_CLICKS = 50
 # It takes less evidence to explain a symptom than to raise a warning.
 _LEAST_CLICKS_TO_EXPLAIN = 10
@@ -91,7 +96,8 @@ def diagnose_closed_loop(earnings: Earnings | None) -> LoopProblem | None:
         cause = _BLIND
     else:
         cause = _GREEDY
-    if recent.clicks and recent.ranked_requests == recent.requests:
+    has_random_traffic = recent.ranked_requests != recent.requests
+    if recent.clicks and not has_random_traffic:
         cause += ". If one item really is the best, serve.random_share will show a lift"
     return LoopProblem(". ".join(symptoms), cause)
 
@@ -120,7 +126,8 @@ def _diagnose_unshown_items(recent: Traffic, least_clicks: int) -> str | None:
     """Return a description if most impressions are at positions that get almost no clicks, or else None."""
     # Both counts are cumulative over the position bins. The bins up to `last` have nearly all clicks.
     logged, clicks = recent.sums[:, POSITIONS].cumsum(axis=1)
-    last = int((clicks >= (1 - _UNSHOWN_CLICK_SHARE) * clicks[-1]).argmax())
+    has_nearly_all_clicks = clicks >= (1 - _UNSHOWN_CLICK_SHARE) * clicks[-1]
+    last = int(has_nearly_all_clicks.argmax())
     are_enough_shown = logged[last] >= (1 - _UNSHOWN_IMPRESSION_SHARE) * logged[-1]
     if clicks[-1] < least_clicks or are_enough_shown:
         return None
@@ -133,7 +140,10 @@ def _diagnose_unshown_items(recent: Traffic, least_clicks: int) -> str | None:
 
 
 def assess_closed_loop(earnings: Earnings) -> tuple[bool | None, str]:
-    """Return whether a loop is good, and why. Only a measured lift makes it good."""
+    """Return whether a loop is good, and why. Only a measured lift makes it good.
+
+    The first value is False if the loop has a problem, and None if it has neither a problem nor a proven gain.
+    """
     recent = earnings.recent()
     lift = current_lift(earnings)
     metrics = earnings.metrics()

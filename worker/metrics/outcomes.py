@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 # Every change of the served models or their shares starts new arms. The oldest are dropped.
 _MOST_ARMS = 128
-# An interval needs requests in most groups of both models, and some value in this many.
+# An interval needs, for both models, this many groups with requests, and this many groups that earned some value.
 _LEAST_GROUPS = 15
 _LEAST_EARNING_GROUPS = 5
 # Pending requests are summed in this many steps per label window, which bounds their memory.
@@ -51,6 +51,7 @@ def realized_labels(
     records: pa.RecordBatch, labels: Sequence[LoopLabel], is_example: Bool, is_correction: Bool
 ) -> dict[str, F64]:
     """Return what each record adds to each label: 0 if it is missing or invalid, or if its condition is not met."""
+    # Each label's valid values, with 0 for the others.
     columns = []
     for label in labels:
         if label.positive_if is not None and label.column in records.schema.names:
@@ -97,7 +98,8 @@ class ArmOutcomes:
     """
 
     def __init__(self) -> None:
-        # float64[2, GROUPS] by arm and label: the requests, and the label's sum.
+        # float64[2, GROUPS] by arm and label: the requests, and the label's sum. Every arm that is kept has an entry
+        # here, even if all its sums are pending.
         self._sums: dict[str, dict[str, F64]] = {}
         # The same sums for requests whose label window is still open, by arm, label and due second.
         self._pending: dict[tuple[str, str, int], F64] = {}
@@ -126,14 +128,16 @@ class ArmOutcomes:
             for label, numbers in realized.items():
                 times_s = due_s[label][rows] if label in due_s else np.zeros_like(rows)
                 for time_s in np.unique(times_s).tolist():
-                    columns = np.stack([is_first[rows], numbers[rows]]) * (times_s == time_s)
+                    # Sum the requests and the label by group, over the records that are due at this time.
+                    is_due_then = times_s == time_s
+                    columns = np.stack([is_first[rows], numbers[rows]]) * is_due_then
                     sums = [np.bincount(group, column, GROUPS) for column in columns]
                     self._add(arm, label, np.stack(sums), time_s)
 
     def settle(self, latest_s: int) -> None:
         """Move the sums that are due by the time of the latest request into the comparison."""
         for arm, label, due_s in list(self._pending):
-            if arm not in self._sums:
+            if arm not in self._sums:  # the arm was dropped (_MOST_ARMS)
                 del self._pending[arm, label, due_s]
             elif due_s <= latest_s:
                 self._add(arm, label, self._pending.pop((arm, label, due_s)))
@@ -154,6 +158,7 @@ class ArmOutcomes:
         The versions get Mantel-Haenszel weights, and the margin is a jackknife over the groups. Returns None
         until label windows have ended for traffic that the two models shared.
         """
+        # Pair each of the model's arms with the live model's arm of the same version and method.
         pairs = []
         for arm in self._sums:
             if _is_arm_of(arm, model, versions):
@@ -180,6 +185,7 @@ class ArmOutcomes:
 
         margin = None
         if served_groups.min() >= _LEAST_GROUPS and earning_groups.min() >= _LEAST_EARNING_GROUPS:
+            # The jackknife's variance is n - 1 times the variance of its n estimates.
             error = float(np.sqrt((GROUPS - 1) * differences[1:].var()))
             margin = student_t_quantile(0.95, GROUPS - 1) * error
         return ArmComparison(
@@ -206,6 +212,7 @@ class ArmOutcomes:
             self._add(arm, label, np.frombuffer(sums).reshape(2, GROUPS), int(due_s))
 
     def _add(self, arm: str, label: str, sums: F64, due_s: int = 0) -> None:
+        """Add sums as pending until `due_s`, or to the comparison if that is 0. Keep at most _MOST_ARMS arms."""
         labels = self._sums.setdefault(arm, {})
         if due_s:
             self._pending[arm, label, due_s] = self._pending.get((arm, label, due_s), 0.0) + sums

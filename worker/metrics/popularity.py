@@ -30,14 +30,16 @@ RULES = ("clicks of the last hour", "click rate of the last hour")
 # The maximum number of tracked items, which take 0.5 MB. Beyond it, the least clicked are dropped.
 _CAPACITY = 1 << 14
 # An item's row counts views and clicks (ps.kernels.counters), in the current and the previous pane of one hour.
-_LAYOUT = counter_layout(2, 1)
+_LAYOUT = counter_layout(outcomes=2, windows=1)
 _PANES: I64 = np.array([3_600 // TICK_S], np.int64)
 _VIEWS = slice(_LAYOUT.counts_at, _LAYOUT.counts_at + 2)
 _CLICKS = slice(_LAYOUT.counts_at + 2, _LAYOUT.counts_at + 4)
+# Later times are clamped to this tick.
 _LAST_TICK = np.int64((1 << 30) - 1)
 _SCORES = len(RULES)
 # The key of the first row, which counts all items.
 _ALL = np.uint64(np.iinfo(np.uint64).max)
+# This type views a whole row of 4-byte words as one array element.
 _ROW = np.dtype((np.void, 4 * _LAYOUT.width))
 _NO_ROWS: U32 = np.empty((0, _LAYOUT.width), np.uint32)
 
@@ -51,7 +53,7 @@ class Popularity:
     def __init__(self) -> None:
         # The weight of the examples by [score, label, bin], from which the AUCs are computed.
         self._histogram: I64 = np.zeros((_SCORES, 2, BINS), np.int64)
-        self._rebuild_table(np.array([_ALL]), np.zeros((1, _LAYOUT.width), np.uint32), None)
+        self._rebuild_table(np.array([_ALL]), np.zeros((1, _LAYOUT.width), np.uint32), before=None)
 
     def update(
         self,
@@ -66,6 +68,7 @@ class Popularity:
         if are_slates_contiguous(starts):
             return self._score_then_count_clicks(shown, starts, clicked, event_ts_us, weights)
 
+        # The kernel needs each slate's examples together. Sort them, and put the scores back into the original order.
         order = np.argsort(starts, kind="stable")
         sorted_weights = None if weights is None else weights[order]
         scores = self._score_then_count_clicks(
@@ -81,6 +84,7 @@ class Popularity:
         if not n:
             return scores
 
+        # Reserve at most a quarter of the table. An item that finds no row is scored as if it had no counts.
         self._ensure_capacity(min(n, _CAPACITY // 4))
         places = self._find_or_add_rows(shown)
         ticks = event_ts_us // (1_000_000 * TICK_S) + 1
@@ -113,7 +117,7 @@ class Popularity:
         known = Popularity()
         known.load(state)
         keys, rows = known._recent_counts()
-        self._rebuild_table(keys, np.zeros_like(rows), rows)
+        self._rebuild_table(keys, np.zeros_like(rows), before=rows)
 
     def to_dict(self) -> dict[str, Any]:
         keys, rows = self._recent_counts()
@@ -137,7 +141,7 @@ class Popularity:
             raise MetricsError("invalid metrics state: the recent click counts are incomplete")
 
         self._histogram = histogram.reshape(self._histogram.shape)
-        self._rebuild_table(keys, rows, None)
+        self._rebuild_table(keys, rows, before=None)
 
     def _rebuild_table(self, keys: U64, rows: U32, before: U32 | None, more: int = 0) -> None:
         """Replace the table by one with these items, and with capacity for `more` others.
@@ -145,11 +149,12 @@ class Popularity:
         before: The items' restored counts, which are used for scoring but not saved again, or None.
         """
         # Allocate little, because merging the workers' reports creates many of these objects.
+        # The capacity is a power of two, as the hash table requires.
         capacity = min(1 << max(len(keys) + more, 2).bit_length(), _CAPACITY)
         self._keys: U64 = np.zeros(capacity, np.uint64)
         self._index: I32 = np.full(2 * capacity, -1, np.int32)
         self._item_count: Int = 0
-        self._find_or_add_rows(keys)
+        self._find_or_add_rows(keys)  # the keys are distinct, so key i gets row i
         self._rows: U32 = _pad_to_capacity(rows, capacity)
         self._previous_rows: U32 = (
             _NO_ROWS if before is None else _pad_to_capacity(before, capacity)
@@ -191,7 +196,7 @@ class Popularity:
         self._rows.view(_ROW)[:, 0][places] = sums.view(_ROW)[:, 0]
 
     def _evict_least_clicked(self) -> None:
-        """Drop the least clicked items from the click count table, until it is at most half full."""
+        """Keep only the most clicked items with recent views, which fill at most half of _CAPACITY."""
         rows = self._rows[: self._item_count]
         tables = [rows]
         if len(self._previous_rows):
@@ -203,18 +208,20 @@ class Popularity:
         # Row 0 has the total, and always stays. The items are ranked by clicks, then by views, and then by ID.
         keys = self._keys[: self._item_count]
         order = np.lexsort((keys[1:], -views[1:].astype(np.int64), -clicks[1:].astype(np.int64)))
-        kept = np.append(0, order[: _CAPACITY // 2] + 1)
+        best_rows = order[: _CAPACITY // 2] + 1  # `order` counts from row 1
+        kept = np.append(0, best_rows)
         kept = kept[(views[kept] > 0) | (kept == 0)]
 
         before = self._previous_rows[kept] if len(self._previous_rows) else None
-        self._rebuild_table(keys[kept], rows[kept], before, _CAPACITY)
+        self._rebuild_table(keys[kept], rows[kept], before, more=_CAPACITY)
 
 
 def _is_recent(rows: U32, now: int) -> Bool:
     """Return a mask of the rows with counts in the current or the previous hour."""
     pane = int(_PANES[0])
     last = rows[:, LAST].astype(np.int64)
-    recent: Bool = (last > 0) & ((now - 1) // pane - (last - 1) // pane <= 1)
+    panes_since_last = (now - 1) // pane - (last - 1) // pane  # ticks count from 1
+    recent: Bool = (last > 0) & (panes_since_last <= 1)
     return recent
 
 

@@ -1,4 +1,8 @@
-"""Progressive validation metrics: in total, per event-time window and per column value."""
+"""Progressive validation metrics: in total, per event-time window and per column value.
+
+Most parts of the metrics are optional, and are None unless the MetricsSpec enables them. A slate is also called an
+*impression* here, as in the job file.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ if TYPE_CHECKING:
 
 # The index of the only row in the sums of all examples.
 _FIRST = np.zeros(1, np.int64)
+# The format of to_dict(). A state of any other version is rejected.
 _VERSION = 2
 # New examples measure the model after its extra passes. Each one makes up for this many unchecked examples.
 _CHECKED_PER_EXAMPLE = 10
@@ -77,7 +82,7 @@ class ProgressiveMetrics:
         self._groups = {name: self._new_group() for name in self.spec.group_by}
 
         self._ranking = self._new_ranking()
-        self._training_ranking = RankingMetrics(1, 0, self.spec.keep_windows)
+        self._training_ranking = RankingMetrics(k=1, reach=0, windows=self.spec.keep_windows)
         is_compared = self._ranking is not None and self.spec.shown is not None
         self._popularity = Popularity() if is_compared else None
 
@@ -112,6 +117,7 @@ class ProgressiveMetrics:
         if not self.spec.impressions or is_regression or not self.spec.has_labels:
             return None
 
+        # Without a slate column, each slate arrives within one update(), which the reach 0 expresses.
         reach = 0 if self.spec.impression_column is None else SLATE_REACH
         baselines = 0 if self.spec.shown is None else len(RULES)
         return RankingMetrics(self.spec.ndcg_at, reach, self.spec.keep_windows, baselines)
@@ -150,7 +156,9 @@ class ProgressiveMetrics:
         weights: Example weights, which ranking metrics ignore. An example of weight 0 is skipped everywhere.
         shown: The IDs of the feature spec.shown, if known.
         """
-        logits: F64
+        # Drop the invalid examples, and those of weight 0. `logits`, `targets`, `units` and `event_ts_us` then have
+        # only the valid ones. The other arguments keep all examples, and are indexed with `is_valid`.
+        logits: F64  # for numeric labels, these are the predictions themselves
         targets: Any  # Bool for binary labels, and F64 for numeric ones
         if self.spec.of_numbers:
             logits = probabilities.astype(np.float64)
@@ -164,7 +172,7 @@ class ProgressiveMetrics:
         if not are_all_valid:
             self.invalid += int((~is_valid).sum())
 
-        units = None
+        units = None  # the weights in fixed point
         if weights is not None:
             units = to_fixed_point_weights(weights)
             is_valid &= units > 0
@@ -175,6 +183,7 @@ class ProgressiveMetrics:
             targets = targets[is_valid]
             event_ts_us = event_ts_us[is_valid]
 
+        # For each column, its distinct values and the index of each valid example's value among them.
         encoded = {}
         for name in self.spec.columns:
             if groups is None or name not in groups:
@@ -184,14 +193,18 @@ class ProgressiveMetrics:
             names, codes = encode_group_keys(groups[name])
             encoded[name] = names, codes if are_all_valid else codes[is_valid]
 
+        # Update the totals and the groups.
         self._total.add(logits, targets, weights=units)
         self.unchecked = max(0, self.unchecked - _CHECKED_PER_EXAMPLE * len(logits))
         slates = (np.arange(len(is_valid)) if records is None else records)[is_valid]
         counts = np.ones(len(slates), np.float32) if weights is None else weights[is_valid]
-        self.running.add(probabilities[is_valid], targets, counts, slates, not self.spec.of_numbers)
+        self.running.add(
+            probabilities[is_valid], targets, counts, slates, binary=not self.spec.of_numbers
+        )
         for name, group in self._groups.items():
             group.update(*encoded[name], logits, targets, units)
 
+        # Update the ranking metrics and their popularity baseline. `keys` identifies each example's slate.
         if self._ranking is not None:
             column = self.spec.impression_column
             keys = slates.astype(np.uint64) if column is None else impression_keys(*encoded[column])
@@ -211,10 +224,11 @@ class ProgressiveMetrics:
             if column is None and self.spec.loop is not None:
                 # A history without request IDs would count as perfectly ranked slates of one.
                 _, slate, sizes = np.unique(keys, return_inverse=True, return_counts=True)
-                keys[sizes[slate] == 1] = NO_IMPRESSION
-            self._ranking.update(
-                keys, scores, clicked, self._open_windows(event_ts_us), baseline_scores
-            )
+                is_alone = sizes[slate] == 1
+                keys[is_alone] = NO_IMPRESSION
+            # This must precede the update of the windows below, which advances the clock that decides what is late.
+            window_numbers = self._window_numbers(event_ts_us)
+            self._ranking.update(keys, scores, clicked, window_numbers, baseline_scores)
 
         if self._windows is None:
             return []
@@ -259,7 +273,10 @@ class ProgressiveMetrics:
         return self._at_training
 
     def windows_at_training(self) -> list[WindowSummary]:
-        """Return the windows as scored just before training, which is comparable between served and other models."""
+        """Return the windows as scored just before training, which is comparable between served and other models.
+
+        A window without served predictions is the same as in windows().
+        """
         by_start = {window.begin_us: window for window in self.windows()}
         if self._at_training is not None:
             for window in self._at_training.summaries():
@@ -284,7 +301,7 @@ class ProgressiveMetrics:
         """Return the comparison of the live and the frozen model, or None if it is disabled."""
         return None if self._freshness is None else self._freshness.summary()
 
-    def _open_windows(self, event_ts_us: I64) -> I64:
+    def _window_numbers(self, event_ts_us: I64) -> I64:
         """Return each example's time window number, or NO_WINDOW if it is late or windows are disabled."""
         if self._windows is None:
             return np.full(len(event_ts_us), NO_WINDOW)
@@ -308,6 +325,7 @@ class ProgressiveMetrics:
         if self._popularity is None or self._ranking is None:
             return None
 
+        # Both tuples have one entry for each of RULES. The best rule has the highest GAUC, and then the highest AUC.
         aucs = self._popularity.aucs()
         if aucs[0] is None:
             return None
@@ -503,7 +521,7 @@ class ProgressiveMetrics:
         self.repeats = DuplicateRowSketch(state.get("repeats"))
 
         # The frozen check of a ranked label sums a different loss.
-        was_ranked = 0 in state["spec"].get("ranked", ())
+        was_ranked = 0 in state["spec"].get("ranked", ())  # as in MetricsSpec.is_ranked
         if was_ranked == self.spec.is_ranked:
             self.frozen_sums = FrozenSums(state.get("frozen_sums"))
         return []

@@ -33,13 +33,19 @@ if TYPE_CHECKING:
 
 # The window number of a late example, and of all examples if there are no windows.
 NO_WINDOW = int(np.iinfo(np.int64).min)
+# The key of an example that belongs to no impression, and is ignored.
 NO_IMPRESSION = np.uint64(np.iinfo(np.uint64).max)
-# Four counts: impressions, those with a click, those with both classes, and the examples of the latter. Then
-# three sums in units of 1 / SUM_UNIT, which are order-independent: AUC × examples, NDCG and reciprocal rank.
+# Each impression adds a row of *terms* to the sums. The first _SUMS terms are:
+#
+# - Four counts: impressions, those with a click, those with both a click and a non-click (*mixed*), and the examples of
+#   the mixed ones.
+# - Three metrics in units of 1 / SUM_UNIT, whose sums do not depend on the order: AUC × examples, NDCG and
+#   reciprocal rank.
+#
+# If there are baselines, their terms follow: the number of compared examples, and AUC × examples for each baseline.
 _SUMS = 7
-# The index of the example count behind GAUC. Sums for baseline scores follow the seven
-# (worker.kernels.ranking.compare_impressions).
-_MIXED = 3
+# The index of the examples of mixed impressions.
+_MIXED_EXAMPLES = 3
 # A saved state keeps this many low bits of each sum in one field, and any higher bits in another.
 _LOW_BITS = 63
 
@@ -125,7 +131,7 @@ def impression_keys(names: Sequence[str], codes: I64) -> U64:
     """Hash the impression column's values into uint64 keys. Example i has the value names[codes[i]]."""
     hashes = [xxh3_64_intdigest(name.encode("utf-8", "surrogatepass")) for name in names]
     keys = np.array(hashes, np.uint64)
-    if names and names[-1] == NONE:
+    if names and names[-1] == NONE:  # encode_group_keys() gives nulls the last name
         keys[-1] = NO_IMPRESSION
     return keys[codes]
 
@@ -133,6 +139,7 @@ def impression_keys(names: Sequence[str], codes: I64) -> U64:
 class RankingMetrics:
     """Ranking metrics, in total and for the latest `windows` event-time windows.
 
+    k: The cutoff of NDCG.
     reach: All examples of one impression lie within a stretch of fewer than `reach` consecutive examples. Up
         to twice as many are buffered. 0 means that each impression arrives in a single update() call.
     others: The number of baseline scores per example, whose GAUC is also measured.
@@ -147,6 +154,7 @@ class RankingMetrics:
         self._reach = reach
         self._max_windows = windows
 
+        # The number of examples so far, the examples whose impressions may be incomplete, and the sums of all others.
         self._seen = 0
         self._pending = _empty_examples(others)
         self._settled = _Sums.from_impressions(
@@ -177,9 +185,10 @@ class RankingMetrics:
         if len(self._pending.keys) > 2 * self._reach:
             examples, numbers, begins = self._group_by_impression()
             # Impression i has the examples from begins[i] to begins[i + 1], and the first of them is its oldest.
-            has_ended = self._seen - examples.places[begins[:-1]] >= self._reach
-            sums, latest = self._ranking_terms(examples, numbers, begins)
-            ended = _Sums.from_impressions(sums[has_ended], latest[has_ended])
+            first_places = examples.places[begins[:-1]]
+            has_ended = self._seen - first_places >= self._reach
+            terms, impression_windows = self._ranking_terms(examples, numbers, begins)
+            ended = _Sums.from_impressions(terms[has_ended], impression_windows[has_ended])
             self._settled = self._settled.merged_with(ended).last_windows(self._max_windows)
             self._pending = examples.take(~has_ended[numbers])
 
@@ -195,8 +204,9 @@ class RankingMetrics:
         """Return the ranking metrics of about the latest half of the stream, or None if it is too short."""
         windows = self._current_sums().windows[::-1]
         # Take the newest windows until they hold half of the examples behind GAUC.
-        mixed = windows[:, _MIXED].cumsum()
-        taken = 1 + int(mixed.searchsorted(mixed.max(initial=0) / 2))
+        running_examples = windows[:, _MIXED_EXAMPLES].cumsum()
+        half = running_examples.max(initial=0) / 2
+        taken = 1 + int(running_examples.searchsorted(half))
         if taken >= len(windows):
             return None
         return self._build_summary(windows[:taken].sum(axis=0, dtype=object))
@@ -211,11 +221,12 @@ class RankingMetrics:
 
     def to_dict(self) -> dict[str, Any]:
         total, numbers, by_window = self._settled
+        # The saved sums have the total in row 0, and then one row per window.
         sums = np.vstack([total, by_window])
         high = {}
         if sums.dtype == object:
             high = {"high": pack_counts((sums >> _LOW_BITS).astype(np.int64).reshape(-1))}
-            sums = (sums & (1 << _LOW_BITS) - 1).astype(np.int64)
+            sums = (sums & ((1 << _LOW_BITS) - 1)).astype(np.int64)
 
         keys, places, scores, clicked, windows, others = self._pending
         state: dict[str, Any] = {
@@ -248,18 +259,19 @@ class RankingMetrics:
         sums = np.hstack([sums, np.zeros((len(sums), self._width - _SUMS), np.int64)])
 
         # States of older releases, and of jobs without a baseline, have no baseline scores.
-        others = others and self._others > 0 and "others" in state
-        if others:
+        has_baselines = others and self._others > 0 and "others" in state
+        if has_baselines:
             sums[:, _SUMS:] = np.array([unpack_counts(column) for column in state["compared"]]).T
         if "high" in state:
             high = unpack_counts(state["high"]).reshape(len(sums), -1).astype(object) << _LOW_BITS
-            width = self._width if others else _SUMS
+            width = self._width if has_baselines else _SUMS
             sums = sums.astype(object)
             sums[:, :width] += high[:, :width]
 
         keys, places, scores, clicked, windows = state["pending"]
-        compared = np.full((len(keys) // 8, self._others), np.nan, np.float32)
-        if others:
+        n_pending = len(keys) // 8  # a key takes 8 bytes
+        compared = np.full((n_pending, self._others), np.nan, np.float32)
+        if has_baselines:
             compared[:] = np.frombuffer(state["others"], "<f4").reshape(compared.shape)
         pending = _Examples(
             keys=np.frombuffer(keys, "<u8").astype(np.uint64),
@@ -287,7 +299,10 @@ class RankingMetrics:
         return self._all
 
     def _group_by_impression(self) -> tuple[_Examples, I64, I64]:
-        """Return the pending examples sorted by impression, their impression numbers, and the boundaries."""
+        """Return the pending examples sorted by impression, their impression numbers, and the boundaries.
+
+        The m impressions are numbered from 0. Impression i has the examples from boundary i up to boundary i + 1.
+        """
         examples = self._pending
         if (examples.keys[1:] < examples.keys[:-1]).any():
             # A stable sort keeps the stream order within an impression.
@@ -303,7 +318,7 @@ class RankingMetrics:
         # Sort by impression, and then by descending score. One combined key sorts faster than two, and the bits of
         # non-negative floats sort like their values. Adding 0 turns -0.0 into 0.0.
         bits = (examples.scores + np.float32(0)).view(np.uint32)
-        order = np.argsort(numbers << 32 | ~bits)
+        order = np.argsort((numbers << 32) | ~bits)
         sums = np.zeros((len(begins) - 1, _SUMS), np.int64)
         rank_impressions(
             examples.scores[order], examples.clicked[order], begins, self._ideal_dcg, SUM_UNIT, sums

@@ -35,7 +35,7 @@ _NEW_ITEMS = 1_000
 # Further sources count as "other".
 _MOST_SOURCES = 16
 _MOST_NAME_CHARACTERS = 32
-# The columns of the tables of items.
+# The columns of the tables of items. Reach._shown has only the first two.
 _HASH, _SHOWN_S, _WAIT_S = range(3)
 
 
@@ -58,6 +58,7 @@ class Reach:
         self._latest = _Catalog(time_s=-math.inf, size=0.0, item_ttl_s=math.inf)
         # The time of the first impression, if a log of past events precedes it.
         self._first_s = math.inf
+        # `_shown` has every unexpired shown item whose hash is below this limit.
         self._limit = 1.0
         self._shown: F64 = np.zeros((0, 2))  # hash, time of the last impression
         self._waits: F64 = np.zeros((0, 3))  # hash, time of the first impression, wait
@@ -127,7 +128,8 @@ class Reach:
         is_unexpired = shown[:, _SHOWN_S] >= self._latest.time_s - self._latest.item_ttl_s
         shown = shown[is_sampled & is_unexpired]
 
-        shown = _first_row_per_item(shown[np.argsort(-shown[:, _SHOWN_S])])
+        newest_first = shown[np.argsort(-shown[:, _SHOWN_S])]
+        shown = _first_row_per_item(newest_first)  # ordered by hash
         if len(shown) > _SAMPLED:
             self._limit = float(shown[_SAMPLED, _HASH])
         self._shown = shown[:_SAMPLED]
@@ -135,7 +137,9 @@ class Reach:
     def _add_waits(self, waits: F64) -> None:
         """Keep the first impression of each of the latest new items."""
         waits = np.concatenate([self._waits, waits])
-        waits = _first_row_per_item(waits[np.lexsort((waits[:, _WAIT_S], waits[:, _SHOWN_S]))])
+        # Sort by time, and equal times by wait, so that the result does not depend on the order of arrival.
+        oldest_first = waits[np.lexsort((waits[:, _WAIT_S], waits[:, _SHOWN_S]))]
+        waits = _first_row_per_item(oldest_first)
         self._waits = waits[np.argsort(waits[:, _SHOWN_S], kind="stable")[-_NEW_ITEMS:]]
 
     def metrics(self) -> dict[str, float | None]:
@@ -146,6 +150,7 @@ class Reach:
         size = self._latest.size
         # The hashes are uniform, so the sample holds the fraction `_limit` of all shown items.
         shown = len(self._shown) / self._limit
+        # An item that was listed during the job's history is not new.
         listed_s = self._waits[:, _SHOWN_S] - self._waits[:, _WAIT_S]
         waits = self._waits[listed_s >= self.live_since_s, _WAIT_S]
 

@@ -124,7 +124,8 @@ class RetrievalMetrics:
         self.k = k
         self._window_us = window_us
         self._max_windows = keep
-        self._gains = 1 / np.log2(np.arange(k) + 2)
+        self._gains = 1 / np.log2(np.arange(k) + 2)  # the discount of each rank
+        # The total and each window hold the fields of _Sums. The windows are keyed by event time // window_us.
         self._total: F64 = np.zeros(_WIDTH)
         self._windows: dict[int, F64] = {}
         self._distinct = {name: DistinctCount() for name in ("items", "top", "popular")}
@@ -158,7 +159,9 @@ class RetrievalMetrics:
         if not summary.requests:
             return summary
 
-        items, top, popular = self._distinct.values()
+        items = self._distinct["items"]
+        top = self._distinct["top"]
+        popular = self._distinct["popular"]
         # A restored model can recommend items that no counted event had.
         known = max(items.union(top).union(popular).estimate(), 1.0)
         return replace(
@@ -172,9 +175,11 @@ class RetrievalMetrics:
 
         Windows that end by the event time `since_s` are left out.
         """
-        numbers = sorted(self._windows)[:-1]
+        window_us = self._window_us or 0
+        finished = sorted(self._windows)[:-1]
+        numbers = [number for number in finished if (number + 1) * window_us > since_s * 1e6]
+
         requests = 0.0
-        numbers = [n for n in numbers if (n + 1) * (self._window_us or 0) > since_s * 1e6]
         first = len(numbers)
         while first and requests < _LEAST_RECENT:
             first -= 1
@@ -182,7 +187,10 @@ class RetrievalMetrics:
         return self._build_summary(self._windows[number] for number in numbers[first:])
 
     def second_half_summary(self) -> RetrievalSummary | None:
-        """Return the metrics of the latest kept windows with up to half of the events, or None if that is all."""
+        """Return the metrics of as many of the latest kept windows as it takes to cover half of the events.
+
+        Returns None if those windows have no requests, or all of them.
+        """
         windows = []
         events = 0.0
         total = _Sums(*self._total)
@@ -197,6 +205,7 @@ class RetrievalMetrics:
     def windows(self, least: float = 1) -> list[RetrievalWindow]:
         """Return the kept windows in time order, joining adjacent ones until each has `least` requests."""
         groups: list[list[int]] = []
+        # The requests of the last group. The initial value makes the first window begin a group.
         requests = least
         for number in sorted(self._windows):
             if requests >= least:
@@ -204,7 +213,7 @@ class RetrievalMetrics:
                 requests = 0
             groups[-1].append(number)
             requests += self._windows[number][_REQUESTS]
-        if requests < least and len(groups) > 1:
+        if requests < least and len(groups) > 1:  # join a short last group to the one before it
             groups[-2:] = [groups[-2] + groups[-1]]
 
         length_us = self._window_us or 0
@@ -266,10 +275,10 @@ class RetrievalMetrics:
         size = sums.events**2 / sums.squared_weights
         smoothed = (hit_rate * size + 2) / (size + 4)
 
-        def margin(mean: float, products: float, squares: float, least: float) -> float:
+        def margin(mean: float, products: float, squares: float, least_variance: float) -> float:
             # This expands the sum over the batches of (x - mean * events)^2, where x is h or d (see _Sums).
             spread = squares - 2 * mean * products + mean * mean * sums.batch_ee
-            return _Z * math.sqrt(max(spread / sums.events**2, least / size))
+            return _Z * math.sqrt(max(spread / sums.events**2, least_variance / size))
 
         # A request's difference is -1, 0 or 1, so its mean square is at least abs(difference). That gives the minimum.
         difference = hit_rate - popular

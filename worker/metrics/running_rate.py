@@ -82,7 +82,10 @@ class RunningRate:
         return float(overall.label_sum / (overall.weight or 1))
 
     def final_shift(self, mean: float) -> float:
-        """Return how far the last 64 or 512 labels lie from `mean`, times the share of such offsets that persists."""
+        """Return how far the last 64 or 512 labels lie from `mean`, times the share of such offsets that persists.
+
+        The result is the larger of the two shifts. An offset that is within the sampling noise counts as 0.
+        """
         sums = _Sums(*self._sums.tolist())
         variance = sums.squared_deviations / (sums.weight or 1)
 

@@ -9,7 +9,10 @@ from trilith.base.arrays import F32, F64, I64, Bool
 
 
 def slate_ranks(scores: F32, slates: I64) -> F32:
-    """Return each score's rank in its slate, between 0 and 1. It is NaN for an unknown or a slate's only score."""
+    """Return each score's rank in its slate, between 0 and 1. Two different scores get the ranks 0.25 and 0.75.
+
+    The rank is NaN if the score is NaN, or if it is the only known score of its slate.
+    """
     slates = renumber_slates(slates)
     is_known = ~np.isnan(scores)
     sizes = np.bincount(slates, is_known)[slates]
@@ -22,7 +25,8 @@ def slate_ranks(scores: F32, slates: I64) -> F32:
 
     # Tied scores share the middle of their positions.
     positions = (sorted_keys.searchsorted(keys) + sorted_keys.searchsorted(keys, "right")) / 2
-    ranks = positions - sorted_keys.searchsorted(lowest_keys)
+    slate_begins = sorted_keys.searchsorted(lowest_keys)
+    ranks = positions - slate_begins  # NaN sorts last in its slate, so it shifts no known score
     return (ranks / np.where(is_known & (sizes > 1), sizes, np.nan)).astype(np.float32)
 
 

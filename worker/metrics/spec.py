@@ -68,6 +68,7 @@ class LoopSpec(NamedTuple):
 
     @property
     def summed_labels(self) -> tuple[LoopLabel, ...]:
+        """The labels whose values are summed. They are `labels`, or just the click if the job has a single label."""
         only = LoopLabel(self.label, self.label, pending_s=self.pending_s, adds_late=self.adds_late)
         return self.labels or (only,)
 
@@ -189,7 +190,7 @@ class MetricsSpec(MetricsSection):
     takes_initial_bias: bool = True
     # Whether to detect label leaks by predicting examples early (worker.lookahead), which works without event times.
     checks_frozen: bool = False
-    # The examples whose order is not that of time: none, those with equal times, or all.
+    # Which examples are not in time order: None if all are in order, "ties" for those with equal times, or "all".
     unordered: Literal["ties", "all"] | None = None
 
     def __post_init__(self) -> None:
@@ -250,5 +251,6 @@ class MetricsSpec(MetricsSection):
 
     @property
     def columns(self) -> tuple[str, ...]:
+        """The source columns that the metrics need."""
         column = self.impression_column if self.impressions else None
         return self.group_by if column is None else (*self.group_by, column)

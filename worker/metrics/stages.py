@@ -26,6 +26,7 @@ class StageTimer:
         self.backlog = Backlog()
         self.at: WorkerStage = "wait"
         self._seconds: dict[str, float] = dict.fromkeys(get_args(WorkerStage), 0.0)
+        # The last time at which the worker was known not to be stalled.
         self._stage_began_s = clock.monotonic_s()
         after_compile(self.record_progress)
 

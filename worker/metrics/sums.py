@@ -30,6 +30,8 @@ _SUM_BITS = 30
 _CARRY_FROM = float(1 << 61)
 # Weights are whole multiples of 2^-16, for the same reason. An int64 holds the sum of 1e14.
 WEIGHT_ONE = 1 << 16
+# The rows of ScoreSums._weighted.
+_WHOLE_LOSSES, _WHOLE_PREDICTIONS, _POSITIVES = range(3)
 # The integer widths of pack_counts(), in bytes.
 _SIZES = (1, 2, 4, 8)
 # The kernel takes this empty array in place of None.
@@ -110,7 +112,10 @@ class SettledSums(NamedTuple):
 class ScoreSums:
     """Running sums and score histograms for classification metrics, for `n_rows` groups of examples.
 
-    The first weighted example switches to weighted sums, in which earlier examples weigh 1.
+    The sums have two modes. At first the histograms count examples, and `_losses` and `_predictions` hold the whole
+    sums. In the *weighted* mode, the histograms hold fixed-point weights, and each of the two sums is split: its value
+    is the whole part in `_weighted` plus the fixed-point remainder. The first weighted example switches to that mode,
+    in which earlier examples weigh 1. So does a sum that comes close to overflowing.
     """
 
     def __init__(self, n_rows: int, n_bins: int) -> None:
@@ -159,14 +164,15 @@ class ScoreSums:
             return
         self.enable_weights()
         assert self._weighted is not None  # noqa: S101  # set by enable_weights()
-        for whole, sums in zip(self._weighted[:2], (self._losses, self._predictions), strict=True):
-            whole += sums >> _SUM_BITS
+        for row, sums in ((_WHOLE_LOSSES, self._losses), (_WHOLE_PREDICTIONS, self._predictions)):
+            self._weighted[row] += sums >> _SUM_BITS
             sums &= (1 << _SUM_BITS) - 1
 
     def enable_weights(self) -> None:
+        """Switch to the weighted mode, unless the sums are in it already."""
         if self._weighted is None:
             self._weighted = np.zeros((3, len(self.examples)), np.int64)
-            self._weighted[2] = self._histogram[:, 1].sum(axis=1)
+            self._weighted[_POSITIVES] = self._histogram[:, 1].sum(axis=1)
             self._histogram *= WEIGHT_ONE
 
     @property
@@ -185,7 +191,7 @@ class ScoreSums:
             auc, error = binned_auc(negatives, positives)
 
         examples = int(self.examples[row])
-        positive = int(positives.sum())
+        positive = int(positives.sum())  # a count, or a weight in the weighted mode
         losses = int(self._losses[row])
         predictions = int(self._predictions[row])
         if self._weighted is None:
@@ -239,7 +245,10 @@ class ScoreSums:
             values[: len(rows)] = kept
 
     def to_dict(self, n_rows: int | None = None) -> dict[str, Any]:
-        """Serialize the sums of the first `n_rows` groups (default: all), with sparse histograms."""
+        """Serialize the sums of the first `n_rows` groups (default: all), with sparse histograms.
+
+        "counts" has the nonzero cells of the flattened histograms, and "gaps" the differences between their indices.
+        """
         rows = slice(0, n_rows)
         cells = self._histogram[rows].reshape(-1)
         filled = np.flatnonzero(cells != 0)  # a mask is scanned several times faster
@@ -289,7 +298,7 @@ class ScoreSums:
 def pack_counts(counts: I64) -> bytes:
     """Serialize non-negative counts as one byte for the integer width, followed by the integers."""
     largest = int(counts.max(initial=0))
-    size = next(size for size in _SIZES if largest < 1 << 8 * size)
+    size = next(size for size in _SIZES if largest < (1 << (8 * size)))
     return bytes([size]) + counts.astype(f"<u{size}").tobytes()
 
 

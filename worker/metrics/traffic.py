@@ -89,6 +89,7 @@ class Traffic(NamedTuple):
     @property
     def effective_items(self) -> float | None:
         """The inverse Simpson index of the first position. Each missing item counts as ranked first once."""
+        # The requests that `firsts` does not cover each add 1^2 to the sum of squared counts.
         squares = float(self.firsts @ self.firsts + self.ranked_requests - self.firsts.sum())
         return self.ranked_requests**2 / squares if len(self.firsts) else None
 
@@ -104,7 +105,7 @@ class Traffic(NamedTuple):
             return None
 
         rates = total / n
-        if not total[POLICY]:
+        if not total[POLICY]:  # the logarithm is undefined, so bound the policy's clicks instead
             highest_ratio = float(_POISSON_LIMIT_OF_ZERO / n[POLICY] / rates[RANDOM])
             return Lift(value=-1.0, low=-1.0, high=highest_ratio - 1)
 
@@ -115,7 +116,10 @@ class Traffic(NamedTuple):
         return Lift(ratio - 1, ratio / factor - 1, ratio * factor - 1)
 
     def value_lift(self, weights: Mapping[str, float]) -> Lift | None:
-        """Return the lift of the weighted labels. A value can be negative, so the gain is relative to its size."""
+        """Return the lift of the weighted sum of labels, or None if a label or enough random traffic is missing.
+
+        A value can be negative, so the gain is divided by the absolute value per random request.
+        """
         if not weights.keys() <= self.labels.keys():
             return None
 
@@ -129,7 +133,8 @@ class Traffic(NamedTuple):
 
         rates = total / n
         errors = (values - rates[:, None] * requests) / n[:, None]
-        errors[RANDOM] *= max(abs(rates[POLICY] / rates[RANDOM]), 1)  # it is the denominator too
+        # The lift is a ratio with the random rate as its denominator, so that rate's error grows with the ratio.
+        errors[RANDOM] *= max(abs(rates[POLICY] / rates[RANDOM]), 1)
         margin = _margin(errors)
         gains = rates[POLICY] - rates[RANDOM] + np.array([0, -margin, margin])
         return Lift(*(gains / abs(rates[RANDOM])).tolist())
@@ -151,6 +156,7 @@ def weighted_sums(labels: Mapping[str, F64], weights: Mapping[str, float]) -> F6
 
 def combine_traffic(parts: Iterable[Traffic], most_items: int | None = None) -> Traffic:
     """Add up traffic, and keep the counts of the `most_items` most frequent items."""
+    # Each of these tuples has one field of every part. The empty Traffic() covers the case of no parts.
     sums, items, firsts, labels = zip(Traffic(), *parts, strict=True)
     totals: dict[str, F64] = {}
     for part in labels:

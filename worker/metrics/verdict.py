@@ -39,11 +39,15 @@ _RARE = 0.01
 _LEAST_COMPARED = 500
 # With fewer sampled events, the interval of the hit rate is unreliable.
 _LEAST_REQUESTS = 100
-# The order of the rows explains this share of the variance of labels that are sorted, or come in blocks.
+# Labels count as sorted, or as coming in blocks, if the row order explains more than this share of their variance.
 _SORTED = 0.95
 _IN_BLOCKS = 0.5
-_OFTEN_SHRUNK = 0.1  # a healthy model may lose to the base rate at its start
-_OFTEN_REPEATED = 0.25  # a deep model can overfit within a fraction of its second pass
+# Mention train.floor only if it shrank more than this share of the predictions, because a healthy model may lose to the
+# base rate at its start.
+_OFTEN_SHRUNK = 0.1
+# Warn of overfitting if unchecked extra passes exceed this share of the examples. A deep model can overfit within a
+# fraction of its second pass.
+_OFTEN_REPEATED = 0.25
 # Freshness may explain this share of a model's gain without further evidence.
 _FRESH_SHARE = 0.5
 # The rows right after a freeze still have known neighbors, so even a pure leak may keep this share of its gain.
@@ -100,7 +104,7 @@ def recent_metrics(windows: Sequence[WindowSummary]) -> MetricSummary | None:
     wanted = sum(window.metrics.examples for window in windows) / 2
     first = len(windows)
     covered = 0
-    while first > 0 and (covered < wanted or not covered):
+    while first > 0 and (covered < wanted or covered == 0):
         first -= 1
         covered += windows[first].metrics.examples
     return combine_summaries([window.metrics for window in windows[first:]]) if first > 0 else None
@@ -129,6 +133,7 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     if wins_recently == wins_in_total:
         return _judge_total_gain(metrics, total, notes)
 
+    # The latest half and the total disagree. A late win is a mixed result, and a late loss is a bad one.
     baseline = _baseline_name(total)
     if wins_recently:
         is_clear_loss = -_gain_over_constant(total) > metrics.running.losses().margin
@@ -159,7 +164,9 @@ def _judge_total_gain(metrics: ProgressiveMetrics, total: MetricSummary, notes: 
     if beats_constant:
         is_running_closer = running_gain < gain
     else:
-        is_running_closer = abs(running_gain) <= running.margin < -gain
+        ties_with_running_rate = abs(running_gain) <= running.margin
+        clearly_loses_to_constant = -gain > running.margin
+        is_running_closer = ties_with_running_rate and clearly_loses_to_constant
 
     # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
     has_running_rate = running.examples >= min(total.examples, _LEAST_COMPARED)
@@ -171,6 +178,7 @@ def _judge_total_gain(metrics: ProgressiveMetrics, total: MetricSummary, notes: 
     if has_running_rate:
         unit = "" if total.errors is None else " in squared error"
         compared += f" (gain{unit} {gain:.3g} ± {running.margin:.2g})"
+        # `lead` is the advantage of the side that won against the constant. It may be negative for the running rate.
         lead = gain if beats_constant else -gain
         if lead <= running.margin:
             return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
@@ -197,7 +205,11 @@ def _gain_over_constant(metrics: MetricSummary) -> float:
 
 
 def _loss_from_last_rows(metrics: ProgressiveMetrics) -> float:
-    """Estimate to second order the loss that a model adds by following its last labels, unless they are the newest."""
+    """Estimate, to second order, the loss that a model adds by following the mean of its last labels.
+
+    The result is 0 in a closed loop, and if the rows are in time order. The last labels are then the newest, and
+    following them is right.
+    """
     total = metrics.totals()
     windows = metrics.windows()
     is_mostly_late = 2 * metrics.late > total.examples
@@ -220,6 +232,7 @@ def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
     total = metrics.totals()
     ranking = metrics.ranking()
 
+    # Prefer GAUC to AUC, and the latest half to the total. `count` is the sample size behind the margin.
     name = "AUC"
     auc = total.auc
     count = min(total.positives, total.examples - total.positives)
@@ -250,7 +263,11 @@ def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
 
 
 def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> Verdict:
-    """Confirm a progressive gain, unless the frozen model loses it. `comparison` describes that gain."""
+    """Confirm a progressive gain, unless the frozen model loses it. `comparison` describes that gain.
+
+    The verdict is good if no check applies, or if the frozen model keeps a clear part of the gain. It is bad if the
+    frozen model is worse than a constant on a sample on which the live model is clearly better. Otherwise it is mixed.
+    """
     total = metrics.totals()
     better = f"Better than {comparison}"
     if metrics.served_share > 0.5:  # served predictions could not see their neighbors' labels
@@ -264,8 +281,8 @@ def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> 
     lost = check.frozen_loss - check.live_loss
     sample_gain = kept + lost
     loses_most = lost > max(check.live_margin, _FRESH_SHARE * max(gain, sample_gain))
-    is_worse = kept < -check.constant_margin
-    if not (loses_most or is_worse):
+    is_worse_than_constant = kept < -check.constant_margin
+    if not (loses_most or is_worse_than_constant):
         return Verdict(True, better)
 
     losses = _loss_comparison(total, (check.frozen_loss, check.constant_loss))
@@ -276,7 +293,7 @@ def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> 
     if kept > check.constant_margin + _LEAST_KEPT * gain:
         return Verdict(True, f"{better} A frozen model loses most of that gain: {evidence}")
     # If the live model also lacks its gain on the sample, the sample is not typical of the stream.
-    if loses_most and is_worse and sample_gain > check.constant_margin:
+    if loses_most and is_worse_than_constant and sample_gain > check.constant_margin:
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: a frozen model has {evidence}")
     return Verdict(None, f"No clear gain once frozen, so the metrics may be unreliable: {evidence}")
 
@@ -304,7 +321,9 @@ def _find_leak(metrics: ProgressiveMetrics) -> _Leak | None:
         beats_row_order = running.baseline - running.model > running.margin
 
     explained = metrics.running.explained_variance()
-    is_sorted = explained > _SORTED and not (metrics.spec.of_numbers and beats_row_order)
+    # A numeric label may follow its predecessors that closely in a time series, which is fine if the model adds to that.
+    is_useful_forecast = metrics.spec.of_numbers and beats_row_order
+    is_sorted = explained > _SORTED and not is_useful_forecast
     is_in_blocks = explained > _IN_BLOCKS and not beats_row_order and not metrics.served
     if is_sorted or is_in_blocks:
         return _Leak.ROW_ORDER
@@ -326,6 +345,7 @@ def assess_job_quality(metrics: ProgressiveMetrics, drifting: Sequence[str] = ()
 
     from trilith.worker.metrics.loop_diagnosis import assess_closed_loop
 
+    # `good` rates the loop, and `model.good` its predictions. Either is None if it is mixed or unknown.
     good, text = assess_closed_loop(metrics.earnings)
     if good is False and model.good:
         return Verdict(False, text)
@@ -343,6 +363,7 @@ def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
     if cause := unreliable_reason(metrics):
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: {cause}.")
 
+    # This is set only for a model without labels, which is judged by its recommendations alone.
     top_k = None if metrics.spec.has_labels else metrics.retrieval
     examples = top_k.total().events if top_k else metrics.totals().examples
     if metrics.unchecked > _OFTEN_REPEATED * examples:
@@ -363,9 +384,9 @@ def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
         return predictions
     if recommendations.good is False:
         return Verdict(False, f"{recommendations.text} {predictions.text}")
-    return Verdict(
-        predictions.good and recommendations.good, f"{predictions.text} {recommendations.text}"
-    )
+    # Good predictions get the rating of the recommendations. Bad or mixed ones keep their own.
+    good = recommendations.good if predictions.good else predictions.good
+    return Verdict(good, f"{predictions.text} {recommendations.text}")
 
 
 def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
@@ -395,6 +416,7 @@ def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
 
 
 def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
+    """Judge a model against the base rate or a random order, and then against the popularity baseline, if measured."""
     is_ranked = metrics.spec.is_ranked
     verdict = judge_vs_random_order(metrics) if is_ranked else judge_vs_base_rate(metrics)
     total = metrics.totals()
@@ -410,6 +432,7 @@ def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
         text = f"RANKS SLATES NO BETTER THAN THE {popular.rule.upper()}: {compared}. {verdict.text}"
         return Verdict(False, text)
 
+    # The model wins within slates. A calibrated one must also win across them, or a good verdict becomes mixed.
     if (
         not is_ranked
         and total.auc is not None
@@ -466,6 +489,7 @@ def _model_and_base_loss(metrics: MetricSummary) -> tuple[float, float]:
 
 
 def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None = None) -> str:
+    """Format a model's and a baseline's loss. By default, `losses` are those of `metrics` and of the constant."""
     model, baseline = losses or _model_and_base_loss(metrics)
     if metrics.errors is not None:
         return f"root mean squared error {model**0.5:.4g} against {baseline**0.5:.4g}"
@@ -473,7 +497,10 @@ def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None 
 
 
 def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: MetricsSpec) -> str:
-    """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated."""
+    """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated.
+
+    metrics: The examples to judge, which are the latest half, or else the very object `total`.
+    """
     if metrics.errors is not None and metrics.click_rate is not None:
         mean = metrics.mean_prediction or 0.0
         label = metrics.click_rate

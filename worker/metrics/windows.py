@@ -42,8 +42,8 @@ class _Window:
             return
         if weights is not None or self._weights:
             # Earlier examples without weights weigh 1.
-            known = len(self._weights)
-            self._weights += [np.full(len(labels), WEIGHT_ONE) for labels in self._labels[known:]]
+            unweighted = self._labels[len(self._weights) :]
+            self._weights += [np.full(len(earlier), WEIGHT_ONE) for earlier in unweighted]
             self._weights.append(np.full(len(labels), WEIGHT_ONE) if weights is None else weights)
         self._scores.append(scores)
         self._labels.append(labels)
@@ -121,11 +121,12 @@ class EventTimeWindows:
         self.window_us = window_us
         self.lateness_us = lateness_us
         self.late = 0
+        # The latest event time so far, which is the clock that closes windows.
         self.event_ts_us: int | None = None
         self._n_bins = n_bins
         self._exact_limit = exact_limit
         self._keep = keep
-        # All _Window or all NumberSums.
+        # The open windows by number (event time // window_us). They are all _Window, or all NumberSums.
         self._windows: dict[int, Any] = {}
         self._closed = ClosedWindows.empty(of_numbers=of_numbers)
 
@@ -160,6 +161,7 @@ class EventTimeWindows:
 
     def assign_windows(self, event_ts_us: I64) -> tuple[I64, Bool]:
         """Return each new example's time window number, and a mask of the examples that arrived late."""
+        # Each example is judged by the clock at its own arrival, so the result does not depend on the batching.
         clock = np.maximum.accumulate(event_ts_us)
         if self.event_ts_us is not None:
             clock = np.maximum(clock, self.event_ts_us)
@@ -197,13 +199,14 @@ class EventTimeWindows:
         self._close_windows([number for number in self._windows if number in other._closed])
         self._closed = self._closed.merged_with(other._closed)
 
-        behind = {}
+        # The other's open windows that are closed here are added to the closed ones.
+        closed_here = {}
         for number, window in other._windows.items():
             if number in self._closed:
-                behind[number] = window.to_totals()
+                closed_here[number] = window.to_totals()
             else:
                 self._get_or_create_window(number).merge(window)
-        self._add_closed_windows(behind)
+        self._add_closed_windows(closed_here)
 
         if other.event_ts_us is not None:
             self._advance_clock(max(other.event_ts_us, self.event_ts_us or other.event_ts_us))
@@ -238,6 +241,7 @@ class EventTimeWindows:
         return (clock - self.lateness_us) // self.window_us
 
     def _advance_clock(self, event_ts_us: int) -> list[WindowSummary]:
+        """Set the clock, and close and return the windows that it has passed."""
         self.event_ts_us = event_ts_us
         first_open = (event_ts_us - self.lateness_us) // self.window_us
         closing = sorted(number for number in self._windows if number < first_open)
@@ -260,7 +264,8 @@ class EventTimeWindows:
         excess = len(self._windows) + len(self._closed) - self._keep
         if excess > 0:
             # Find the newest of the `excess` oldest windows, whether they are open or closed.
-            last = sorted([*self._windows, *self._closed.numbers[:excess].tolist()])[excess - 1]
+            oldest_closed = self._closed.numbers[:excess].tolist()
+            last = sorted([*self._windows, *oldest_closed])[excess - 1]
             self._windows = {n: window for n, window in self._windows.items() if n > last}
             self._closed = self._closed.newer_than(last)
 
