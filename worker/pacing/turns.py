@@ -56,7 +56,8 @@ class Turns(Pacing):
         self._stages = stages
         self._max_wait_s = settings.max_wait_s
         self._attempts = 0
-        # When the latest wait for a turn began, and how many batches this worker had completed by then.
+        # When the latest wait for a turn began, and how many batches this worker had completed by then. The count is -1
+        # until the first wait of a rotation.
         self._waiting_since_s = 0.0
         self._waiting_at_batch = -1
 
@@ -64,7 +65,7 @@ class Turns(Pacing):
         """Meet the other workers, and call `train`. Return whether all of them have reached the stream's end."""
         stream = self._stream
         meet = cast("AligningShard", client.shards[0]).meet
-        arrival = self._next_arrival(token_of(stream.states))
+        arrival = self._next_arrival(start=token_of(stream.states))
         self._waiting_at_batch = -1
 
         # This wait needs no timeout. If a worker never arrives, the coordinator replaces it and interrupts the others.
@@ -77,12 +78,15 @@ class Turns(Pacing):
         stream.skip_counted_records(rotation.counted)
 
         def on_wait(is_partly_applied: bool) -> None:
+            """Raise RotationOverError or TurnMissedError if the worker must stop waiting for its turn."""
             self._stages.record_progress()  # waiting for another worker is not a stall of this one
             error = RotationOverError if is_partly_applied else TurnMissedError
             # Do not check for an interruption while only some shards have the push. That check may pause the worker for
             # a checkpoint, which needs all shards at the same offsets.
-            if (not is_partly_applied and interruption()) or self._is_overdue():
+            is_interrupted = not is_partly_applied and interruption()
+            if is_interrupted or self._is_overdue():
                 raise error
+            # Repeating the arrival without a wait shows whether the rotation still holds.
             current = meet(arrival, 0.0)
             if current is None or current.is_over:
                 raise error
@@ -104,7 +108,7 @@ class Turns(Pacing):
         except RotationOverError:
             return False
 
-        meet(self._next_arrival(None), 0.0)
+        meet(self._next_arrival(start=None), 0.0)  # leave, so that nobody waits for this worker
         return True
 
     def for_catching_up(self) -> Pacing:
@@ -146,7 +150,8 @@ class Turns(Pacing):
         This happens if the workers split the stream into different batches, as they may if a file is growing.
         """
         now_s = self._stages.clock.monotonic_s()
-        if self._waiting_at_batch != self._stream.batches:
+        is_new_wait = self._waiting_at_batch != self._stream.batches
+        if is_new_wait:
             self._waiting_at_batch = self._stream.batches
             self._waiting_since_s = now_s
         if now_s - self._waiting_since_s <= self._max_wait_s:

@@ -32,12 +32,14 @@ class WindowBuffer:
     def __init__(self, rules: BatchingRules) -> None:
         self._rules = rules
         self._held: MicroBatch | None = None
+        # The ascending ticks of the buffered records, including the rejected and skipped ones.
         self._ticks: I64 = np.empty(0, np.int64)
         # For each buffered record, the number of examples before it and the index of its slate's first record. Both
         # arrays have one more entry, for the end of the buffer.
         # take() slices them without renumbering, so their values are relative to their first entries.
         self._examples_before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
+        # The offset of this pass's ticks, and the tick of the last record that was taken.
         self._first_tick = self._latest_tick = rules.pass_number * _TICKS_PER_PASS
 
     @property
@@ -50,12 +52,14 @@ class WindowBuffer:
         return self._records_that_fit(self._largest_batch_size()) < len(self._ticks)
 
     def add(self, piece: MicroBatch) -> None:
+        """Append the next records of the stream, and compute the arrays again for the whole buffer."""
         held = piece if self._held is None else concat_micro_batches([self._held, piece])
         self._held = held
 
-        rows = held.places - held.begin
+        rows = held.places - held.begin  # the index of each valid record
         count = held.end - held.begin
         ticks = np.full(count, self._latest_tick)
+        # Ticks count from 1, as in ps.kernels.counters.
         row_ticks = np.clip(self._rules.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
         ticks[rows] = np.maximum(row_ticks + self._first_tick, self._latest_tick)
         ticks = np.maximum.accumulate(ticks)
@@ -66,6 +70,7 @@ class WindowBuffer:
         self._examples_before = cumulative_examples(held, self._rules.sizes)
         self._slate_begins = np.arange(count + 1)
         if held.slates is not None:
+            # For example, the edges [0, 2, 3] turn the ticks [5, 6, 7] into [6, 6, 7], with the begins [0, 0, 2].
             edges = slate_boundaries(held) - held.begin
             ticks = np.repeat(ticks[edges[1:] - 1], np.diff(edges))
             self._slate_begins[:-1] = np.repeat(edges[:-1], np.diff(edges))
@@ -82,17 +87,21 @@ class WindowBuffer:
         # The marks are the example indices 0, 1, 3, 7, ..., and the search finds the record that holds each.
         marks = (1 << np.arange(max(int(before[-1]), 1).bit_length())) - 1
         ticks = self._ticks[np.searchsorted(before, marks, "right") - 1]
+        # A window must end before the tick of the first record that does not fit, if there is one.
         fits_until = self._ticks[fitting] - 1 if fitting < len(self._ticks) else self._ticks[-1]
         return ticks.tolist(), int(fits_until)
 
     def take(self, window: Window) -> MicroBatch:
         """Remove and return up to one batch of the records that fall within a time window."""
         assert self._held is not None  # noqa: S101  # the caller has checked
-        count = int(np.searchsorted(self._ticks, window.end, "right"))
-        full = self._records_that_fit(self._current_batch_size())
+        # The window's end, the batch size and the window's own size limit each bound the number of records.
+        in_window = int(np.searchsorted(self._ticks, window.end, "right"))
+        limit = min(in_window, self._records_that_fit(self._current_batch_size()))
         if window.batch_size is not None:
-            count = min(count, self._records_that_fit(window.batch_size))
-        count = int(self._slate_begins[min(count, full)] - self._slate_begins[0])
+            limit = min(limit, self._records_that_fit(window.batch_size))
+
+        # Round down to the start of a slate.
+        count = int(self._slate_begins[limit] - self._slate_begins[0])
         # If even the first slate exceeds a limit, take that whole slate, because slates are never split.
         count = count or int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
 
@@ -104,6 +113,7 @@ class WindowBuffer:
         return piece
 
     def _current_batch_size(self) -> int:
+        """Return the next batch's size in examples, which is below the largest size if the stream is sparse."""
         most = self._largest_batch_size()
         density = self._rules.density
         held = self._held

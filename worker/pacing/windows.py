@@ -6,8 +6,20 @@ The worker sends three kinds of report to shard 0, which responds with a Window,
 - "read" says that the worker has read its batch's state and wants to push. It also shows that the worker is alive.
 - "idle" says that the worker has no records, so the others need not wait for it.
 
-A job is *strict* if it reads state, which must not include later events. If a window has a *barrier*, the workers must
-all read their state before any of them pushes. A window `is_behind` if the others have moved on without this worker.
+A job is *strict* if it reads state, which must not include later events. Shard 0 keeps these promises:
+
+- It opens a new window only once every worker has sent "waiting" or "idle", or has been skipped after a timeout.
+- If a window has a *barrier*, it responds to "read" with None until all workers of that window have sent "read". In a
+  strict job, every newly opened window of more than one tick has a barrier.
+- It marks a granted window as `is_behind` if the shards may already hold later events. The batches of such a window use
+  no stored state (worker.batch_loop). It marks a response to "read" likewise if the worker has been skipped.
+
+So "waiting" allows the other workers to push later events. Before a worker sends it, its batches must be this far:
+
+    job          current window                     the worker waits until
+    not strict   any                                the batches of earlier windows are acknowledged
+    strict       has a barrier or a size limit      all batches are acknowledged
+    strict       has neither                        all batches have started, and so have read their state
 """
 
 from __future__ import annotations
@@ -77,6 +89,7 @@ def start_windows(
     # State must be read in event-time order, so workers may drift apart only if the job has no state.
     is_strict = parts.enrichers or parts.plans_pushes or settings.waiting is not None
     drift_s = _DEFAULT_MAX_DRIFT_S if settings.max_drift_s is None else settings.max_drift_s
+    # The stage is 1 for the live stream that follows a job's history, and 0 otherwise.
     stage = parse_stage_partition(partitions[0])
     membership = Membership(
         partitions,
@@ -92,7 +105,16 @@ def start_windows(
 class Windows(Pacing):
     """The pacing of a worker that has its own partitions, and trains on the same range of event time as the others.
 
-    The reader thread runs cut(), while the training thread calls may_push() and advance().
+    The reader thread runs cut(), while the training thread calls may_push() and advance(). Only `_counts` has a lock.
+    The other shared fields need none:
+
+    - Only the reader writes `_window`. In a strict job, it does so only once every batch that it handed over has passed
+      may_push(), so may_push() always sees the window of its own batch. In other jobs it may see a later window, which
+      is harmless, because those have no barriers and never raise LeftBehindError.
+    - The reader sets `_is_at_barrier` together with `_window`, and may_push() then clears it.
+    - The reader writes `_is_idle`. The training thread calls report_finished() only after the stream has ended.
+    - Both threads write `_reported_s`. If the older time wins a race, the next report is merely sent early.
+    - The first report clears `_membership`, and may_push() sends none until the reader has got a window.
 
     is_over: Returns whether the worker is stopping. It is called during waits, and also records that the worker is
         waiting rather than stalled.
@@ -111,15 +133,22 @@ class Windows(Pacing):
         super().__init__(len(membership.partitions) / membership.partitions_in_job)
         self.is_strict = membership.drift_ticks is None
         self._shard = shard
+        # The key by which shard 0 knows this worker.
         self._reader = (generation, membership.partitions[0])
         # Only the first report carries the membership.
         self._membership: Membership | None = membership
         self._clock = clock
         self._is_over = is_over
 
+        # The latest granted window, and the time at which the latest completed report began.
         self._window: Window | None = None
         self._reported_s = 0.0
-        self._is_idle = self._is_live = self._is_at_barrier = False
+        # Whether the worker has reported "idle" since it got that window.
+        self._is_idle = False
+        # Whether the worker has ever caught up with a live stream.
+        self._is_live = False
+        # Whether the window has a barrier that this worker has not passed yet.
+        self._is_at_barrier = False
 
         self._trained = threading.Condition()
         # `_handed_over` counts the records passed to the training thread, and `_before_window` is its value when the
@@ -138,6 +167,9 @@ class Windows(Pacing):
 
         Batches grow with the number of records that all workers have read. That total is estimated from this worker's
         own count and its share of the partitions. Shard 0 may limit early batches further (Window.batch_size).
+
+        first: The number of records that all workers had trained on when the stream was opened. The worker's own
+            records are numbered from there on, so only those beyond it are scaled.
         """
         return lambda place: size_at(min(place, first) + int(max(place - first, 0) / self.share))
 
@@ -157,7 +189,8 @@ class Windows(Pacing):
                 if piece is None:  # a live stream is idle, so the other workers may proceed
                     self._is_live = True
                     if not self._is_idle:
-                        may_report = self._drain() if self.is_strict else True
+                        # A strict job must finish its batches before the others may push later events.
+                        may_report = not self.is_strict or self._drain()
                         if may_report:
                             self.report_finished()
         except SourceError:
@@ -178,7 +211,8 @@ class Windows(Pacing):
         Returns False if the worker is stopping.
         """
         while buffer.has_batch or (flush and not buffer.is_empty):
-            window = self._wait_for_window(*buffer.upcoming_time_buckets())
+            ticks, fits_until = buffer.upcoming_time_buckets()
+            window = self._wait_for_window(ticks, fits_until)
             if window is None:
                 return False
             piece = buffer.take(window)
@@ -188,7 +222,12 @@ class Windows(Pacing):
         return True
 
     def _wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
-        """Wait for permission to read the next record. Return its time window, or None when stopping."""
+        """Wait for permission to read the next record. Return its time window, or None when stopping.
+
+        ticks: The ticks of the next batch's 1st, 2nd, 4th, 8th, ... example.
+        fits_until: The latest tick up to which the buffered records fit into one batch.
+        """
+        # Use the current window again without a report, if it includes the next record.
         window = self._window
         if window is not None and ticks[0] <= window.end and self._has_reported_recently():
             is_left_behind = self.is_strict and window.is_behind
@@ -199,6 +238,7 @@ class Windows(Pacing):
             if is_reusable:
                 return window
 
+        # These are the three cases of the table in the module's docstring.
         if not self.is_strict:  # read ahead, without waiting for training on the current window
             has_caught_up = self._drain(self._before_window)
         elif window is None or window.has_barrier or window.batch_size is not None:
@@ -209,7 +249,7 @@ class Windows(Pacing):
             return None
 
         self._before_window = self._handed_over
-        report = Report(self._reader, "waiting", tuple(ticks), fits_until, self._is_live)
+        report = Report(self._reader, "waiting", tuple(ticks), fits_until, is_live=self._is_live)
         while (granted := self._report_progress(report, _READER_WAIT_S)) is None:
             if self._is_over():
                 return None
@@ -224,6 +264,7 @@ class Windows(Pacing):
         return self._wait_for("acknowledged", self._handed_over if records is None else records)
 
     def _wait_for(self, stage: RecordStage, wanted: int) -> bool:
+        """Wait until `wanted` records have reached a stage. Return False when stopping."""
         with self._trained:
             while not self._trained.wait_for(
                 lambda: self._counts[stage] >= wanted, _TRAINER_WAIT_S
@@ -263,6 +304,8 @@ class Windows(Pacing):
         if response is None:
             self._is_over()  # records that the worker is waiting, and not stalled
             return False
+        # If the window itself was behind, the batch has used no stored state. Otherwise the others have skipped this
+        # worker since it got the window, and may have pushed later events before the batch read its state.
         if response.is_behind and self.is_strict and not self.is_behind:
             raise LeftBehindError
         self._is_at_barrier = False
@@ -272,6 +315,7 @@ class Windows(Pacing):
         return self._clock.monotonic_s() - self._reported_s < _REPORT_EVERY_S
 
     def _report_progress(self, report: Report, wait_s: float) -> Window | None:
+        """Send a report to shard 0. Return its response, or None if the worker must still wait after `wait_s`."""
         began_s = self._clock.monotonic_s()
         response = self._shard.align(replace(report, membership=self._membership), wait_s)
         self._membership = None

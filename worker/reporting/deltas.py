@@ -21,7 +21,9 @@ _VALUE, _FIELDS, _KEYS, _ITEMS, _BYTES, _ARRAY = range(6)
 # Shorter byte strings are sent whole.
 _LEAST_BYTES = 256
 _CODEC = pa.Codec("zstd", 1)
+# Values of these types are compared with ==, and not sent if they are equal.
 _COMPARED = (str, bytes, int, float, bool, tuple)
+# The old value of a new key. Its type differs from that of any part, so the part is sent whole.
 _ABSENT = object()
 
 
@@ -31,7 +33,8 @@ def compute_delta(old: Any, new: Any) -> Delta | None:
     Dataclasses, dicts and lists are compared part by part, and bytes and arrays byte by byte. Any other value is sent whole.
     """
     kind = type(new)
-    if isinstance(new, BaseException) or kind is not type(old):  # A receiver adds notes to errors.
+    # An error is always sent again, because the receiver adds notes to its copy.
+    if isinstance(new, BaseException) or kind is not type(old):
         return _VALUE, new
     if old is new or (kind in _COMPARED and old == new):
         return None
@@ -95,6 +98,7 @@ def _dict_delta(old: dict[Any, Any], new: dict[Any, Any]) -> Delta | None:
 def _delta_by_key(
     kind: int, old: dict[Any, Any], new: dict[Any, Any], keys: list[Any] | None = None
 ) -> Delta | None:
+    """Return the delta of a container with these parts, or None if it is unchanged. `kind` is the delta's form."""
     values = {}
     deltas = {}
     for key, part in new.items():

@@ -42,6 +42,7 @@ class Assignment:
         worker counts from zero, the coordinator sums the counts, and an open metrics window loses its exact
         AUC.
     partitions_in_job: The total number of partitions across all workers.
+    skips: The ranges of offsets or event times whose records to leave out.
     retired: The offsets of deleted input files, of which the shards hold only the sums (docs/design/checkpoints.md#retention).
     member, members: This worker's number among those that take turns at the same partitions, and their count.
     """
@@ -75,6 +76,8 @@ class WorkerHeartbeat:
     process: A random ID that changes whenever the worker's process starts.
     generation: The fencing token of the current assignment, if any.
     state, counted: The worker's metrics, and the stream offsets that those metrics cover.
+    continues: Whether those metrics resume the ones in the assignment (Assignment.continues).
+    observed: The data statistics for the anomaly guard, if any.
     barrier, responded: The pause request that the worker is paused for, and the latest state_request served.
     suspects: The shards that do not respond.
     stages: Total seconds by stage (read, pull, compute, push, wait).

@@ -46,6 +46,8 @@ class DesiredDelta(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Exchange:
+    """A heartbeat and the response to it. `desired` is None if the worker did not get that response."""
+
     id: _ExchangeId | None = None
     heartbeat: WorkerHeartbeat | None = None
     desired: DesiredWorkerState | None = None
@@ -61,14 +63,17 @@ class DeltaSender:
     def __init__(self, send: Callable[[HeartbeatDelta], DesiredDelta]) -> None:
         self._send = send
         self._sent = 0
+        # The latest exchange whose response arrived.
         self._last = _NO_BASE
-        # The latest exchange, if its response did not arrive.
+        # This list holds the latest exchange if its response did not arrive, and is empty otherwise.
         self._unanswered: list[_Exchange] = []
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
+        """Send a heartbeat, and return the instructions. Raises JobBusyError if the coordinator rejects it."""
         self._sent += 1
         exchange = heartbeat.process, self._sent
-        # A slow coordinator probably received the unanswered heartbeat. Resending it would add load.
+        # Try the bases from the newest to the empty one, until the coordinator knows one. A slow coordinator probably
+        # received the unanswered heartbeat, and resending its changes would add load.
         bases = [*self._unanswered, self._last, _NO_BASE]
         self._unanswered = [_Exchange(exchange, heartbeat)]
 

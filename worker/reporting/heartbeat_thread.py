@@ -26,8 +26,9 @@ if TYPE_CHECKING:
         WorkerPhase,
     )
 
-# The thread may be in a call that has a deadline of its own.
+# How long closing waits for the thread. The wait is limited, because the thread may be in a call with its own deadline.
 _CLOSE_S = 5.0
+# The length of time over which RecentRate measures.
 _WINDOW_S = 5.0
 
 
@@ -50,6 +51,7 @@ class RecentRate:
         """The count per second, or None until add() has been called with two different times."""
         if not self._added:
             return None
+        # The first count accrued before `first_s`, so it is not part of the measured interval.
         first_s, first_count = self._added[0]
         last_s, _ = self._added[-1]
         return None if last_s == first_s else (self._count - first_count) / (last_s - first_s)
@@ -84,9 +86,11 @@ class HeartbeatThread:
         on_routing: Callable[[RoutingTable], None] = lambda _: None,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        """Set up heartbeats. `unread()` returns the source's read error; `on_routing` gets routing tables.
+        """Set up heartbeats. The heartbeat thread calls the three callbacks.
 
-        on_change: Called when the coordinator's instructions have changed.
+        unread: Returns why the source is unreadable, or None.
+        on_routing: Gets the routing table of every response that is not outdated.
+        on_change: Called, with this object's lock held, when the coordinator's instructions have changed.
         """
         self._idle_heartbeat = WorkerHeartbeat(
             identity.worker, identity.process, identity.node, identity.fingerprint, "waiting"
@@ -99,6 +103,8 @@ class HeartbeatThread:
         self._on_routing = on_routing
         self._on_change = on_change
 
+        # Every write to the fields below holds this lock, which is reentrant. Only the heartbeat thread writes
+        # `_desired`, `received` and `_failure`, each by one assignment, so the training thread reads them without it.
         self._changed = threading.Condition()
         # The status that the training thread last set.
         self._state = self._idle_heartbeat
@@ -108,7 +114,9 @@ class HeartbeatThread:
         # The sequence numbers of the latest started and the latest delivered heartbeat, and the number of heartbeats
         # since the metrics last changed.
         self._started_count = self._delivered_count = self._quiet_beats = 0
-        self._is_urgent = self._closed = False
+        # Whether the next heartbeat is due at once.
+        self._is_urgent = False
+        self._closed = False
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._heartbeat_loop, name="reports", daemon=True)
 
@@ -202,7 +210,8 @@ class HeartbeatThread:
         """Set the metrics, offsets and data statistics that heartbeats report. Do not mutate them later."""
         with self._changed:
             self._state = replace(self._state, state=state, counted=counted, observed=observed)
-            if self._quiet_beats >= REST_BEATS:
+            is_resting = self._quiet_beats >= REST_BEATS  # see REST_BEATS
+            if is_resting:
                 self.request_heartbeat()
             self._quiet_beats = 0
 
@@ -237,9 +246,10 @@ class HeartbeatThread:
             return self._delivered_count >= number
 
     def _heartbeat_loop(self) -> None:
+        """Send heartbeats until closed. An error ends the loop, and `desired_state` then raises it."""
         rate = RecentRate()
-        counted = 0
-        generation = None
+        previous_examples = 0
+        previous_generation = None
         try:
             while True:
                 with self._changed:
@@ -251,16 +261,17 @@ class HeartbeatThread:
                     state = self._state
 
                 # A new assignment restarts the example count.
-                is_reassigned = state.generation != generation
-                learned = 0 if is_reassigned else state.examples - counted
-                counted = state.examples
-                generation = state.generation
-                rate.add(max(0, learned), self._clock.monotonic_s())
+                is_reassigned = state.generation != previous_generation
+                new_examples = 0 if is_reassigned else state.examples - previous_examples
+                previous_examples = state.examples
+                previous_generation = state.generation
+                rate.add(max(0, new_examples), self._clock.monotonic_s())
                 reached = self._send_heartbeat(state, rate.per_second or 0.0)
 
                 with self._changed:
-                    # The coordinator does not nudge the workers of a large job, which have longer intervals.
-                    rests = reached and self._quiet_beats >= REST_BEATS and self._beat_s <= BEAT_S
+                    # A large job has longer intervals. The coordinator does not nudge its workers, so they never rest.
+                    is_small_job = self._beat_s <= BEAT_S
+                    rests = reached and self._quiet_beats >= REST_BEATS and is_small_job
                     self._changed.wait_for(
                         # Do not retry early if the coordinator was unreachable.
                         lambda: (self._is_urgent and reached) or self._closed,  # noqa: B023
