@@ -68,9 +68,11 @@ class DensityLimit(NamedTuple):
         while size < most:
             larger = min(2 * size, most)
             # The batch would have the rows first:small_end at the size `least`, and first:large_end at `larger`.
-            ends = before.searchsorted((before[0] + self.least, before[0] + larger), "right") - 1
-            first, small_end, large_end = records.places.searchsorted((cuts[0], *cuts[ends]))
+            example_limits = (before[0] + self.least, before[0] + larger)
+            last_cuts = before.searchsorted(example_limits, "right") - 1
+            first, small_end, large_end = records.places.searchsorted((cuts[0], *cuts[last_cuts]))
             times_us = records.event_ts_us[first:large_end]
+            # The last `span_us` of the larger batch begin at this time. The small batch must reach it.
             since_us = times_us.max(initial=0) - self.span_us
 
             # Stop if the larger batch adds too much event time, or if the log has no event times (all are 0).
@@ -92,13 +94,15 @@ class DensityLimit(NamedTuple):
         cuts: I64,
         before: I64 | F64,
     ) -> int:
-        """Count the consecutive batches, up to `at_once`, that this rule keeps at `size`, given that the first is one.
+        """Count the consecutive batches, up to `at_once`, that this rule keeps at `size`.
 
-        Each record must be one example. See limit_size() for `cuts` and `before`.
+        The caller has found that the first batch has that size. Each record must be one example. See limit_size() for
+        `cuts` and `before`.
         """
         for count in range(1, at_once):
             start = count * size
             most = size_at(int(cuts[start]))
+            # Without records for a batch of the largest size, the density is not known yet.
             is_undecided = start + most >= len(cuts)
             if is_undecided or self.limit_size(most, records, cuts[start:], before[start:]) > size:
                 return count
@@ -108,6 +112,7 @@ class DensityLimit(NamedTuple):
 class BatchSizeGrowth(NamedTuple):
     """A batch size that doubles after 2 ** `after` records, again after twice as many records, and so on.
 
+    most_doublings: The number of doublings after which the size stays constant.
     doubled_below: If the size has grown but is still below this number of examples, twice that size is used instead.
     density: If set, this rule keeps batches smaller where the stream has few records per unit of event time.
     ramps_up: Whether the first batches are smaller, and hold at most half as many records as came before them.
@@ -121,7 +126,8 @@ class BatchSizeGrowth(NamedTuple):
 
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
-        size = batch_size << min((place >> self.after).bit_length(), self.most_doublings)
+        doublings = min((place >> self.after).bit_length(), self.most_doublings)
+        size = batch_size << doublings
         if self.ramps_up and place < 2 * batch_size:
             # This is the largest power of two that is at most half of `place`.
             return max(_RAMP_EXAMPLES, (1 << place.bit_length()) // 4)
@@ -189,18 +195,21 @@ def iter_batches(
             taken = 0
             last = (piece.end if stop is None else min(piece.end, stop)) - piece.begin
             while taken < last:
-                if parts:
+                # Choose `end`, up to which the piece's records go into the current batch.
+                if parts:  # continue the batch that an earlier piece began
                     end = min(_last_at_most(before, before[taken] + space), last)
-                else:
+                else:  # begin a batch, which gets at least one record
                     place = piece.begin + taken
                     space = size = size_at(place)
-                    end = max(min(_last_at_most(before, before[taken] + size), last), taken + 1)
+                    fitting_end = min(_last_at_most(before, before[taken] + size), last)
+                    end = max(fitting_end, taken + 1)
                     if sizes is None:
                         # Combine several full batches, unless the size changes among them.
                         count = min(at_once * batch_size, last - taken) // size
                         if count > 1 and size_at(place + (count - 1) * size) == size:
                             end = taken + count * size
 
+                # Move those records from `rest`, the remainder of the piece, into the batch.
                 if piece.begin + end < piece.end:
                     head, rest = rest.split_at(piece.begin + end)
                 else:
@@ -235,13 +244,16 @@ def iter_slate_batches(
     size_at: Returns the maximum number of examples in the batch that starts at a position.
     stop: The end position. A slate that crosses it is left out, unless the stream starts with that slate.
     cut_at: Returns a position by which a batch must end, given the next records and the batch size.
+    density: If set, this rule lowers the size of the batches in a sparse stream.
     at_once: How many batches may be combined as in iter_batches(). It applies only to those that `density` keeps small.
     """
     if stop == 0:
         return
 
     limit = sys.maxsize if stop is None else stop
-    held: MicroBatch | None = None
+    held: MicroBatch | None = (
+        None  # the records that are not yielded yet, which begin at cuts[start]
+    )
     with closing(flush_at_end(pieces)) as stream:
         for piece in stream:
             if piece is not None:
@@ -256,6 +268,7 @@ def iter_slate_batches(
             last = _last_at_most(cuts, limit)
             may_get_more = piece is not None and held.end < limit
             while start < len(cuts) - 1:
+                # Begin with as many slates as fit. `cut_at`, `density` and `limit` may each move `end` back.
                 size = size_at(held.begin)
                 end = _last_at_most(before, before[start] + size)
                 if may_get_more and end == len(cuts) - 1:
@@ -277,10 +290,11 @@ def iter_slate_batches(
                         )
                         end = start + count * size
 
-                crosses_limit = start >= last
-                if crosses_limit and held.begin > 0:
+                next_slate_crosses_limit = start >= last
+                if next_slate_crosses_limit and held.begin > 0:
                     return
 
+                # A batch has at least one slate, even if that slate is too large.
                 end = max(min(end, last), start + 1)
                 head, held = held.split_at(int(cuts[end]))
                 yield replace(head, is_grown=True) if is_grown else head
@@ -306,6 +320,7 @@ def cumulative_examples(piece: MicroBatch, sizes: OffsetSizes | None) -> I64 | F
     if sizes is None:
         return np.arange(count + 1)
 
+    # counts[i + 1] is the size of the piece's record i, and the leading 0 becomes the sum before the first record.
     counts = np.full(count + 1, sizes.of_skipped)
     counts[0] = 0
     before_first = piece.begin - 1

@@ -19,7 +19,7 @@ class CountedExamples(NamedTuple):
     """The records of a batch that read or update state, including those that are not trained on.
 
     batch: The records' features, labels and kinds. A record's kind determines which state it updates.
-    groups: Each record's slate number.
+    groups: Each record's slate number, or -1 for a record that only updates state (with_reads_at_slate_starts).
     places: Each record's index in the worker's stream.
     learned: Each training example's index in `batch` (see `training_rows`), or None if both have the same rows.
     numbers: Each record's values in the numeric columns whose per-ID averages are tracked, if there are such columns.
@@ -103,15 +103,18 @@ class CountedExamples(NamedTuple):
         """Make each example read the statistics as they were when its slate began, even if slates are interleaved.
 
         Each example becomes two records. One reads at the start of the slate, and the other updates in stream order.
+        For example, the slates [A, B, A] become: read 0, read 2, update 0, read 1, update 1, update 2. The records must
+        be exactly the training examples.
         """
         size = self.batch.size
         _, firsts, slates = np.unique(self.groups, return_index=True, return_inverse=True)
-        starts = firsts[slates]
+        starts = firsts[slates]  # for each row, the first row of its slate
 
         # Reads get even sort keys and updates odd ones, so a slate's reads come just before its first update.
         read_keys = 2 * starts
         update_keys = 2 * np.arange(size) + 1
         order = np.argsort(np.append(read_keys, update_keys), kind="stable")
+        # An index below `size` is a row's read, and `size` more is the same row's update.
         rows = order % size
         is_read = order < size
 

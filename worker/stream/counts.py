@@ -5,6 +5,8 @@ assigns each repeat to an offset. The batch that covers that offset trains on th
 count 4 trains once at its own offset and at three scheduled offsets, with the weight 1 each time. If the count exceeds
 the row's budget of repeats, the repeats get larger weights. The metrics score only the first occurrence, weighted by
 the count.
+
+A *cell* consists of a block's rows with equal features, and a *period* of those with equal event times.
 """
 
 from __future__ import annotations
@@ -34,14 +36,15 @@ if TYPE_CHECKING:
 
 # The number of records in a block, which is also its budget of repeats.
 _BLOCK = COUNTS_BLOCK
-# Each row may use its share of that budget, clipped to this range.
-_FEWEST = 8
-_MOST = 512
-# A larger multiple of the median count tells no more about its features, and would silence the other rows.
+# The number of repeats that one row may have is its share of that budget, clipped to this range.
+_LOWEST_REPEAT_LIMIT = 8
+_HIGHEST_REPEAT_LIMIT = 512
+# A cell's total count is capped at this multiple of the median cell's, or of a row's repeat limit if that is larger. A
+# larger count tells no more about its features, and would silence the other rows.
 _HEAVIEST = 32
 # Repeats that follow their row end at most this many offsets after its period.
 _TAIL = 4096
-# A stream whose first so many rows hold no counts is not examined further.
+# Once this many rows were examined without finding counts, the rest of the stream is not examined.
 _DECISIVE = 1024
 # A model that takes one step per batch needs this many rows, because each batch needs an offset.
 _FEWEST_STEPS = 256
@@ -78,9 +81,12 @@ class Schedule(NamedTuple):
 class Counting:
     """The repeats of one stream. They depend only on a block of a partition, so a restart loses none.
 
-    read: Returns the batches of a span. If None, the rows of a partition in each batch are a block.
+    read: Returns the batches of a span, whose `places` are the records' offsets. If None, the rows of a partition in
+        each batch are a block.
+    is_timed: Whether the event times are real. If not, a whole block is one period.
     is_stepwise: Whether the model takes one step per batch.
     is_possible: Whether the job allows repeats.
+    takes_turns: Whether this worker sees only some of the stream's batches.
     """
 
     weight: WeightSpec
@@ -95,14 +101,16 @@ class Counting:
     # None marks a block that has no counts, or is finished.
     _blocks: dict[Span, Schedule | None] = field(default_factory=dict)
     _notes: set[str] = field(default_factory=set)
-    # The number of rows that were examined without finding counts, or minus infinity once a block had counts.
-    _plain_rows: float = 0
+    # Whether any block had counts, and the number of rows in the blocks that had none.
+    _has_found_counts: bool = False
+    _plain_rows: int = 0
 
     def apply_to(self, stream: Iterable[PreparedBatch]) -> Iterator[PreparedBatch]:
         """Yield the batches with their repeats (PreparedBatch.replayed), split so that they keep about their size."""
         try:
             for prepared in stream:
-                if self._plain_rows >= _DECISIVE:
+                is_plain_stream = self._plain_rows >= _DECISIVE and not self._has_found_counts
+                if is_plain_stream:
                     yield prepared
                     continue
 
@@ -129,6 +137,7 @@ class Counting:
             for block in _covering_blocks(span):
                 used.add(block)
                 schedule = self._blocks.get(block)
+                # No repeat lies beyond the block's last row.
                 if schedule is not None and schedule.offsets[-1] < span.end:
                     self._blocks[block] = None
 
@@ -141,9 +150,10 @@ class Counting:
             }
 
     def _add_repeated_examples(self, prepared: PreparedBatch) -> PreparedBatch:
+        """Return the batch followed by the repeats that are scheduled at its offsets, with the weights divided."""
         batch = prepared.batch
         records = prepared.records
-        origins = records.sources()[0]
+        origins, _ = records.sources()
         offsets = records.offsets_at(records.places - records.begin)
         metric_weights = np.array(batch.weights)
         training_weights = np.array(batch.weights)
@@ -167,7 +177,7 @@ class Counting:
                 training_weights[rows[in_rows]] = schedule.first_weights[part][in_part]
 
                 repeats = schedule.repeats_in(span)
-                if batch.size:
+                if batch.size:  # the repeats take place at the time of this batch
                     repeats.event_ts_us[:] = batch.event_ts_us.max()
                 all_repeats.append(repeats)
 
@@ -208,28 +218,34 @@ class Counting:
             note = _TOO_FEW
         if note:
             self._notes.add(note)
-        self._plain_rows += batch.size if counts is None else -np.inf
-        if counts is None or batch.hashes is None:
+
+        if counts is None:
+            self._plain_rows += batch.size
+            return None
+        self._has_found_counts = True
+        if batch.hashes is None:
             return None
 
-        # Divide each row's count between its first occurrence and up to `most` repeats.
-        most = np.clip(_BLOCK // batch.size, _FEWEST, _MOST)
-        # In an unsplit batch, all rows train before the repeats, so they must have the right proportions.
-        first = np.minimum(counts, 1) if self.read else counts / most
-        repeats = np.minimum(np.ceil(counts - first), most).astype(int)
+        # Divide each row's count between its first occurrence and up to `repeat_limit` repeats.
+        repeat_limit = np.clip(_BLOCK // batch.size, _LOWEST_REPEAT_LIMIT, _HIGHEST_REPEAT_LIMIT)
+        # Without `read`, the batch is not split. All rows then train before the repeats, so their first weights must
+        # have the right proportions.
+        first_weights = np.minimum(counts, 1) if self.read else counts / repeat_limit
+        repeats = np.minimum(np.ceil(counts - first_weights), repeat_limit).astype(int)
 
-        # Rows with equal features form a cell. Scale down the cells that are too heavy.
+        # Scale down the cells that are too heavy. `scales` has one factor per row, which is at most 1.
         cells, _, cell_ends = _group_rows_by_key(batch.hashes, offsets)
         cell_counts = np.bincount(cells, counts)
-        heaviest = _HEAVIEST * max(most, np.median(cell_counts))
+        heaviest = _HEAVIEST * max(repeat_limit, np.median(cell_counts))
         scales = 1 / np.maximum(cell_counts / heaviest, 1)[cells]
 
-        # A row's repeats lie between its offsets `begins` and `ends`. By default, these enclose its period, which
-        # consists of the rows with the same event time.
-        _, begins, ends = _group_rows_by_key(batch.event_ts_us * self.is_timed, offsets)
+        # A row's repeats lie between its offsets `begins` and `ends`, inclusive. By default, these enclose its period.
+        periods = batch.event_ts_us * self.is_timed  # all 0 without real event times
+        _, begins, ends = _group_rows_by_key(periods, offsets)
         has_tail = not _has_binary_labels(batch)
         if has_tail:
-            # A mean label would leak into the prediction of its own row, so its repeats follow that row.
+            # A mean label would leak into the prediction of its own row, so its repeats begin at its cell's last row.
+            # They may run past the period by that period's length, but at most by _TAIL. This part is the *tail*.
             tails = np.minimum(ends + 1 - begins, _TAIL)
             ends = np.minimum(ends + tails, cell_ends + 2 * _TAIL)
             begins = cell_ends
@@ -238,19 +254,24 @@ class Counting:
 
         # The kth of a row's r repeats lies at a pseudo-random position in the kth of r equal parts of that range.
         rows = np.arange(batch.size).repeat(repeats)
-        k = np.arange(len(rows)) - (repeats.cumsum() - repeats)[rows]
+        # For example, the repeats [2, 0, 1] give the rows [0, 0, 2], and k = [0, 1, 0].
+        repeats_before = repeats.cumsum() - repeats
+        k = np.arange(len(rows)) - repeats_before[rows]
         fractions = (k + hash_uniform(offsets.view(np.uint64)[rows], k)) / repeats[rows]
         positions = begins[rows] + (ends + 1 - begins)[rows] * fractions
         order = positions.argsort(kind="stable")
-        if has_tail and self.is_stepwise:  # one step on the whole tail would overshoot
+        # The repeats beyond the block's last row are all trained on at that row's offset. A stepwise model drops them
+        # instead, because one step on all of them would overshoot.
+        if has_tail and self.is_stepwise:
             order = order[positions[order] < offsets[-1] + 1]
 
+        # Scale the metrics' weights so that none exceeds LARGEST_COUNT.
         metric_weights = counts / max(counts.max() / LARGEST_COUNT, 1)
-        repeat_weights = scales * ((counts - first) / np.maximum(repeats, 1))
+        repeat_weights = scales * ((counts - first_weights) / np.maximum(repeats, 1))
         return Schedule(
             offsets=offsets,
             metric_weights=metric_weights.astype(np.float32),
-            first_weights=(scales * first).astype(np.float32),
+            first_weights=(scales * first_weights).astype(np.float32),
             rows=replace(batch, weights=repeat_weights.astype(np.float32)),
             repeated_rows=rows[order],
             repeat_offsets=np.minimum(positions[order].astype(int), offsets[-1]),
@@ -272,7 +293,7 @@ def _covering_blocks(span: Span) -> list[Span]:
 
 
 def _group_rows_by_key(keys: U64 | I64, offsets: I64) -> tuple[I64, I64, I64]:
-    """Number the groups of rows with equal keys. Return each row's group, and its first and last offset."""
+    """Group the rows with equal keys. Return for each row its group's number, first offset and last offset."""
     _, first, groups = np.unique(keys, return_index=True, return_inverse=True)
     last = np.zeros(len(first), np.int64)
     np.maximum.at(last, groups, offsets)

@@ -4,9 +4,15 @@ Each source partition gets an extra "partition of labels", which holds the label
 merged by event time, paced by windows and resumed from offsets like any other partition.
 
 A partition of labels numbers its records in order of arrival. If no label is waiting, both partitions are at the same
-offset, and the labels can be rebuilt from there. Each row gets four extra columns: KNOWN (its label's arrival time, or
-NOT_YET in the shown copy), SHOWN_AT, its offset in the source, and OLDEST (see Arrivals). NONE_LEFT is later than any
-time. A TimedChunk has an event time for each row, and an ascending merge key for each offset.
+offset, and the labels can be rebuilt from there. Each row gets four extra columns, in this order:
+
+- KNOWN is the arrival time of its label, or NOT_YET in the shown copy.
+- SHOWN_AT is the time at which the record was shown.
+- OFFSET is the record's offset in the source.
+- OLDEST is described in Arrivals. It is NOT_YET in the shown copy.
+
+NONE_LEFT is later than any time. A TimedChunk has an event time for each row, and an ascending merge key for each
+offset.
 """
 
 from __future__ import annotations
@@ -130,6 +136,7 @@ class DelayedReader(StreamReader):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        # Keep the job's own slate keys, because the reader's are replaced by ones that include the arrival time.
         self._keys_of = self.slate_keys
         if self.slate_keys is not None:
             self.slate_keys = self._slate_keys_by_arrival
@@ -137,6 +144,7 @@ class DelayedReader(StreamReader):
         self._cut_at = None if self.pacing.cuts_batches else _batch_end_limit
         # By source partition, the ascending offsets at which no label was waiting.
         self._ends: dict[str, list[int]] = {}
+        # The number of open partitions of labels, which share MEMORY_BYTES.
         self._open_count = 0
 
     def read(
@@ -185,6 +193,7 @@ class DelayedReader(StreamReader):
         labeled = reached.get(label_partition, 0)
         if self.folder is not None and shown:
             saved = self.folder.safe_resume_offsets(partition)
+            # An offset beyond the shown records counts only if the shards have begun the partition of labels.
             usable = [end for end in saved if end <= shown or label_partition in reached]
             if usable:
                 return usable
@@ -204,6 +213,7 @@ class DelayedReader(StreamReader):
     def _partition_ranks(
         self, partitions: Sequence[str], states: Sequence[Mapping[str, int]]
     ) -> dict[str, int] | None:
+        """Rank the source's partitions, and give each partition of labels the rank of its source partition."""
         source_states = [
             {name: offset for name, offset in state.items() if not pass_number(name)}
             for state in states
@@ -222,16 +232,18 @@ class DelayedReader(StreamReader):
     def _timed_chunks(
         self, partition: str, begin: int, *, limit: int | None
     ) -> Iterator[TimedChunk]:
+        """Yield a source partition's shown copies, or a partition of labels, at the offsets [begin, limit)."""
         if pass_number(partition) != LABELS:
             for timed, _, shown_us in self._read_with_label_times(partition, begin, limit):
-                nothing = np.full(len(shown_us), NOT_YET)
-                values = nothing, shown_us, timed.chunk.offsets, nothing
-                chunk = replace(
-                    timed.chunk, columns=with_delay_columns(timed.chunk.columns, *values)
+                not_yet = np.full(len(shown_us), NOT_YET)
+                columns = with_delay_columns(
+                    timed.chunk.columns, not_yet, shown_us, timed.chunk.offsets, not_yet
                 )
-                yield replace(timed, chunk=chunk)
+                yield replace(timed, chunk=replace(timed.chunk, columns=columns))
             return
 
+        # The labels are rebuilt from an earlier offset, so skip those before `begin`. The merge needs ascending keys,
+        # but the keys may fall after all pending labels were released, so raise them to the largest one so far.
         largest = BEFORE_ALL
         for timed in self._read_label_partition(partition, begin):
             if timed.chunk.span.end > begin:
@@ -250,6 +262,7 @@ class DelayedReader(StreamReader):
         """
         for timed in super()._timed_chunks(partition, begin, limit=limit):
             chunk = timed.chunk
+            # `clock` is the latest event time up to each row. It stands in for a time that has no substitute.
             clock = timed.keys[chunk.offsets - chunk.span.begin]
             shown_us = replace_bad_times(timed.event_ts_us)
             shown_us = np.where(shown_us < 0, np.maximum(clock, 0), shown_us)
@@ -274,8 +287,10 @@ class DelayedReader(StreamReader):
         """
         name = strip_pass_suffix(partition)
         ends = self._ends[name]
-        starts = [end for end in ends if end > begin]
-        starts.insert(0, max((end for end in ends if end <= begin), default=0))
+        # Read from one such offset to the next. For example, the ends [0, 50, 80] and begin=60 give the ranges [50, 80)
+        # and [80, the end of the source).
+        first_start = max((end for end in ends if end <= begin), default=0)
+        starts = [first_start, *(end for end in ends if end > begin)]
 
         self._open_count += 1
         try:
@@ -293,10 +308,12 @@ class DelayedReader(StreamReader):
     ) -> Iterator[TimedChunk]:
         """Yield the labels of the records at offsets [next_offset, end), renumbered in order of arrival."""
         name = strip_pass_suffix(partition)
+        # From here on, `next_offset` is the offset of the next label, and `reached` that of the next source record.
         reached = next_offset
         clock_us = BEFORE_ALL
 
         def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
+            """Yield the labels that arrive by `until_us`, with event times of at most `latest_us`."""
             nonlocal next_offset
             for rows in waiting.take_due(until_us, MEMORY_BYTES // self._open_count):
                 chunk = EventChunk.from_rows(partition, next_offset, rows)
@@ -311,18 +328,20 @@ class DelayedReader(StreamReader):
             )
             reached = chunk.span.end
             clock_us = int(timed.keys.max(initial=clock_us))
-            yield from release_labels(clock_us, clock_us)
-        if reached == next_offset:
+            yield from release_labels(until_us=clock_us, latest_us=clock_us)
+        if reached == next_offset:  # every record has had its label
             return
 
         if end is None and self.folder is not None:
             self.folder.set_safe_offsets(name, [*self._ends[name], reached])
         # Cap the remaining labels' event times at the end of the log. Later times would make the model's state expire.
         is_last = name == self._last_partition
-        yield from release_labels(NONE_LEFT, max(clock_us, 0 if is_last else self._last_time_us))
+        log_end_us = max(clock_us, 0 if is_last else self._last_time_us)
+        yield from release_labels(until_us=NONE_LEFT, latest_us=log_end_us)
         # Rejected and skipped records have no labels. Pad for them, so that both partitions end at the same offset.
         for gap in chunks_for_lost_range(partition, next_offset, reached, self.columns):
-            yield TimedChunk(gap, gap.offsets, np.full(gap.skipped, clock_us))
+            no_times = gap.offsets  # empty, because a gap has no rows
+            yield TimedChunk(gap, no_times, np.full(gap.skipped, clock_us))
 
     def _tie_break_keys(self, chunk: EventChunk) -> U64:
         """Return keys that shuffle labels which arrive at the same time, while keeping each slate together."""
@@ -334,10 +353,12 @@ class DelayedReader(StreamReader):
 
     @cached_property
     def _last_partition(self) -> str:
+        """The source partition that begins last."""
         return max(self.source.partitions(), key=self._earliest_time_bound)
 
     @cached_property
     def _last_time_us(self) -> int:
+        """The latest event time of that partition, which takes a whole read of it to find."""
         chunks = super()._timed_chunks(self._last_partition, 0, limit=None)
         return max((int(chunk.keys.max(initial=0)) for chunk in chunks), default=0)
 
@@ -367,7 +388,8 @@ def _limit_shown_records(stream: Iterator[MicroBatch], records: int) -> Iterator
         before = np.append(0, np.cumsum(is_source[origins]))
         if before[-1] > records:
             cuts = slate_boundaries(batch)
-            cut = int(cuts[before[cuts - batch.begin] <= records][-1])
+            allowed_cuts = cuts[before[cuts - batch.begin] <= records]
+            cut = int(allowed_cuts[-1])
             if cut > batch.begin:
                 yield batch.split_at(cut)[0]
             return

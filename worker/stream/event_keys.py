@@ -1,7 +1,8 @@
 """Detect duplicate events with a state table of seen events (docs/design/state.md#duplicates).
 
-A row has three integers, each exact as a float32: a nonzero 24-bit hash of the event's position in the
-stream, and the two 16-bit halves of its time in seconds.
+The table has one row for each event's key. A row has three integers, each exact as a float32: the event's *mark*, and
+the high and low 16 bits of its time in seconds. The mark is a nonzero 24-bit hash of the event's partition and offset.
+A key that was never stored has a row of zeros.
 """
 
 from __future__ import annotations
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
 
 _TABLE = "@events"
 _WIDTH = 3
-# The hash of an event's position is called its mark.
 _MARK_BITS = 24
 _US = 1_000_000
 _NO_SLOT = np.uint64(0)
@@ -79,7 +79,9 @@ class EventKeys:
         marks = self.rows[:, 0]
         times_s = _decode_times_s(self.rows)
         is_near = np.abs(times_s - _decode_times_s(stored)) <= self.within_s
-        is_duplicate: Bool = (stored[:, 0] != 0) & (stored[:, 0] != marks) & is_near
+        stored_marks = stored[:, 0]
+        # An equal mark means that the stored event is this very record.
+        is_duplicate: Bool = (stored_marks != 0) & (stored_marks != marks) & is_near
 
         if not self.are_distinct:
             # Also compare each event with the latest one in this batch that has its key and is kept.
@@ -136,14 +138,25 @@ class UniqueEvents:
         stored[:, 1], stored[:, 2] = np.divmod(event_ts_us[first] // _US, 1 << 16)
 
         within_s = np.inf if self.within_s is None else self.within_s
-        keys = EventKeys(record_places, fids, stored, within_s, len(np.unique(fids)) == len(fids))
+        are_distinct = len(np.unique(fids)) == len(fids)
+        keys = EventKeys(record_places, fids, stored, within_s, are_distinct)
+        # A record without a value in the column has no key, so it is never a duplicate.
         present = ~is_anonymous(fids)
         return keys if present.all() else keys.subset(np.flatnonzero(present))
 
     def without_duplicates(self, records: pa.RecordBatch, event_ts_us: I64) -> pa.RecordBatch:
         """Return the records that training would keep if they were the first of a stream."""
         places = np.arange(len(records))
-        raw = MicroBatch(0, len(records), ("",), (0,), None, places, records, event_ts_us)
+        raw = MicroBatch(
+            begin=0,
+            end=len(records),
+            partitions=("",),
+            offsets=(0,),
+            origins=None,
+            places=places,
+            columns=records,
+            event_ts_us=event_ts_us,
+        )
         keys = self.keys(raw, places, event_ts_us)
         is_duplicate = keys.duplicate_mask(lambda _: {_TABLE: np.zeros_like(keys.rows)})
         if is_duplicate is None:

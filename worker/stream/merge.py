@@ -38,9 +38,11 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+# The default for the number of partitions that stay open between reads.
 MOST_OPEN = 32
 # The maximum number of shuffled files to merge at once. It is limited because each merge step visits all of them.
 MOST_MIXED = 128
+# The default for the number of records that all other active partitions buffer together.
 _WAITING_RECORDS = 1 << 18
 
 
@@ -108,6 +110,7 @@ def merge_by_event_time(
     # The partitions that the merge has not reached yet. The next one is last.
     upcoming = [_Buffer(rank, feed) for rank, feed in enumerate(feeds)]
     upcoming.sort(key=attrgetter("start"), reverse=True)
+    # The partitions that the merge has reached, and that have neither ended nor failed.
     active: list[_Buffer] = []
     failures: list[SourceError] = []
     try:
@@ -119,7 +122,7 @@ def merge_by_event_time(
                 _report_and_clear(failures, on_broken)
 
             ready = [buffer for buffer in active if not buffer.is_quiet]
-            if not ready:
+            if not ready:  # all active partitions are idle, or none is left
                 if upcoming:
                     active.append(upcoming.pop())
                 elif wait is not None:
@@ -128,7 +131,8 @@ def merge_by_event_time(
                         return
                 continue
 
-            # The order is known only up to the end of the buffer that runs out first.
+            # The order is known only up to the end of the buffer that runs out first. A limit is a pair of a sort key
+            # and a partition's rank, as is `start`.
             limit = min((int(buffer.sort_keys[-1]), buffer.rank) for buffer in ready)
             if upcoming and upcoming[-1].start < limit:
                 # Merge up to the next partition's earliest time, then open that partition.
@@ -160,19 +164,24 @@ def _report_and_clear(
 def _refill_buffers(
     active: Sequence[_Buffer], most_open: int, waiting_records: int, failures: list[SourceError]
 ) -> list[_Buffer]:
-    """Refill the partitions' empty read buffers, and return the partitions that have not ended."""
+    """Refill the partitions' empty read buffers, and return the partitions that have not ended.
+
+    A partition that fails is left out too, and its error is appended to `failures`.
+    """
+    # The partitions beyond `most_open` cannot stay open, so each reads an equal share of `waiting_records` at once.
     budget = max(1, waiting_records // max(1, len(active) - most_open))
-    slots = most_open - sum(buffer.is_open for buffer in active)
+    free_slots = most_open - sum(buffer.is_open for buffer in active)
 
     filled = []
     for buffer in active:
         was_open = buffer.is_open
+        may_stay_open = was_open or free_slots > 0
         try:
-            if buffer.fill(None if was_open or slots > 0 else budget):
+            if buffer.fill(budget=None if may_stay_open else budget):
                 filled.append(buffer)
         except SourceError as error:
             failures.append(error)
-        slots -= buffer.is_open - was_open
+        free_slots -= buffer.is_open - was_open  # opening takes a slot, and closing frees one
     return filled
 
 
@@ -183,6 +192,7 @@ class _Buffer:
         self.rank = rank
         self.feed = feed
         self.start = (feed.earliest, rank)
+        # The offset of the next record to merge.
         self.position = feed.begin
         # Whether the last poll returned no records.
         self.is_quiet = False
@@ -196,7 +206,7 @@ class _Buffer:
 
     @property
     def sort_keys(self) -> I64:
-        """The event-time sort keys of the next buffered records. Not empty after a successful fill()."""
+        """The sort keys of the next buffered records. After a successful fill(), there are none only if `is_quiet`."""
         if not self._waiting:
             return np.empty(0, np.int64)
         first = self._waiting[0]
@@ -209,6 +219,7 @@ class _Buffer:
         """
         self.is_quiet = False
         while len(self.sort_keys) == 0:
+            # The oldest chunk is used up, so drop it. If it is the only one and is an idle marker, stop for now.
             if len(self._waiting) > 1:
                 self._waiting.popleft()
                 continue
@@ -229,6 +240,7 @@ class _Buffer:
         return True
 
     def _read_ahead(self, chunks: Iterator[TimedChunk], budget: int) -> None:
+        """Buffer copies of up to `budget` records."""
         end = self.position + budget
         try:
             for chunk in chunks:
@@ -243,6 +255,7 @@ class _Buffer:
     def count_records_up_to(self, limit: tuple[int, int]) -> int:
         """Count the buffered records that sort at or before `limit`, an (event time, partition) pair."""
         key, rank = limit
+        # Records with exactly this key count only if this partition wins the tie.
         return int(np.searchsorted(self.sort_keys, key, "right" if self.rank <= rank else "left"))
 
     def take(self, count: int) -> TimedChunk:
@@ -260,6 +273,7 @@ def _merge_up_to(
     limit: tuple[int, int], buffers: Sequence[_Buffer], place: int
 ) -> MicroBatch | None:
     """Take the records up to `limit` from the buffers, and return them in order, or None if there are none."""
+    # The buffers are in the order of their ranks, so that the stable sort below breaks ties by rank.
     counts = {}
     for buffer in sorted(buffers, key=attrgetter("rank")):
         if count := buffer.count_records_up_to(limit):

@@ -2,8 +2,8 @@
 
 There are three ways to index: a *place* in the merged stream, an *offset* in a partition, and a *row* of `columns`. For
 example, take begin=10, partitions=("a", "b"), offsets=(7, 3) and origins=[0, 1, 0]. The places 10, 11 and 12 then hold
-a's offset 7, b's offset 3 and a's offset 8. If the second record is rejected, two rows remain, and `places` is [10,
-12].
+a's offset 7, b's offset 3 and a's offset 8. If the second record is rejected, two rows remain, and `places` is
+[10, 12]. An *index* counts records from the start of the batch, so it is a place minus `begin`.
 """
 
 from __future__ import annotations
@@ -47,6 +47,7 @@ class MicroBatch:
     origins: Each record's index into `partitions`, int32[end - begin], or None if all are from the first partition.
     places: The index of each row's record in the merged stream, ascending.
     event_ts_us: Each row's event time. It is negative if the record's time is implausible and must be replaced.
+    skipped: The number of records that have no row and are not invalid.
     slates: The stream index at which each row's slate begins, or None if each record is its own slate.
     ranks: A positive number for each partition, which orders simultaneous events that different workers read. It is
         None if this worker reads the stream alone.
@@ -148,13 +149,15 @@ class MicroBatch:
         """Return each row's 0-based index in its record's lists, int64[n]."""
         if self.items is not None:
             return self.items
-        return np.arange(len(self.places)) - np.searchsorted(self.places, self.places)
+        first_row_of_record = np.searchsorted(self.places, self.places)
+        return np.arange(len(self.places)) - first_row_of_record
 
     def split_at(self, place: int) -> tuple[MicroBatch, MicroBatch]:
         """Split the batch in two at a stream position, without copying. Records must not be exploded yet."""
         row = int(np.searchsorted(self.places, place))
         cut = place - self.begin
         invalid_records = [invalid for invalid in self.invalid_records if invalid.place < place]
+        # Each record before the cut has one row, or is invalid, or was skipped.
         skipped = cut - row - len(invalid_records) if self.skipped else 0
 
         before = replace(
@@ -190,6 +193,7 @@ class MicroBatch:
 
         Use this only if every record has at most one row and every slate has exactly one record.
         """
+        # Part i begins at the place cuts[i]. The other three lists give the same boundaries in their own terms.
         cuts = np.append(np.arange(self.begin, self.end, n), self.end)
         rows = np.searchsorted(self.places, cuts).tolist()
         invalid_places = [invalid.place for invalid in self.invalid_records]
@@ -222,6 +226,7 @@ class MicroBatch:
         numbers = self.origins[indices]
         offsets = np.empty(len(indices), np.int64)
         for number, begin in enumerate(self.offsets):
+            # A record's offset is the partition's first offset plus the partition's records before it in the batch.
             of_partition = np.flatnonzero(self.origins == number)
             chosen = numbers == number
             offsets[chosen] = begin + np.searchsorted(of_partition, indices[chosen])
@@ -247,6 +252,7 @@ class MicroBatch:
             chosen[rows] = True
             columns = filter_rows(self.columns, chosen)
 
+        # If a record has several rows, store their item indices, which cannot be derived once some rows are gone.
         has_lists = self.items is not None or (self.places[1:] == self.places[:-1]).any()
         return replace(
             self,
@@ -263,14 +269,17 @@ class MicroBatch:
         """Return the batch with some records rejected. See ingest.stream.events.reject_rows.
 
         A rejected record loses all its rows. If several of them are in `reasons`, only the first is reported.
+
+        reasons, values: By row, why the row is invalid, and the offending value if it is known.
         """
         if not reasons:
             return self
 
         added = []
         in_file = self.file_records()
-        rejected, first = np.unique(self.places[sorted(reasons)], return_index=True)
-        for place, row in zip(rejected.tolist(), np.sort([*reasons])[first].tolist(), strict=True):
+        bad_rows = np.sort([*reasons])
+        rejected, first = np.unique(self.places[bad_rows], return_index=True)
+        for place, row in zip(rejected.tolist(), bad_rows[first].tolist(), strict=True):
             partition, offset = self.partition_and_offset_at(place)
             record = RejectedRecord(
                 partition,
@@ -309,6 +318,7 @@ class MicroBatch:
         return offsets
 
     def _partition_counts_before(self, place: int) -> list[int]:
+        """Return how many of the batch's records before `place` come from each partition."""
         if self.origins is None:
             return [place - self.begin, *[0] * (len(self.partitions) - 1)]
         before = self.origins[: place - self.begin]
@@ -317,12 +327,16 @@ class MicroBatch:
 
 
 def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
-    """Concatenate one or more consecutive micro-batches. A single batch is not copied."""
+    """Concatenate one or more consecutive micro-batches. A single batch is not copied.
+
+    The batches must come straight from the merge or from splitting, because `ranks` and `items` are not combined.
+    """
     filled = [batch for batch in batches if batch.begin < batch.end] or list(batches[:1])
     if len(filled) == 1:
         return filled[0]
 
     first = filled[0]
+    # A partition begins at its offset in the first batch that lists it.
     offsets: Positions = {}
     for batch in filled:
         for partition, offset in zip(batch.partitions, batch.offsets, strict=True):
@@ -353,6 +367,7 @@ def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
 
 
 def _renumber_partitions(batch: MicroBatch, numbers: Mapping[str, int]) -> I32:
+    """Return the batch's `origins`, with the partitions numbered as in `numbers`."""
     new_numbers = np.array([numbers[partition] for partition in batch.partitions], np.int32)
     if batch.origins is None:
         return np.full(batch.end - batch.begin, new_numbers[0], np.int32)

@@ -102,7 +102,11 @@ class PreparedBatch:
         return replace(self, lookups=lookups)
 
     def mark_already_trained(self, first: int) -> PreparedBatch:
-        """Mark the examples from row `first` on as repeats, which do not update statistics or calibration again."""
+        """Mark the examples from row `first` on as repeats, which do not update statistics or calibration again.
+
+        If `first` is 0, the whole batch is a repeat, and `seen` is dropped. Otherwise the repeats must have just been
+        appended to `batch`, and they get no row in `seen`.
+        """
         rows = np.arange(self.batch.size)
         seen = self.seen if first else None
         if seen is not None:
@@ -122,6 +126,7 @@ class PreparedBatch:
         """Each example's slate number, or None if each example is its own slate."""
         records = self.records
         starts = records.slate_starts
+        # Even without `slates`, the rows of one exploded record form a slate. They have equal starts.
         if records.slates is None and (starts[1:] != starts[:-1]).all():
             return None
         # Each replayed example gets its own negative number.
@@ -198,13 +203,15 @@ def prepare_batches(
     Raises model.errors.FeatureError if the records lack a column that the features need.
     size_at: Returns the batch size at a position. Larger micro-batches are prepared at once and then split, which
         makes small batches much cheaper.
+    unique: Set if the job drops duplicate events.
     delay: Set if the stream comes from worker.stream.delayed.
+    keeps_raw: Whether to set PreparedBatch.raw.
     """
     preparer = _Preparer(examples, clock, unique, delay)
     for raw, prepared in preparer.prepare_stream(stream, size_at):
         if keeps_raw:
             records = prepared.records
-            if (raw.begin, raw.end) != (records.begin, records.end):
+            if (raw.begin, raw.end) != (records.begin, records.end):  # `raw` holds several batches
                 _, raw = raw.split_at(records.begin)
                 raw, _ = raw.split_at(records.end)
             prepared = replace(prepared, raw=raw)
@@ -232,8 +239,10 @@ def classify_records(
     if examples.label.has_events:  # a feed trains on these events, so it reports the invalid ones
         kinds[is_kind(kinds, Kind.OUTSIDE)] = Kind.EXAMPLE
 
-    is_example = may_be_update = has_effect(kinds, Effect.IS_EXAMPLE)
+    is_example = has_effect(kinds, Effect.IS_EXAMPLE)
+    may_be_update = is_example
     if arrivals is not None:
+        # Each example occurs twice: first unlabeled, and then with its label. Only the first copy can be an update.
         is_labeled = arrivals.is_labeled[arrivals.rows_at_positions(records.places)]
         unlabeled = np.where(is_kind(kinds, Kind.OUTSIDE), Kind.UNLABELED_OUTSIDE, Kind.UNLABELED)
         kinds[is_example] = np.where(is_labeled, Kind.LATE_LABEL, unlabeled)[is_example]
@@ -246,7 +255,8 @@ def classify_records(
         matched = records.select_rows(rows)
         bad_rows = examples.assemble(matched.columns, matched.event_ts_us).bad_rows
         kinds[rows[[bad.row for bad in bad_rows]]] = Kind.CATALOG_UPDATE
-    return None if is_plain_stream and not kinds.any() else kinds
+    are_all_plain = is_plain_stream and not kinds.any()  # Kind.EXAMPLE is 0
+    return None if are_all_plain else kinds
 
 
 class _Preparer:
@@ -315,7 +325,7 @@ class _Preparer:
         features = self._examples.features
         records = raw if examples.explode is None else explode_records(raw, examples.explode)
         retimed = 0
-        if (records.event_ts_us < 0).any():
+        if (records.event_ts_us < 0).any():  # a negative time marks an implausible one
             records, retimed = correct_event_times(records)
 
         kinds = classify_records(records, examples, self._update_rule, arrivals)
@@ -331,9 +341,11 @@ class _Preparer:
         batch = assembled.batch
         keys = None
         if self._unique is not None:
+            # A late label is the second copy of its record, so it must not count as a duplicate.
             is_new = ~batch.is_kind(Kind.LATE_LABEL)
             keys = self._unique.keys(raw, records.places[is_new], batch.event_ts_us[is_new])
 
+        # Collect the records that read or update state: the examples, the counters and the catalog updates.
         seen = None
         uses_state = features.is_stateful or features.selection or updates or arrivals is not None
         if uses_state:
@@ -399,6 +411,7 @@ class _Preparer:
         features = self._examples.features
         event_ts_us = self._event_times(records)
         if self._delay is not None and kinds is not None:
+            # A late label's event time is its arrival, but its features must describe the time at which it was shown.
             shown_us = delay_column(records.columns, SHOWN_AT)
             event_ts_us = np.where(is_kind(kinds, Kind.LATE_LABEL), shown_us, event_ts_us)
         assembled = examples.assemble(
@@ -418,7 +431,8 @@ class _Preparer:
                 good = good.skip_rows(np.isin(good.places, records.places[skipped]))
         if len(good.places) < batch.size:
             # A record with several examples is rejected as a whole if one of them is invalid.
-            kept = np.isin(np.delete(records.places, [bad.row for bad in bad_rows]), good.places)
+            assembled_places = np.delete(records.places, [bad.row for bad in bad_rows])
+            kept = np.isin(assembled_places, good.places)
             batch = select_rows(batch, np.flatnonzero(kept))
             numbers = None if numbers is None else numbers[kept]
 
@@ -428,7 +442,7 @@ class _Preparer:
             columns, _ = features.with_computed_columns(good.columns)
             names = extract_id_strings(examples.named, columns, features.missing)
         batch = replace(batch, hashes=row_hashes(batch, is_timed=is_timed), names=names)
-        return good, AssembledBatch(batch, (), numbers, assembled.notes)
+        return good, AssembledBatch(batch, bad_rows=(), numbers=numbers, notes=assembled.notes)
 
     def _count_examples(
         self, records: MicroBatch, assembled: AssembledBatch, counters: CountedExamples | None
@@ -446,11 +460,13 @@ class _Preparer:
             has_drawn_negatives=features.drawn is not None,
         )
 
-        if counters is not None:
+        if counters is not None:  # the counters stand in for the JOINED examples
             return seen.without_kind(Kind.JOINED).followed_by(counters)
-        if batch.size and not are_slates_contiguous(seen.groups):
+
+        has_interleaved_slates = batch.size and not are_slates_contiguous(seen.groups)
+        if has_interleaved_slates:
             seen = seen.with_reads_at_slate_starts()
-        elif self._delay is None:
+        if not has_interleaved_slates and self._delay is None:
             return seen
 
         # Hide the labels of records that only read state or count a view. A binary label becomes 0, a numeric one NaN.
@@ -480,6 +496,8 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
     """
     prepared = prepared.select_examples(np.flatnonzero(prepared.batch.is_kind(Kind.LATE_LABEL)))
     records = prepared.records
+    # Offsets without a row in the partitions of labels are padding, and not skipped records.
+    padding = arrivals.label_count - int(arrivals.is_labeled.sum())
     records = replace(
         records,
         invalid_records=[
@@ -487,8 +505,7 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
             for invalid in records.invalid_records
             if pass_number(invalid.record.partition) != LABELS
         ],
-        # Offsets without a row in the partitions of labels are padding, and not skipped records.
-        skipped=max(0, records.skipped - arrivals.label_count + int(arrivals.is_labeled.sum())),
+        skipped=max(0, records.skipped - padding),
     )
     return replace(prepared, records=records, arrivals=arrivals)
 
@@ -496,8 +513,9 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
 def correct_event_times(records: MicroBatch) -> tuple[MicroBatch, int]:
     """Replace untrusted event times, and return the records and the number of replacements.
 
-    A row with NO_TIME gets the time of the previous row, or of the next one at the start of the batch. If no
-    row has a time, all are rejected.
+    An untrusted time is negative, and usually encodes its own substitute (replace_bad_times). A row with NO_TIME has no
+    substitute. It gets the time of the previous row, or of the next one at the start of the batch. If no row has a
+    time, all are rejected.
     """
     times = replace_bad_times(records.event_ts_us)
     is_timed = times != NO_TIME
@@ -519,6 +537,7 @@ def explode_records(records: MicroBatch, spec: ExplodeSpec) -> MicroBatch:
         for row, rejection in exploded.rejections.items()
     }
 
+    # `exploded.records` has the original row of each new row. The columns of a label delay are repeated with it.
     columns = exploded.columns
     if SHOWN_AT in records.columns.schema.names:
         kept = (delay_column(records.columns, name)[exploded.records] for name in COLUMNS)

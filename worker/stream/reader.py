@@ -72,6 +72,7 @@ _IDLE_S = 0.1
 _IDLE_WAITS = 50
 # How many times to try to reread records that a lagging shard lacks. These attempts take at least 2.5 minutes.
 _MOST_ATTEMPTS = 256
+# The first event times of this many partitions are the reference for judging which times are plausible.
 _PREVIEWED_PARTITIONS = 4
 # Each call of the text parser has an overhead equal to parsing hundreds of records. So complete_batches() collects
 # small batches until they have this many records, and parses their remaining columns together.
@@ -156,16 +157,21 @@ class StreamReader:
         # If small batches are yielded together, the pacing must release enough records for all of them at once.
         combines_batches = self.at_once != 1 and not self.slate_keys and not self.sizes
         self._batching_rules = BatchingRules(
-            self._event_times,
-            (lambda _: self.batch_size * self.at_once) if combines_batches else self._size_at,
-            self.sizes,
-            None if combines_batches else self.density,
-            self.pass_number,
+            times=self._event_times,
+            size_at=(lambda _: self.batch_size * self.at_once)
+            if combines_batches
+            else self._size_at,
+            sizes=self.sizes,
+            density=None if combines_batches else self.density,
+            pass_number=self.pass_number,
         )
 
+        # The cache of _earliest_time_bound().
         self._earliest: dict[str, int] = {}
         self._context = TimeContext((self.clock or SystemClock()).now_us, self._first_event_times)
+        # The cache of _first_event_times().
         self._first_times_us: list[int] = []
+        # The number of waits for records since the reader last returned to short waits (see _IDLE_WAITS).
         self._wait_count = 0
 
     def read(
@@ -214,7 +220,10 @@ class StreamReader:
             begins = dict(limits)
 
         if not only_uneven:
-            rest = self._read_between_offsets(begins, None, place, stop, failures)
+            # All shards are now at `begins`, so read on without a limit.
+            rest = self._read_between_offsets(
+                begins, limits=None, place=place, stop=stop, failures=failures
+            )
             with closing(rest):
                 for batch in rest:
                     yield batch if ranks is None else replace(batch, ranks=ranks)
@@ -239,6 +248,7 @@ class StreamReader:
         listed = self.source.partitions()
         gone = len({name for state in states for name in state}.difference(listed))
         ranks = {name: rank for rank, name in enumerate(listed, gone + 1)}
+        # A partition that the source does not list gets the lowest rank.
         return {name: ranks.get(name, 1) for name in partitions}
 
     def _read_between_offsets(
@@ -249,7 +259,11 @@ class StreamReader:
         stop: int | None,
         failures: list[SourceError],
     ) -> Generator[MicroBatch]:
-        """Yield batches from the partition offsets `begins` up to `limits`, or to the end if that is None."""
+        """Yield batches from the partition offsets `begins` on. A SourceError is appended to `failures`, not raised.
+
+        limits: The offsets at which catching up ends. If None, the reader follows the pacing, and reads up to `until`
+            or to the end of the stream.
+        """
         ends = (self.until or {}) if limits is None else limits
         names = [name for name in begins if name not in ends or begins[name] < ends[name]]
         # Start times matter only for unread partitions, and only if there are several partitions.
@@ -308,6 +322,8 @@ class StreamReader:
     def _timed_chunks(
         self, partition: str, begin: int, *, limit: int | None
     ) -> Iterator[TimedChunk]:
+        """Yield a partition's chunks with their event times, from the offset `begin` up to `limit` or to its end."""
+
         def read_from(offset: int) -> Iterator[EventChunk]:
             if self.skim is None:
                 chunks = self.source.read(partition, offset)
@@ -353,6 +369,7 @@ class StreamReader:
         return starts_us
 
     def _first_plausible(self, partition: str) -> int:
+        """Return a partition's first event time that is trusted, or BEFORE_ALL if none can be read."""
         try:
             for chunk in self._timed_chunks(partition, 0, limit=None):
                 if chunk.chunk.is_idle_marker:
@@ -394,6 +411,7 @@ class StreamReader:
         return times
 
     def _lost_records_batch(self, partition: str, begin: int, end: int, place: int) -> MicroBatch:
+        """Return a batch without rows, which rejects the records at the offsets [begin, end) as LOST."""
         empty = pa.RecordBatch.from_pydict(
             {name: pa.nulls(0) for name in self.columns} or {"nothing": pa.nulls(0)}
         )
@@ -414,9 +432,10 @@ def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[Micr
             if batch is not None:
                 held.append(batch)
             is_full = sum(part.end - part.begin for part in held) >= _PARSED_AT_ONCE
-            if batch is not None and not skim.parsers:
+            if batch is not None and not skim.parsers:  # the source has left nothing unparsed
                 yield held.pop()
             elif held and (is_full or batch is None):
+                # Parse all held batches together, and give each its own rows back.
                 rows = skim.complete(concat_batches([part.columns for part in held]))
                 while held:
                     count = len(held[0].places)
@@ -430,12 +449,16 @@ def catch_up_offsets(
     """Return the offsets at which each stage of reading must end, if the shards resume from different offsets.
 
     The stages ensure that no batch crosses an offset that some shard has reached. If different shards are ahead in
-    different partitions, each stage advances only one partition.
+    different partitions, each stage advances only one partition. For example, with the offsets of two partitions:
+
+    - Shards at (1, 2) and (3, 4) give the one stage (3, 4).
+    - Shards at (1, 4) and (3, 2) start at (1, 2), and give the stages (3, 2) and (3, 4).
     """
     shard_offsets = [{name: state.get(name, 0) for name in partitions} for state in states]
     ordered = sorted(shard_offsets, key=lambda offsets: sum(offsets.values()))
     steps = [(behind, ahead) for behind, ahead in pairwise(ordered) if behind != ahead]
-    if all(behind[name] <= ahead[name] for behind, ahead in steps for name in partitions):
+    is_chain = all(behind[name] <= ahead[name] for behind, ahead in steps for name in partitions)
+    if is_chain:
         return [ahead for _, ahead in steps]
 
     stages = []

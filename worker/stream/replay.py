@@ -31,11 +31,13 @@ logger = logging.getLogger(__name__)
 
 # A block is as long as all earlier records, up to this limit, because rereading may scan whole files.
 _LONGEST_BLOCK = 1 << 18
+# The offset and the length of the first block. The next ones begin at 8,192, at 16,384, and so on.
 _FIRST_BLOCK = 1 << 12
-# Replayed examples are added once per this many records. Otherwise a batch of 64 would get one or two, and
+# Replayed examples are added once per *stride* of this many records. Otherwise a batch of 64 would get one or two, and
 # concatenating those costs as much as thirty.
 _STRIDE = 1 << 8
-_MOST = 0.5
+# With a larger share, a block would need more earlier records than there are.
+_MOST_SHARE = 0.5
 # A partition with fewer records has no replay.
 FIRST_REPLAY = _FIRST_BLOCK + _STRIDE
 
@@ -47,9 +49,9 @@ class ReplaySpec:
     share: float
 
     def __post_init__(self) -> None:
-        if not 0 < self.share <= _MOST:
+        if not 0 < self.share <= _MOST_SHARE:
             raise SourceSpecError(
-                f"the replay share is {self.share:g}; set it above 0 and up to {_MOST:g}"
+                f"the replay share is {self.share:g}; set it above 0 and up to {_MOST_SHARE:g}"
             )
 
     def replay_range(self, block: Span) -> Span:
@@ -81,6 +83,8 @@ def with_replays(
 
 
 class _Replay:
+    """Appends replayed examples to batches, and caches those of each partition's current block."""
+
     def __init__(self, spec: ReplaySpec, read: ReadExamples) -> None:
         self._spec = spec
         self._read = read
@@ -97,7 +101,10 @@ class _Replay:
         return prepared.mark_already_trained(current.size)
 
     def _batches_for_span(self, span: Span) -> Iterator[Batch]:
-        """Yield the earlier examples to replay along with the records in an offset range."""
+        """Yield the earlier examples to replay along with the records in an offset range.
+
+        A stride's examples go to the range that holds its last record, so they do not depend on the batch boundaries.
+        """
         stride = span.begin // _STRIDE
         while stride < span.end // _STRIDE:
             block = replay_block_span(span.partition, stride * _STRIDE)

@@ -1,8 +1,8 @@
 """A stream that is read once and shared by several consumer threads, which each get every item in order.
 
 Items form a linked list, so an item is freed once all consumers have passed it. The consumer that reaches the
-end produces the next items for all, and none may lead the slowest by more than `most_ahead`. Consumers take
-turns, because running more of them than there are CPUs would only cause GIL contention.
+end produces the next items for all, and none may lead the slowest by more than `most_ahead`. A consumer needs one
+of a limited number of *permits* to run, because more running threads than CPUs would only cause GIL contention.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class SharedStream(Generic[T]):
 
         most_ahead: The maximum number of items by which the fastest consumer may lead the slowest.
         at_once: The number of items to produce at a time.
+        processor_s: Returns the CPU time in seconds, for `spent_s`.
         """
         self._items = items
         self._max_ahead = max(most_ahead, at_once)
@@ -62,15 +63,19 @@ class SharedStream(Generic[T]):
         self._cpu_s = processor_s
         self.spent_s = 0.0
 
+        # The end of the list, which begins as a node without an item. `_produce_lock` guards it, `_items` and `spent_s`.
         self._last: _Link[T] = _Link()
+        # A follower's entry becomes None when it starts or leaves, so that the first items can be freed.
         self._start_links: list[_Link[T] | None] = [self._last] * followers
-        # Each entry is written only by its follower. None means that the follower has left.
+        # The number of items that each follower has taken. Only that follower counts it up. None means that it has left.
         self._taken: list[int | None] = [0] * followers
 
         self._permits = threading.Semaphore(at_work or followers)
         self._has_permit = [False] * followers
         self._produce_lock = threading.Lock()
         self._progressed = threading.Condition()
+        # The number of followers that wait for the slowest one. It is read without the lock, because a missed
+        # notification only delays a waiter until its next poll.
         self._waiter_count = 0
 
     @property
@@ -89,7 +94,8 @@ class SharedStream(Generic[T]):
         """
         link = cast("_Link[T]", self._start_links[follower])
         self._start_links[follower] = None
-        taken = rest_of_turn = 0
+        taken = 0
+        rest_of_turn = 0  # the number of items that the follower may still take with its permit
         try:
             while True:
                 following = link.next
@@ -106,7 +112,7 @@ class SharedStream(Generic[T]):
                         raise link.failure
                     return
 
-                if not rest_of_turn:
+                if not rest_of_turn:  # give the others a chance to get the permit
                     self._release_permit(follower)
                     while not self._permits.acquire(timeout=_POLL_S):
                         if is_left():
@@ -132,9 +138,9 @@ class SharedStream(Generic[T]):
 
     def _release_permit(self, follower: int) -> None:
         with self._progressed:
-            had_turn = self._has_permit[follower]
+            had_permit = self._has_permit[follower]
             self._has_permit[follower] = False
-        if had_turn:
+        if had_permit:
             self._permits.release()
 
     def _notify_followers(self) -> None:

@@ -34,11 +34,13 @@ def identify_slates(
 ) -> Iterator[MicroBatch | None]:
     """Yield the same records with their slates identified, in chunks that do not split any slate.
 
-    None in `pieces` means that a live stream is idle. It ends all open slates, so that no record is held
-    back.
+    None in `pieces` means that a live stream is idle. It ends all open slates, so that no record is held back.
+
+    inferred: If set, records with equal keys form one slate only if they are close together.
     """
     held: MicroBatch | None = None
-    # Inferred slates overlap in any busy log, and the job has no setting to correct.
+    # cache() makes the warning appear only once. Inferred slates get none, because they overlap in any busy log, and
+    # the job has no setting to correct.
     on_split = (lambda: None) if inferred else cache(_warn_of_split_slates)
     complete = partial(_yield_complete_slates, keys_of, inferred, on_split)
 
@@ -70,7 +72,8 @@ def slate_boundaries(piece: MicroBatch) -> I64:
     # A position is a boundary if no record at or after it belongs to a slate that starts before it.
     starts = places.copy()
     starts[piece.places - piece.begin] = piece.slates
-    cuts: I64 = places[np.minimum.accumulate(starts[::-1])[::-1] == places]
+    earliest_start_from_here = np.minimum.accumulate(starts[::-1])[::-1]
+    cuts: I64 = places[earliest_start_from_here == places]
     return cuts
 
 
@@ -83,12 +86,16 @@ def _yield_complete_slates(
     flush: bool,
 ) -> Generator[MicroBatch, None, MicroBatch | None]:
     """Yield the buffered records whose slates are complete, and return the remaining records."""
-    # A slate that starts before `settled_end` can get no more records.
+    # A record joins a slate only within SLATE_REACH of the slate's previous record. So a slate that ends before
+    # `settled_end` can get no more records.
     settled_end = held.end if flush else held.end - SLATE_REACH
     keys = keys_of(held.columns) if held.begin < settled_end else np.empty(0, np.uint64)
     while held.begin < settled_end:
-        starts = partial(inferred.starts, times_us=held.event_ts_us) if inferred else slate_starts
-        with_slates = replace(held, slates=starts(keys, held.places))
+        if inferred:
+            starts = inferred.starts(keys, held.places, times_us=held.event_ts_us)
+        else:
+            starts = slate_starts(keys, held.places)
+        with_slates = replace(held, slates=starts)
         cuts = slate_boundaries(with_slates)
 
         # Overlapping slates may leave no boundary for a long stretch. Cut such a stretch after SLATE_REACH records.
@@ -98,14 +105,14 @@ def _yield_complete_slates(
         if len(too_long):
             on_split()
             end = int(cuts[too_long[0]]) + SLATE_REACH
-        else:
+        else:  # end at the last boundary that is settled
             end = int(cuts[np.searchsorted(cuts, settled_end, "right") - 1])
         if end == held.begin:
             break
 
         head, rest = with_slates.split_at(end)
         yield head
-        held = replace(rest, slates=None)
+        held = replace(rest, slates=None)  # the slates of the rest are identified again
         keys = keys[len(head.places) :]
     return held if held.begin < held.end else None
 

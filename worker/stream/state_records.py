@@ -48,6 +48,7 @@ class CatalogUpdates(NamedTuple):
         places = self.counted.places
         # A slate's number is the stream position of its first record. The running maximum makes the numbers searchable.
         positions = np.searchsorted(np.maximum.accumulate(seen.groups), places, side="right")
+        # followed_by() appends the updates as the rows from `size` on, and `order` moves them to their positions.
         order = np.insert(np.arange(size), positions, size + np.arange(len(places)))
         return seen.followed_by(self.counted).select(order)
 
@@ -61,6 +62,7 @@ def assemble_catalog_updates(
     if not assembled.batch.size:
         return None, records
 
+    # In a job that recommends, collect the IDs and names of the items and of their attributes.
     features = examples.features
     items = {}
     names = None
@@ -75,7 +77,10 @@ def assemble_catalog_updates(
             items[table] = names.fids[np.isin(names.fids >> np.uint64(IDENTITY_BITS), slots)]
 
     places = records.places
-    counted = CountedExamples(assembled.batch, places, places, numbers=assembled.numbers)
+    # Each update is its own slate.
+    counted = CountedExamples(
+        assembled.batch, groups=places, places=places, numbers=assembled.numbers
+    )
     return CatalogUpdates(counted, items, names, assembled.notes), records
 
 
@@ -97,12 +102,14 @@ def assemble_count_only_records(
 
     # A feed trains on its further labels, such as purchases, only from FINAL_LABEL records, so hide those labels in
     # views and actions. Other models cannot use FINAL_LABEL records, and drop them.
-    is_final = is_useless = batch.is_kind(Kind.FINAL_LABEL)
-    if batch.impressions is not None:
+    is_final = batch.is_kind(Kind.FINAL_LABEL)
+    if batch.impressions is None:
+        is_useless = is_final
+    else:
         batch.impressions.labels[~is_final] = np.nan
         is_useless = is_final & np.isnan(batch.impressions.labels).all(axis=1)
     if is_final.any():
-        counted = counted.select(np.flatnonzero(~is_useless)).with_outcomes_hidden(0.0)
+        counted = counted.select(np.flatnonzero(~is_useless)).with_outcomes_hidden(blank=0.0)
 
     bad_labels = [bad for bad in assembled.bad_rows if kinds[bad.row] == Kind.FINAL_LABEL]
     return counted, records.reject_bad_rows(bad_labels)
@@ -124,6 +131,8 @@ def _at_impression_time(
     delays_us = np.nan_to_num(parse_numbers(columns[ACTION_DELAY]).values).astype(np.int64)
     if examples.event_time.column != TIME:  # that column already has the impression's time
         return columns, times_us, times_us + delays_us
+
+    # The job's event time is the joiner's column, which has the action's time.
     shown_us = times_us - delays_us
     index = columns.schema.get_field_index(TIME)
     return columns.set_column(index, TIME, arrow_array(shown_us)), shown_us, times_us

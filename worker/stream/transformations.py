@@ -36,7 +36,10 @@ def transform_pass(
     repeat_by_count: Transformation | None,
     replay: Transformation | None,
 ) -> Iterator[PreparedBatch]:
-    """Turn the micro-batches of pass `number` into training batches. In the list, None marks an unused transformation."""
+    """Turn the micro-batches of pass `number` into training batches. In the list, None marks an unused transformation.
+
+    The first pass has the number 0. All examples of a later pass are marked as already trained on.
+    """
     features = examples.features
     transformations: list[Transformation | None] = [
         partial(drop_unwanted, number=number, request=request, examples=examples),
@@ -78,29 +81,33 @@ def drop_skipped_records(
 
 
 def _drop_ranges(records: MicroBatch, skips: Skips, updates: UpdateRule | None) -> MicroBatch:
+    # This mask has one entry per record, including the invalid ones, which have no row.
     dropped = np.zeros(records.end - records.begin, np.bool_)
     for number, (partition, begin) in enumerate(
         zip(records.partitions, records.offsets, strict=True)
     ):
         if partition in skips:
             of_partition = np.flatnonzero(records.origins_at(np.arange(len(dropped))) == number)
-            for first, last in skips[partition]:
-                dropped[of_partition[max(first - begin, 0) : max(last - begin, 0)]] = True
+            # The record at the offset `begin + i` is of_partition[i].
+            for skip_begin, skip_end in skips[partition]:
+                dropped[of_partition[max(skip_begin - begin, 0) : max(skip_end - begin, 0)]] = True
 
-    for first, last in skips.get(EVENT_TIME, ()):
+    for begin_us, end_us in skips.get(EVENT_TIME, ()):
         # A delayed label's event time is its arrival time. Use the time at which its record was shown, to skip both.
         is_delayed = SHOWN_AT in records.columns.schema.names
         if is_delayed:
             times = delay_column(records.columns, SHOWN_AT)
         else:
             times = replace_bad_times(records.event_ts_us)
-        dropped[records.places[(first <= times) & (times < last)] - records.begin] = True
+        is_in_range = (begin_us <= times) & (times < end_us)
+        dropped[records.places[is_in_range] - records.begin] = True
     if not dropped.any():
         return records
 
     if updates is not None:
         dropped[records.places[updates.matches(records.columns)] - records.begin] = False
     kept = records.skip_rows(dropped[records.places - records.begin])
+    # An invalid record in a skipped range counts as skipped, and is not reported.
     invalid = [bad for bad in records.invalid_records if not dropped[bad.place - records.begin]]
     skipped = kept.skipped + len(records.invalid_records) - len(invalid)
     return replace(kept, invalid_records=invalid, skipped=skipped)

@@ -78,5 +78,7 @@ def read_with_retries(
         finally:
             close_stream(chunks)
 
-        for _ in range(min(1 << min(attempts, 10), _MOST_IDLE_POLLS)):
+        # The reader waits briefly after each idle marker. The inner limit only keeps the power of two small.
+        idle_polls = min(1 << min(attempts, 10), _MOST_IDLE_POLLS)
+        for _ in range(idle_polls):
             yield idle_marker_chunk(partition, begin, is_silent=True)

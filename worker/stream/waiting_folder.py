@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 SEGMENT_RECORDS = 1 << 16
+# This lock keeps two threads from each creating a temporary folder for the same object.
 _CREATING = threading.Lock()
 
 
@@ -36,6 +37,7 @@ class WaitingFolder:
         self.is_temporary = path is None
 
     def __reduce__(self) -> tuple[type[WaitingFolder], tuple[Path | None]]:
+        """Pickle only the path. The copy of a temporary folder starts empty, in a folder of its own."""
         return WaitingFolder, (None if self.is_temporary else self._path,)
 
     def partition_folder(self, partition: str) -> Path:
@@ -64,15 +66,18 @@ class WaitingFolder:
         (self.partition_folder(partition) / f"{segment}.done").unlink(missing_ok=True)
 
     def mark_segments_done(self, partition: str, before: int, position: int) -> None:
-        """Record that the segments before the source offset `before` end at this offset of the labels."""
+        """Mark the segments that end by the source offset `before` as done, unless they are marked already.
+
+        position: The offset in the partition of labels from which these segments are no longer needed.
+        """
         for file in [*self.partition_folder(partition).glob("*.*")]:
             done = file.with_suffix(".done")
-            is_segment = file.stem.isdigit() and not done.exists()
-            if is_segment and (int(file.stem) + 1) * SEGMENT_RECORDS <= before:
+            is_unmarked_segment = file.stem.isdigit() and not done.exists()
+            if is_unmarked_segment and (int(file.stem) + 1) * SEGMENT_RECORDS <= before:
                 _write_atomically(done, str(position))
 
     def retain_from(self, positions: Mapping[str, int]) -> None:
-        """Delete the segments that no run needs which resumes at or after these stream offsets."""
+        """Delete the segments that are done at these stream offsets. No run may then resume from earlier ones."""
         for name, position in positions.items():
             if pass_number(name) != LABELS:
                 continue
