@@ -70,7 +70,7 @@ class Job:
 
     def __init__(self, job: Mapping[str, Any] | str | Path) -> None:
         self._job = job
-        # train() stores a function, which builds the Model on its first use.
+        # This is None before train(), and then a function that the `model` property replaces with the Model it builds.
         self._model: Model | Callable[[], Model] | None = None
 
     @property
@@ -123,7 +123,8 @@ class Job:
                 progress = run.run()
                 self._model = _model_factory(run)
 
-        if events is not None and progress.examples == progress.examples_before:
+        has_trained = progress.examples != progress.examples_before
+        if events is not None and not has_trained:
             warn(
                 "nothing was trained: the events are empty, or the store has already read this file"
             )
@@ -155,21 +156,28 @@ class Job:
                 yield loop
 
     def _build_plan(self, events: Any, limit: int | None, stack: ExitStack) -> Plan:
-        """Return the plan for training on `events`, or on the job's own source if that is None."""
+        """Return the plan for training on `events`, or on the job's own source if that is None.
+
+        The first `limit` records of an iterable are written to a temporary event log, which `stack` deletes.
+        """
         if events is None:
-            return resolve_plan(self._load_and_validate(None))
-        if not is_table(events) and not isinstance(events, str | os.PathLike):
-            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trilith-")))
-            writer = IterableEvents(islice(events, limit), folder / "given", SystemClock())
-            with closing(writer):
-                writer.write()
-            job = self._load_and_validate(folder / "given")
-            plan = resolve_plan(job)
-            plan = replace(plan, source=writer.with_stable_name(plan.source), open_source=None)
-            return with_another_pass(plan, job, writer.records)
-        return plan_for_data(events, *self._read_job_keys())
+            return resolve_plan(self._load_and_validate(log=None))
+        if is_table(events) or isinstance(events, str | os.PathLike):
+            return plan_for_data(events, *self._read_job_keys())
+
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trilith-")))
+        log = folder / "given"
+        writer = IterableEvents(islice(events, limit), log, SystemClock())
+        with closing(writer):
+            writer.write()
+
+        job = self._load_and_validate(log)
+        plan = resolve_plan(job)
+        plan = replace(plan, source=writer.with_stable_name(plan.source), open_source=None)
+        return with_another_pass(plan, job, writer.records)
 
     def _read_job_keys(self) -> tuple[dict[str, Any], Path]:
+        """Return the job's keys, and the folder to which their paths are relative."""
         if isinstance(self._job, str | Path):
             document = read_document(Path(self._job), os.environ)
         else:
@@ -205,6 +213,7 @@ def _model_factory(run: LocalRun) -> Callable[[], Model]:
     if plan.store is not None:
         return partial(load, plan.store.url)
 
+    # Without a store, the state is copied from the shards now, because they end with the run.
     leaders = [
         cast("LocalInstance", led.instance) for _, led in sorted(job.leaders.by_shard().items())
     ]
@@ -217,6 +226,7 @@ def _model_factory(run: LocalRun) -> Callable[[], Model]:
 
 @contextmanager
 def _temporary_event_log(events: Events | None) -> Iterator[Path | None]:
+    """Yield a temporary path for the log of these events, or None if `events` is None."""
     if events is None:
         yield None
         return

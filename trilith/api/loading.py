@@ -49,12 +49,13 @@ def load(
     if "://" not in saved.store:
         engine.ids.values.update(saved_folder.read_ids(Path(saved.store).parent))
 
+    # Create an untrained Model as unpickling does, and then give it the restored engine.
     keys = _keys_without_source(saved.keys)
     model = Model.__new__(Model)
     model.__setstate__(
         {"given": keys, "folder": saved.folder, "model": None, "services": saved.services}
     )
-    model._fitted = Fitted(keys, loaded, engine, keys)  # noqa: SLF001
+    model._fitted = Fitted(keys, loaded, engine, given=keys)  # noqa: SLF001
     return model
 
 

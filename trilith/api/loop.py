@@ -75,7 +75,6 @@ class Loop(Client):
                 given.write_in_background()
 
             events_at = self._run.events_address
-
             events = None
             if plan.events is not None and events_at is not None:
                 events = events_address(plan.events, events_at)
@@ -89,7 +88,7 @@ class Loop(Client):
             )
             self._thread = threading.Thread(target=self._train, name="loop", daemon=True)
             self._thread.start()
-            stack.pop_all()
+            stack.pop_all()  # the start has succeeded, so close() now ends the run
 
     def __enter__(self) -> Self:
         return self

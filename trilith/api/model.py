@@ -1,4 +1,8 @@
-"""The public Model class, which trains and predicts in the calling process."""
+"""The public Model class, which trains and predicts in the calling process.
+
+*Keys* are the settings of a job file as a dict. A Model holds the keys that its user has *given*. Its first training
+creates a `Fitted`, which holds the engine, and the keys completed with the feature kinds that the data suggests.
+"""
 
 from __future__ import annotations
 
@@ -115,10 +119,13 @@ class Model:
         self._given = build_job_keys(kind, label, time, features, keys)
         self._folder = Path.cwd()
         check_keys(self._given, self._folder)
-        if kind is None and "kind" not in keys.get("model", ()):
+        has_default_kind = kind is None and "kind" not in keys.get("model", ())
+        if has_default_kind:
             self._given = with_default_pair_counts(self._given)
         self._fitted: Fitted | None = None
-        self._varies: Keys = {}  # see Fitted.varies
+        # For each column whose role choose() has shown: True if it varied among the candidates, and False if it was
+        # in the context. A new Fitted gets this dict, infers a bandit's attributes from it, and adds to it.
+        self._varies: Keys = {}
         # The keys of a loaded job that concern its services, as YAML.
         self._services = ""
         self._lock = threading.RLock()
@@ -237,7 +244,7 @@ class Model:
         fitted = self._fitted or self._cached_untrained_model(
             [shared | record for record in records]
         )
-        fitted.flushed_engine()
+        fitted.flushed_engine()  # finishes the pending work of learn_one()
         fitted.record_column_roles(shared, records)
         seed = uuid.uuid4().hex if request_id in (None, "") else str(request_id)
         with one_blas_thread():
@@ -284,7 +291,11 @@ class Model:
         from trilith.serving.recommend.messages import build_recommend_request
 
         recommender = self._require_recommender("recommend")
-        if hasattr(user, "items") and all(isinstance(name, str) for name, _ in user.items()):
+        # A pandas Series has items() too, but it is a record only if its index holds names.
+        is_record = hasattr(user, "items") and all(
+            isinstance(name, str) for name, _ in user.items()
+        )
+        if is_record:
             context = _to_record(user)
         elif np.ndim(user):
             raise SpecError("recommend takes one user; call it once for each user")
@@ -355,6 +366,7 @@ class Model:
         records = as_records(items)
         if not records:
             return
+        # Only a recommender can get its items before any training.
         if not is_recommender(self._given):
             self._require_engine("update_items")
         fitted = self._fitted or self._new_model(records)
@@ -425,7 +437,7 @@ class Model:
         """Return an Arrow table with a feature's original values (`id`), linear `weight` and `embedding`."""
         engine = self._require_engine("embeddings")
         require_keys(self._job_keys, "Model.embeddings")
-        known = {feature.name: feature for feature in engine.spec.examples.features.fid_features}
+        known = {entry.name: entry for entry in engine.spec.examples.features.fid_features}
         if feature not in known:
             raise SpecError(
                 f"there is no feature {feature} with embeddings{did_you_mean(feature, known)}; there "
@@ -539,6 +551,10 @@ class Model:
         }
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
+        """Restore the result of __getstate__(). Only "given", "folder" and "model" are required.
+
+        "model" is None for an untrained model, and otherwise the completed keys and a copy of the engine's state.
+        """
         self._given = state["given"]
         self._folder = state["folder"]
         self._fitted = None
@@ -559,6 +575,7 @@ class Model:
 
     @property
     def _job_keys(self) -> Keys:
+        """The given keys, completed with the inferred ones once the model is trained."""
         return self._given if self._fitted is None else self._fitted.keys
 
     def _train_another_pass(self, data: Any) -> None:
@@ -584,11 +601,13 @@ class Model:
         return self._require_fitted(method).engine
 
     def _check_can_predict(self) -> None:
-        # Reading the compatibility table for each record would be too slow.
+        """Raise SpecError for a recommender, which cannot predict a record."""
+        # require_keys() words the error. It reads the compatibility table, which is too slow to do for each record.
         if "Predict" not in task_type(self._given).calls:
             require_keys(self._given, "Model.predict")
 
     def _check_label(self, y: Any) -> None:
+        """Raise SpecError if `y` is given to a recommender that has no label."""
         if y is not None and not (self._given.get("label") or self._given.get("labels")):
             require_keys(self._given, "argument y")
 
@@ -596,11 +615,12 @@ class Model:
         from trilith.api.model_report import ModelReport
 
         fitted = self._require_fitted(method)
-        if fitted.single_calls:
+        if fitted.single_calls:  # learn_one() checks the metrics only now and then
             fitted.check_metrics()
         return ModelReport(fitted.engine)
 
     def _open_data(self, data: Any, y: Any, keys: Keys, shuffle: bool) -> TableData | FileData:
+        """Open data for training, with `y` as its label column. The key `source.shuffle` can forbid shuffling."""
         self._check_label(y)
         opened = as_input_data(data, keys, self._folder)
         if isinstance(opened, TableData):
@@ -643,7 +663,9 @@ class Model:
 
 
 def _to_record(x: Any) -> dict[str, Any]:
-    if type(x) is dict:  # most records need no conversion
+    """Return a copy of a mapping, with string keys and plain Python values. Raises RecordsError for anything else."""
+    # Most records are dicts of strings and integers, which need no conversion.
+    if type(x) is dict:
         for name, value in x.items():
             if type(name) is not str or (type(value) is not str and type(value) is not int):
                 break

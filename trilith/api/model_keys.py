@@ -71,7 +71,11 @@ def require_keys(keys: Keys, use: str, error: type[Exception] = SpecError) -> No
 
 
 def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys) -> Keys:
-    """Return the job keys for the arguments of Model. Features may still lack their kinds. Raises SpecError."""
+    """Return the job keys for the arguments of Model. Features may still lack their kinds. Raises SpecError.
+
+    others: The remaining keyword arguments. The job's task, such as a bandit or a feed, supplies the default kind,
+        decides whether `context` is an argument, and adds the keys that it implies.
+    """
     kind, label, time, features, others = to_json_types([kind, label, time, features, others])
     if kind is None:
         kind = task_type({**others, "model": None}).default_kind
@@ -90,7 +94,7 @@ def build_job_keys(kind: Any, label: Any, time: Any, features: Any, others: Keys
     takes_context = task_type(others | keys).takes_context
     context = _feature_entries(others.pop("context", ())) if takes_context else []
     for name, value in others.items():
-        require_keys({name: True}, "Model")
+        require_keys({name: True}, "Model")  # rejects a key that a Model does not support
         if name not in section_of:
             raise SpecError(
                 f"a {keys['model']['kind']} model has no setting {name}{did_you_mean(name, section_of)}; "
@@ -116,6 +120,7 @@ def _sections_of_arguments(kind: object) -> dict[str, str | None]:
         hint = did_you_mean(str(kind), MODELS)
         raise SpecError(f"there is no model kind {kind}{hint}; use one of {', '.join(MODELS)}")
 
+    # If several sections have a key of the same name, the last one here gets it.
     return {
         **dict.fromkeys(declared_keys(TrainSection), "train"),
         **dict.fromkeys(declared_keys(options), "model"),
@@ -134,11 +139,14 @@ def is_recommender(keys: Keys) -> bool:
 
 def check_keys(keys: Keys, folder: Path) -> None:
     """Validate the keys that do not depend on the data. Raises JobFileError."""
-    entries = [feature for feature in keys.get("features", ()) if "kind" in feature]
-    features = entries or [{"name": "item", "kind": "categorical"}]
+    with_kinds = [feature for feature in keys.get("features", ()) if "kind" in feature]
+    placeholder = {"name": "item", "kind": "categorical"}
+    checked = {**keys, "features": with_kinds or [placeholder]}
+
     # The `bandit` section refers to features, so skip it while some features have yet to be inferred from the data.
-    unknown = {} if entries == keys.get("features") else {"bandit": None}
-    job_from_keys(with_in_memory_source({**keys, "features": features, **unknown}), folder)
+    if with_kinds != keys.get("features"):
+        checked["bandit"] = None
+    job_from_keys(with_in_memory_source(checked), folder)
 
 
 def with_default_pair_counts(keys: Keys) -> Keys:

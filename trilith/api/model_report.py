@@ -43,16 +43,17 @@ class ModelReport:
         clock = self._engine.spec.examples.event_time
 
         # The bounds of a window are times, or record numbers if the model has no time column.
-        step = 1
-        kind: pa.DataType = pa.timestamp("us", "UTC")
+        unit_us = 1
+        bound_type: pa.DataType = pa.timestamp("us", "UTC")
         if isinstance(clock, OffsetClock):
-            step = clock.step_us
-            kind = pa.int64()
+            unit_us = clock.step_us
+            bound_type = pa.int64()
         bounds: dict[str, Any] = {
-            name: pa.array([window.pop(f"{name}_us") // step for window in windows], kind)
+            name: pa.array([window.pop(f"{name}_us") // unit_us for window in windows], bound_type)
             for name in ("begin", "end")
         }
 
+        # Every other member of any window becomes a column.
         names = dict.fromkeys(name for window in windows for name in window)
         return pa.table(bounds | {name: [window.get(name) for window in windows] for name in names})
 

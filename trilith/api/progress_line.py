@@ -12,7 +12,9 @@ from trilith.base.jit.compilation import on_first_compile, set_default_display
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-_FIRST_S, _EVERY_S = 2.0, 0.5
+# The delay before the example count is first shown, and the interval between its updates.
+_FIRST_S = 2.0
+_EVERY_S = 0.5
 
 
 @contextmanager
@@ -29,6 +31,7 @@ def progress_line(examples: Callable[[], int] = lambda: 0) -> Iterator[Callable[
         is_watched = sys.stderr.isatty() or "ipykernel" in sys.modules
 
     def write_line(text: str) -> None:
+        """Overwrite the previous text, which is `width` characters long."""
         nonlocal width
         if is_watched and (text or width):
             sys.stderr.write(f"\r{text:{width}}\r")

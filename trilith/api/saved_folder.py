@@ -5,7 +5,7 @@ store/       its checkpoint store
 data/        its source: a folder for more Parquet files, with an empty one that has the columns
              (new-data/ if the folder already had a data/ with other files)
 ids/         the original values of each feature's IDs
-saved.json   the name and hash of each file that save() wrote outside the store
+saved.json   the manifest: the name and hash of each file that save() wrote outside the store
 
 A file is *unmodified* if saved.json lists it with its current hash. Only such files belong to save(). New files are
 first *staged* in a temporary folder, and moved into place together with the save to the store.
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 JOB = "job.yaml"
 STORE = "store"
 IDS = "ids"
-_RECORD = "saved.json"
+_MANIFEST = "saved.json"
 
 
 def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwrite: bool) -> None:
@@ -53,8 +53,8 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
 
     services: The job's other keys as YAML, for a folder that has no job file yet.
     """
-    file = folder / JOB
-    existing_text = file.read_text("utf-8-sig", "replace") if file.is_file() else ""
+    job_file = folder / JOB
+    existing_text = job_file.read_text("utf-8-sig", "replace") if job_file.is_file() else ""
     if MARK not in existing_text:
         _check_no_foreign_model(folder)
 
@@ -62,6 +62,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
     previous_job = "" if existing_text == HEADER else existing_text
     source = source_folder(folder, previous_job)
     text = render_job_file(_saved_job_keys(engine, job, source), previous_job, services)
+    is_job_changed = text != existing_text
 
     folder.mkdir(parents=True, exist_ok=True)
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
@@ -69,30 +70,32 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
         unmodified = _unmodified_files(folder)
         _write_files(engine, job, stage, folder, source)
         staged = _files_to_install(stage, folder, unmodified)
-        # Without a record, a user's file may only look like saved IDs, so none is deleted.
-        has_record = (folder / _RECORD).exists()
+        # Without a manifest, a user's file may only look like saved IDs, so none is deleted.
+        has_manifest = (folder / _MANIFEST).exists()
 
         if not existing_text:
-            file.write_text(HEADER)  # claims the folder, so that a failed save can be repeated
-        if text != existing_text or JOB in unmodified:
+            job_file.write_text(HEADER)  # claims the folder, so that a failed save can be repeated
+        # A job file that the user has edited, and that needs no change, stays out of the manifest.
+        if is_job_changed or JOB in unmodified:
             (stage / JOB).write_text(text, encoding="utf-8")
             if existing_text:
-                shutil.copymode(file, stage / JOB)
+                shutil.copymode(job_file, stage / JOB)
             staged |= _hash_files(stage, [JOB])
         # List both the old and the new hashes, so that either version belongs to save() after a crash.
         _write_file_manifest(folder, stage, [*unmodified.items(), *staged.items()])
 
         definition = Definition(json.dumps(model_definition(job)), str(folder.absolute()))
+        backup = None
         with save_engine_to_store(
             engine, str(folder / STORE), definition, warn, overwrite=overwrite
         ) as snapshot:
             # `snapshot` names newer training that the store has kept, if any. The old job file is backed up if it
-            # describes that snapshot or has the user's edits. `file` then names the backup in the warnings below.
+            # describes that snapshot or has the user's edits.
             is_edited = previous_job and JOB not in unmodified
-            if text != existing_text and (snapshot or is_edited):
+            if is_job_changed and (snapshot or is_edited):
                 backup = folder / f"job-{_hash_files(folder, [JOB])[JOB]}.yaml"
-                file = Path(shutil.copy(file, backup))
-            _install_files(stage, folder, staged, unmodified, deletes_old_ids=has_record)
+                shutil.copy(job_file, backup)
+            _install_files(stage, folder, staged, unmodified, deletes_old_ids=has_manifest)
 
     if source != DATA_FOLDER and not previous_job:
         warn(
@@ -100,25 +103,31 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
             f"{folder / source}"
         )
     if snapshot:
+        snapshot_job = backup or job_file
         warn(
             f"{folder} had newer training that this model lacks, which is kept as a snapshot; open it with "
-            f"trilith.load({str(file)!r}, checkpoint={snapshot!r}). To keep none, pass overwrite=True"
+            f"trilith.load({str(snapshot_job)!r}, checkpoint={snapshot!r}). To keep none, pass overwrite=True"
         )
-    elif file.name != JOB:
-        warn(f"{folder / JOB} now has this model's settings; its previous version is in {file}")
+    elif backup is not None:
+        warn(f"{job_file} now has this model's settings; its previous version is in {backup}")
 
 
 def _check_no_foreign_model(folder: Path) -> None:
     """Raise SpecError if a folder that save() has not claimed has one of its main files."""
-    for name in (JOB, STORE, _RECORD):
+    for name in (JOB, STORE, _MANIFEST):
         if (folder / name).exists():
             raise _foreign_file_error(folder / name)
 
 
 def _files_to_install(stage: Path, folder: Path, unmodified: dict[str, str]) -> dict[str, str]:
-    """Return the hashes of the staged files, except those that the user already has. Raises SpecError if they differ."""
+    """Return the hashes of the staged files that may be moved into the folder.
+
+    A file that does not belong to save() is never replaced. If it equals the staged one, that is left out. If it
+    differs, SpecError is raised.
+    """
     staged = _hash_files(stage, (str(path.relative_to(stage)) for path in stage.rglob("*")))
-    for name, digest in _hash_files(folder, staged.keys() - unmodified.keys()).items():
+    users_files = _hash_files(folder, staged.keys() - unmodified.keys())
+    for name, digest in users_files.items():
         if digest != staged.pop(name):
             raise _foreign_file_error(folder / name)
     return staged
@@ -158,33 +167,36 @@ def read_ids(folder: Path) -> dict[str, Any]:
 def _unmodified_files(folder: Path) -> dict[str, str]:
     """Return the hashes of the files that save() wrote and nobody has changed, by relative path."""
     with suppress(OSError, ValueError, TypeError):
-        listed = json.loads((folder / _RECORD).read_text())
+        listed = json.loads((folder / _MANIFEST).read_text())
         digests = _hash_files(folder, (name for name, _ in listed if ".." not in Path(name).parts))
         return {name: digest for name, digest in digests.items() if [name, digest] in listed}
 
-    # Release cf08d55 kept no record, so its files follow from the stored definition.
+    # Release cf08d55 wrote no manifest, so its files follow from the stored definition.
     with suppress(StoreError, SpecError):
         if (folder / STORE).is_dir():
-            keys = json.loads(read_definition(open_location(str(folder / STORE))).text)
-            files = _hash_files(
-                folder, (_ids_file(feature["name"]) for feature in keys["features"])
-            )
-            names = [path for path in files if pq.read_schema(folder / path).names == ["id"]]
-            names += [
-                str(path) for name in imported_names(keys) for path in _module_files(name, folder)
-            ]
-            return _hash_files(folder, [*names, f"{DATA_FOLDER}/{EMPTY}"])
+            return _hash_files(folder, _files_of_stored_definition(folder))
     return {}
 
 
+def _files_of_stored_definition(folder: Path) -> list[str]:
+    """Return the names of the files that a save of the stored model has: its IDs, modules and empty source."""
+    keys = json.loads(read_definition(open_location(str(folder / STORE))).text)
+    existing = _hash_files(folder, (_ids_file(feature["name"]) for feature in keys["features"]))
+    ids = [name for name in existing if pq.read_schema(folder / name).names == ["id"]]
+    modules = [str(path) for name in imported_names(keys) for path in _module_files(name, folder)]
+    return [*ids, *modules, f"{DATA_FOLDER}/{EMPTY}"]
+
+
 def _hash_files(folder: Path, names: Iterable[str]) -> dict[str, str]:
+    """Return the hash of each of these files that exists, by its name relative to `folder`."""
     present = (name for name in names if (folder / name).is_file())
     return {name: xxhash.xxh3_64_hexdigest((folder / name).read_bytes()) for name in present}
 
 
 def _write_file_manifest(folder: Path, stage: Path, files: Iterable[tuple[str, str]]) -> None:
-    (stage / _RECORD).write_text(json.dumps(sorted(files)))
-    (stage / _RECORD).replace(folder / _RECORD)
+    """Atomically replace the manifest with these pairs of a name and a hash. A name may occur twice."""
+    (stage / _MANIFEST).write_text(json.dumps(sorted(files)))
+    (stage / _MANIFEST).replace(folder / _MANIFEST)
 
 
 def _foreign_file_error(path: Path) -> SpecError:
@@ -192,6 +204,7 @@ def _foreign_file_error(path: Path) -> SpecError:
 
 
 def _saved_job_keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
+    """Return the keys of a job that resumes the model from the saved store, and reads the folder `source`."""
     keys = model_definition(job)
     root = job.document.root
     keys["source"]["path"] = source
@@ -200,7 +213,7 @@ def _saved_job_keys(engine: Engine, job: LoadedJob, source: str) -> Keys:
         _resolve_encoder_path(feature, job.code_folder) for feature in keys["features"]
     ]
     keys["train"] = {**keys.get("train", {}), "shards": len(engine.shards)}
-    if keys["train"] == {"shards": 1}:
+    if keys["train"] == {"shards": 1}:  # the section would state only the default
         del keys["train"]
     return {**keys, "store": {"url": STORE}}
 

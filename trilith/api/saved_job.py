@@ -48,9 +48,15 @@ class _Dumper(yaml.SafeDumper):
 
 
 def render_job_file(keys: Keys, earlier: str, services: str) -> str:
-    """Return a job file with these keys, and the other keys of an earlier file or else `services`. Raises SpecError."""
+    """Return the text of a job file with the model's keys and the user's runtime keys. Raises SpecError.
+
+    Runtime keys say how a job runs. If both have a key of one section, the model's value wins.
+
+    earlier: The text of the folder's job file, which supplies the runtime keys, or "" if it has none.
+    services: The result of read_service_sections(), which supplies them if there is no earlier file.
+    """
     old = _parse_sections(earlier or services)
-    others = runtime_keys(old)
+    runtime = runtime_keys(old)
     merged = dict(keys)
 
     # An earlier file keeps its own source, so only the model's keys of that section are updated.
@@ -60,7 +66,7 @@ def render_job_file(keys: Keys, earlier: str, services: str) -> str:
         if model_keys:
             merged["source"] = model_keys
 
-    for name, value in others.items():
+    for name, value in runtime.items():
         is_shared = isinstance(value, dict) and isinstance(merged.get(name), dict)
         merged[name] = value | merged[name] if is_shared else value
 
@@ -86,6 +92,7 @@ def source_folder(folder: Path, earlier: str) -> str:
 
 
 def _has_visible_files(path: Path) -> bool:
+    """Return whether a path is a file, or a folder with an entry whose name starts with neither "." nor "_"."""
     return path.is_file() or any(path.glob("[!._]*"))
 
 
@@ -97,13 +104,15 @@ def read_service_sections(file: Path) -> str:
     """Return the sections of a job file that render_job_file() should keep for its model in any folder."""
     old = _parse_sections(file.read_text(encoding="utf-8"))
     kept = {name: old[name] for name in _SERVICES if isinstance(old.get(name), dict)}
-    for name, key in (("serve", "impressions"), ("store", "url")):
-        kept.get(name, {}).pop(key, None)
+    # The job in another folder must share neither the impression log nor the store of this one.
+    kept.get("serve", {}).pop("impressions", None)
+    kept.get("store", {}).pop("url", None)
 
     # Only the source that save() wrote keeps its `follow` key.
     source: Any = old.get("source")
     path = source["path"].value if isinstance(source, dict) and "path" in source else ""
-    if str(path).replace(_PREFIX, "") == DATA_FOLDER:
+    is_saved_source = str(path).replace(_PREFIX, "") == DATA_FOLDER
+    if is_saved_source:
         kept["source"] = {key: source[key] for key in ("follow",) if key in source}
 
     for section in kept.values():
@@ -113,7 +122,7 @@ def read_service_sections(file: Path) -> str:
 
 
 def _parse_sections(text: str) -> Keys:
-    """Return the first two levels of a job file as dicts."""
+    """Return a job file as a dict of sections, each a dict too. All other values stay YAML nodes."""
 
     def node_to_dict(node: Any) -> Any:
         is_mapping = isinstance(node, yaml.MappingNode)

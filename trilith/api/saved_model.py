@@ -37,7 +37,11 @@ class Found(NamedTuple):
 
 
 def find_model(path: str, job: str | None) -> Found:
-    """Find a model, given a saved folder, a job file or a store. Raises JobFileError, SpecError or StoreError."""
+    """Find a model, given a saved folder, a job file or a store. Raises JobFileError, SpecError or StoreError.
+
+    The model's settings come from the first of these that exists: the file `job`, the job file at `path`, the
+    definition in the store, and a job file near the store that names it.
+    """
     url = url_or_path(path, Path.cwd())
     if job is not None:
         return _model_from_job(load_job(job), url)
@@ -45,7 +49,7 @@ def find_model(path: str, job: str | None) -> Found:
     if "://" not in url:
         job_file = Path(url, JOB) if Path(url).is_dir() else Path(url)
         if job_file.is_file():
-            return _model_from_job(load_job(job_file), None)
+            return _model_from_job(load_job(job_file), store=None)
         if not Path(url).exists():
             raise SpecError(f"{path} does not exist; pass a saved model, a job file or a store")
 
@@ -78,6 +82,7 @@ def reject_custom_code(job: LoadedJob) -> None:
 
 
 def _model_from_job(job: LoadedJob, store: str | None) -> Found:
+    """Return a job's model. If `store` is None, the job's own store is used."""
     if store is None:
         if job.settings.store is None:
             raise NoStoreError("loading a model")

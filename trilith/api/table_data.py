@@ -51,8 +51,10 @@ if TYPE_CHECKING:
 _SLICES = 20
 _SLICE_ROWS = 1_000
 # The possible lengths of a metrics window, in seconds. The shortest is used that splits the data into at most
-# _MOST_WINDOWS windows.
+# _MOST_WINDOWS windows, or else _LONGEST_WINDOW.
 _WINDOWS = {"1s": 1, "10s": 10, "1m": 60, "1h": 3_600, "1d": 86_400, "7d": 604_800}
+_LONGEST_WINDOW = "30d"
+_DEFAULT_WINDOW = "1h"
 _MOST_WINDOWS = 500
 # Two tables with fewer rows than this may be equal by chance, so equal contents do not prove that the data is repeated.
 FEW_ROWS = 32
@@ -77,6 +79,11 @@ class TableData:
         self._order: Any = None
 
     def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
+        """Return the keys with the feature kinds and the metrics window that the table suggests.
+
+        varies: For each column whose role in a bandit is known, whether it describes the item.
+        earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
+        """
         keys = infer_kinds(
             self._keys,
             self.frame.names,
@@ -92,8 +99,8 @@ class TableData:
     def plan(self, job: LoadedJob) -> Plan:
         """Return the plan of a job that reads this table. Raises JobFileError or SourceSpecError."""
         slate = job.settings.slate_column
-        first = self._build_source(job, [*used_columns(job), *filter(None, [slate])])
-        return resolve_plan(job, source=self._with_negatives(job, first))
+        source = self._build_source(job, [*used_columns(job), *filter(None, [slate])])
+        return resolve_plan(job, source=self._with_negatives(job, source))
 
     def source(self, job: LoadedJob, spec: ModelSpec, suffix: str = "") -> Source:
         """Return the table as a source.
@@ -102,7 +109,8 @@ class TableData:
         """
         draw = job.settings.drawn_negatives
         names = [*source_columns(spec.examples, spec.train)]
-        names = [name for name in (*names, *draw.columns) if name != LABEL] if draw else names
+        if draw:  # the sampler of negatives generates the label
+            names = [name for name in (*names, *draw.columns) if name != LABEL]
         for name in self._omitted_columns(spec, names):
             self.frame.add(name, pa.nulls(self.frame.rows))
         self._check_columns(names)
@@ -112,7 +120,8 @@ class TableData:
             if time := resolve_timestamps(job):
                 # The sort is stable, so only rows with equal times stay shuffled.
                 by_time = _time_order(self._read_column(time.column).take(self._order), time)
-                self._order = self._order[by_time] if len(by_time) else self._order
+                if len(by_time):
+                    self._order = self._order[by_time]
 
         source = self._build_source(job, [*names, *spec.examples.optional_columns])
         for note in check_rounded_ids(spec.examples.features, source.table):
@@ -153,6 +162,7 @@ class TableData:
         """
         table = self.frame.table(names)
         floats = (field.name for field in table.schema if pa.types.is_floating(field.type))
+        # `% 1` makes the fraction of a negative number positive, and fmax() ignores NaN.
         fractions = {
             name: np.fmax.reduce(np.modf(np.asarray(table[name]))[0] % 1) for name in floats
         }
@@ -180,11 +190,14 @@ class TableData:
 
         For example, a catalog needs no user column. If the table has a column with a similar name, the missing column
         stays required, so that the misspelling is reported.
+
+        names: The columns that training reads. The table's other columns are *unknown*.
         """
         examples = spec.examples
         unknown = {*self.frame.names} - {*names}
         label = examples.label
-        optional = _optional_columns(examples)
+        optional = _attribute_columns(examples)
+
         # EventWeights is a recommender's label. Its `column` is the item, and its `click` is set only in a feed.
         if isinstance(label, EventWeights) and self._has_column(label.column):
             optional = self._optional_in_events(examples, label, unknown)
@@ -193,7 +206,8 @@ class TableData:
 
         # If the job accepts a table without labels, that table needs no weights or groups for the metrics either.
         is_unlabeled = not self._has_any(label.label_columns)
-        if is_unlabeled and (examples.impressions or optional >= {*label.columns}):
+        accepts_unlabeled = examples.impressions or optional >= {*label.columns}
+        if is_unlabeled and accepts_unlabeled:
             optional.update(spec.train.metrics.group_by)
             if examples.weight:
                 optional.add(examples.weight.column)
@@ -211,29 +225,36 @@ class TableData:
     def _optional_in_events(
         self, examples: ExampleSpec, label: EventWeights, unknown: set[str]
     ) -> set[str]:
-        """Return the columns that a recommender's table may lack if it has the item column."""
-        optional = _optional_columns(examples)
-        users = {label.user, label.guest or label.user}
-        if label.click is not None:
+        """Return the columns that a recommender's table may lack if it has the item column.
+
+        `label.columns` are the columns of an event: its item, user, guest and type.
+        """
+        optional = _attribute_columns(examples)
+        user_columns = {label.user, label.guest or label.user}
+
+        # A feed's table may lack every feature other than the user and the item. It may lack the columns of an event
+        # too, unless it has an unread column, which might be one of them under a wrong name.
+        is_feed = label.click is not None
+        if is_feed:
             unread = unknown - {*examples.optional_columns}
             self.check_label(label, unread)
-            optional |= {*examples.features.columns} - users - {label.column}
+            optional |= {*examples.features.columns} - user_columns - {label.column}
             if not unread:
                 optional.update(label.columns)
 
-        if self._has_any(users):
-            optional |= users
+        if self._has_any(user_columns):
+            optional |= user_columns  # either the user or the guest is enough
         elif self._has_any(optional):
             # Accept a table without users as a catalog, unless its items repeat and it has an unknown column. Such
             # a table is probably a log of events with a misnamed user column.
-            is_catalog = len(self._read_column(label.column)[0].unique()) == self.frame.rows
-            if is_catalog or not unknown:
+            has_unique_items = len(self._read_column(label.column)[0].unique()) == self.frame.rows
+            if has_unique_items or not unknown:
                 optional.update(label.columns)
         return optional
 
     def _holds_profiles(self, examples: ExampleSpec) -> bool:
         """Return whether the table has no examples, but attributes of something other than items, such as users."""
-        if not examples.impressions:
+        if not examples.impressions:  # only a feed or a job with selection rules has this reader
             return False
         profile_columns = (
             feature.columns[0]
@@ -243,6 +264,7 @@ class TableData:
         return self._has_any(profile_columns) and not self._has_any(examples.label.example_columns)
 
     def _build_source(self, job: LoadedJob, names: Sequence[str]) -> MemorySource:
+        """Return these columns as a source, in training order. That is the order of time, unless one is already set."""
         table = self.frame.table(names)
         time = resolve_timestamps(job)
         if time is not None and self._order is None and self._has_column(time.column):
@@ -256,6 +278,7 @@ class TableData:
         order = np.random.default_rng(job.settings.train.seed).permutation(rows)
         inferred = spec.recipe.inferred_slates.value
         slate = inferred.column if inferred else job.settings.slate_column
+        # `rule.slate` is the column whose rows a job keeps together. For a recommender, it may be the user's column.
         rule = shuffle_rule(job, spec) if spec.task.events else None
         user = rule.slate if rule and rule.slate != slate else None
         group = user or slate
@@ -263,22 +286,26 @@ class TableData:
             return order
 
         keys = slate_keys(self._read_column(group), [group], USUAL_MISSING)
-        if inferred:
+        if inferred:  # such a slate has no ID, so the index of its first row identifies it
             keys = inferred.starts(keys, rows, rows).view(np.uint64)
         _, group_of_row = np.unique(keys, return_inverse=True)
-        # `order` gives each group a random rank. A user's rows keep their order, and a slate's rows are shuffled.
-        within_group = rows if user else order
-        return np.lexsort((within_group, order[group_of_row]))
+
+        # Sort by a random rank of the group. Within it, a user's rows keep their order, and a slate's are shuffled.
+        group_rank = order[group_of_row]
+        rank_in_group = rows if user else order
+        return np.lexsort((rank_in_group, group_rank))
 
     def _with_negatives(self, job: LoadedJob, source: MemorySource) -> Source:
         draw = job.settings.drawn_negatives
         return NegativeSampler(source, draw) if draw else source
 
     def _read_column(self, name: str, part: pa.Table | None = None) -> pa.RecordBatch:
+        """Return a batch with one column of the table, or of its `part`, as a source would read it."""
         table = self.frame.table([name]) if part is None else part
         return MemorySource(table, [name]).select_columns(table_to_batch(table))
 
     def _sample_column(self, name: str) -> Any:
+        """Return the values of evenly spaced slices of a column, or None if the table lacks it."""
         table = self.frame.table([name])
         rows = self.frame.rows
         starts = range(0, rows or 1, max(_SLICE_ROWS, rows // _SLICES))
@@ -305,7 +332,11 @@ class TableData:
 def with_metrics_window(
     keys: Keys, folder: Path, records: pa.RecordBatch | None, rows: int
 ) -> Keys:
-    """Return the keys with a metrics window that suits the time span of the data, unless they have one."""
+    """Return the keys with a metrics window that suits the time span of the data, unless they have one.
+
+    records: A batch with the time column, if there is one.
+    rows: The number of records, from which the span follows if the job has no time column.
+    """
     job = job_from_keys(with_in_memory_source(keys), folder)
     train = keys.get("train", {})
     time = resolve_event_time(job)
@@ -313,20 +344,24 @@ def with_metrics_window(
         span_s = rows * time.step_us / 1e6
     elif records is not None and time.column in records.schema.names and records.num_rows > 1:
         times = time.extract(InputRows(records, np.empty(0, np.int64)))
+        # An invalid time is 0. The quantiles keep a few outliers from stretching the span.
         span_s = np.ptp(np.quantile(times[times > 0], [0.01, 0.99])) / 1e6 if times.any() else 0
     else:
         return keys
 
-    window = next(
-        (name for name, window_s in _WINDOWS.items() if span_s <= _MOST_WINDOWS * window_s), "30d"
+    long_enough = (
+        name for name, length_s in _WINDOWS.items() if span_s <= _MOST_WINDOWS * length_s
     )
-    # One hour is the default. Do not go below it for real timestamps, because later data may cover a much longer time.
-    if window == "1h" or (isinstance(time, EventTimeSpec) and _WINDOWS.get(window, 3_600) < 3_600):
+    window = next(long_enough, _LONGEST_WINDOW)
+
+    # Do not go below the default for real timestamps, because later data may cover a much longer time.
+    is_below_default = window in _WINDOWS and _WINDOWS[window] < _WINDOWS[_DEFAULT_WINDOW]
+    if window == _DEFAULT_WINDOW or (is_below_default and isinstance(time, EventTimeSpec)):
         return keys
     return {**keys, "train": {**train, "metrics": {"window": window, **train.get("metrics", {})}}}
 
 
-def _optional_columns(examples: ExampleSpec) -> set[str]:
+def _attribute_columns(examples: ExampleSpec) -> set[str]:
     """Return the columns of attributes, which the model looks up if a record lacks them."""
     features = examples.features.features
     return {
@@ -338,7 +373,7 @@ def _optional_columns(examples: ExampleSpec) -> set[str]:
 
 
 def required_columns(reader: ExampleReader, examples: ExampleSpec) -> list[str]:
-    optional = _optional_columns(examples)
+    optional = _attribute_columns(examples)
     return [name for name in reader.columns if name not in optional]
 
 
@@ -347,6 +382,7 @@ def _order_free_partition_name(table: pa.Table) -> str | None:
 
     Returns None if the table has nested columns, or so few distinct rows that another table could match by chance.
     """
+    # Each row gets a hash of its values. The sum of these hashes does not depend on their order.
     hashes = np.zeros(table.num_rows, np.uint64)
     for column in map(to_simplest_type, table_to_batch(table).columns):
         if pa.types.is_nested(column.type):

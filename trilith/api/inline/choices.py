@@ -33,6 +33,7 @@ class InlineChooser:
         self._engine = engine
         self._rules = build_query_rules(*spec_and_limits)
         self._reader = FastPathReader(*spec_and_limits) if FastPathReader.can_read(spec) else None
+        # The columns that a request may have: the model's inputs, extra columns such as statistics, and histories.
         self._columns = {*self._rules.fields, *self._rules.also, *self._rules.histories}
 
     def choose(
@@ -51,6 +52,7 @@ class InlineChooser:
             self._select_known_columns(context), known if any(known) else candidates
         )
 
+        # The options pass through the request, so that they get a server's checks and defaults.
         set_slate_options(request, places, explore)
         policy = None if explore is None else request.explore
         explore = decode_exploration(policy, request.places, predictor.default_policy)

@@ -28,17 +28,19 @@ class InlineItems:
         self._reader = ItemRecords(engine.spec.examples)
 
     def update(self, records: Sequence[Mapping[str, Any]]) -> None:
+        """Apply catalog updates to the model, and reverse the withdrawals and restorations that they contradict."""
         updates = self._reader.to_updates(records)
         for note in updates.notes:
             warn(note)
         for first in range(0, len(records), _BATCH_RECORDS):
             self._runner.apply_updates(updates.records.slice(first, _BATCH_RECORDS).to_pylist())
+
+        # An update can list an item again or state its availability. It must override the list of withdrawals, even if
+        # the model's clock is behind that of the job that stored the list. The time 0 is therefore a placeholder: a
+        # change without a time follows all earlier ones. With `only_reverses`, it adds no entries for other items.
         if len(self._engine.withdrawals.current.keys):
-            # The model now has the latest value, even if its clock is behind that of the job that stored it.
-            stamped = self._reader.with_time(updates.records, 0)
-            for change in self._reader.withdrawal_changes(stamped, 0):
-                # A change without a time follows all earlier ones. It only reverses entries that contradict the
-                # model.
+            stamped = self._reader.with_time(updates.records, now_us=0)
+            for change in self._reader.withdrawal_changes(stamped, now_us=0):
                 self._change(change._replace(times_us=None, only_reverses=True))
 
     def withdraw(self, items: FeatureValue) -> None:

@@ -45,6 +45,7 @@ class ModuleAccess:
         self._core = scorer.core
 
     def copy_module(self) -> nn.Module:
+        # A read without feature IDs returns only the dense variables.
         return self._core.copy_module(self._predictor.weights.read({}).dense)
 
     def build_inputs(self, reader: ExampleReader, chunks: Iterable[EventChunk]) -> ModuleInputs:
@@ -52,6 +53,7 @@ class ModuleAccess:
         batch = self._read_batch(reader, chunks)
         inputs, _ = self._predictor.inputs(batch, LookupBuilder(self._pipeline.spec.layout.tables))
 
+        # `batch.dense` holds the raw numeric inputs, and `inputs.dense` the dense variables that scale them.
         numbers = self._pipeline.prepare(batch.dense, inputs.dense)
         return self._core.copy_inputs(replace(inputs, batch=replace(batch, dense=numbers)))
 

@@ -42,7 +42,11 @@ if TYPE_CHECKING:
 class PlainPairs:
     """Corrects and counts the record that the caller writes to `fids` and `numbers`, until `steps` finishes.
 
-    Values are read and written through memoryviews, which are several times faster to index than arrays.
+    Values are read and written through memoryviews (`.data`), which are several times faster to index than arrays.
+
+    fids: uint64[fields], the record's feature IDs.
+    numbers: float32[1, dense_width], the record's plain numbers. The inputs from pair counts follow them, from column
+        `features.pair_counts.first` on, and this class writes those.
     """
 
     _link: Link = "logit"
@@ -54,24 +58,25 @@ class PlainPairs:
         assert counts is not None  # noqa: S101  # the caller checks it
         self._steps = steps
         table = shard.table(counts.table).rows
-        self._rows = table
+        self._table = table
         self._fids = fids.data
         self._numbers = numbers
 
-        inputs = counts.dense_input_slice(numbers)[0]
-        self._inputs = inputs.data
+        pair_inputs = counts.dense_input_slice(numbers)[0]
+        self._pair_inputs = pair_inputs.data
         # read_and_count() fills in only the inputs that are NaN, so each record resets them to this.
-        self._unread = np.full_like(inputs, math.nan).data
+        self._unread = np.full_like(pair_inputs, math.nan).data
 
-        # The first kernel turns the IDs in `codes`, and the numbers, into one key per counted feature or pair.
-        self._members = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
-        codes, arguments = counts.key_arguments(numbers)
+        # write_pair_keys() hashes the IDs in `codes`, and the numbers, into one key per counted feature or pair.
+        # `_id_fields` pairs the index of each ID in `codes` with its index in `fids`.
+        self._id_fields = [*enumerate(map(features.layout.field_names.index, counts.key_rules.ids))]
+        codes, key_arguments = counts.key_arguments(numbers)
         self._codes = codes[0].data
         # The kernel's last argument is its output, with one row of keys per example.
-        keys = arguments[-1][0]
+        keys = key_arguments[-1][0]
         # A key's row holds its number of examples, their total weight, and their positive weight.
         rows = np.ones((len(keys), counts.width), np.float32)
-        places = np.arange(len(keys))[None]
+        row_of_key = np.arange(len(keys))[None]
 
         # The amounts that an example adds to each key's row. A negative adds nothing to the last column.
         negative, positive = np.ones((2, *rows.shape), np.float32)
@@ -83,19 +88,20 @@ class PlainPairs:
         # These calls compute the keys, read their rows, and write the pair counts into `numbers`.
         buffers = [array.copy() for array in scratch()]
         self._buffers = buffers
+        slate_offsets = np.arange(2)  # one slate with one example
+        no_amounts = rows[:0]  # without amounts, read_and_count() only reads
         self._reads = [
-            _bind_kernel(write_pair_keys, *arguments),
+            _bind_kernel(write_pair_keys, *key_arguments),
             _bind_kernel(
                 pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers
             ),
             _bind_kernel(
                 read_and_count,
-                places,
-                # These are the offsets of one slate with one example. Empty amounts make the kernel only read.
-                np.arange(2),
-                rows[:0],
+                row_of_key,
+                slate_offsets,
+                no_amounts,
                 rows,
-                rows,
+                rows,  # would receive the amounts
                 numbers,
                 counts.first,
                 counts.prior,
@@ -107,7 +113,7 @@ class PlainPairs:
         self._logit = np.zeros(1, np.float32)
         self._float32: Any = self._logit.data
         weights = steps.dense_weights(STACKING)
-        self._stack = _bind_kernel(
+        self._add_correction = _bind_kernel(
             add_terms_holding_gil, numbers, self._columns, weights, self._logit
         )
 
@@ -115,30 +121,35 @@ class PlainPairs:
         fixed = table.arrays, table.layout, table.policies
         varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed, *buffers
         add = compiled_for(add_counts, (*fixed, *varying))
-        self._count = partial(add, *fixed)
+        self._add_counts = partial(add, *fixed)
         self._max_rows = counts.max_rows
+        # The latest event time that was counted, and the time that the table's clock was last set to.
         self._event_ts_us = -math.inf
         self._now_s = 0
 
-        # The regression changes only every few hundred examples, so they are sent to it together.
+        # The regression changes only every few hundred examples, so they are sent to it together. Each entry has
+        # an example's numbers as bytes, its core logit and its label. NumericPairs keeps packed examples here instead.
         self._pending: list[Any] = []
 
-        # The latest record that was read, and its results.
-        self._given = numbers[0, : counts.first].data
-        self._record = b""
+        # Callers often predict a record and then train on it, so its results are cached. `_filled_record` has the
+        # bytes of the IDs and plain numbers whose counts are in `numbers`. `_prediction` is the core's prediction from
+        # which `_core_logit` and `_corrected` were computed, or None if they are outdated.
+        self._plain_numbers = numbers[0, : counts.first].data
+        self._filled_record = b""
         self._prediction: float | None = None
         self._core_logit = self._corrected = 0.0
-        self.flush()
+
+        self.flush()  # sets `_examples_per_flush` and `_removed`
 
     def fill_pair_counts(self) -> None:
         """Write the record's pair counts to its numbers, unless they are there from its prediction."""
-        record = self._fids.tobytes() + self._given.tobytes()
-        if record != self._record:
-            self._record = record
+        record = self._fids.tobytes() + self._plain_numbers.tobytes()
+        if record != self._filled_record:
+            self._filled_record = record
             self._prediction = None
-            for code, field in self._members:
+            for code, field in self._id_fields:
                 self._codes[code] = self._fids[field]
-            self._inputs[:] = self._unread
+            self._pair_inputs[:] = self._unread
             for call in self._reads:
                 call()
 
@@ -150,7 +161,7 @@ class PlainPairs:
             if not 1e-12 < bounded < 1 - 1e-9:  # as in model.stages.platt.log_odds()
                 bounded = min(max(bounded, 1e-12), 1 - 1e-9)
             float32[0] = self._core_logit = math.log(bounded / (1 - bounded))
-            self._stack()
+            self._add_correction()
 
             # Round each step to float32, to get exactly the result of model.loss.sigmoid().
             # With decay = exp(-|logit|), the sigmoid is 1 / (1 + decay), or decay / (1 + decay) for a negative logit.
@@ -174,24 +185,25 @@ class PlainPairs:
         return corrected
 
     def _count_record(self, amounts: F32, event_ts_us: int) -> None:
-        """Count the record, which is already pending."""
+        """Add `amounts` to the rows of the record's keys, and flush if that is due. The record is already pending."""
         # The counts change, so even an equal record must read them again.
-        self._record = b""
+        self._filled_record = b""
         if event_ts_us > self._event_ts_us:
             self._event_ts_us = event_ts_us
             now_s = self._steps.now_s
             if now_s != self._now_s:
-                self._rows.advance_clock(now_s)
+                self._table.advance_clock(now_s)
                 self._now_s = now_s
 
-        rows = self._rows
+        table = self._table
         keys = self._keys
-        if rows.is_closed:  # all keys get the same amounts
-            keys = keys[rows.filter_writable(keys)]
-        self._count(
-            rows.epoch, keys, amounts, self._max_rows, self._now_s, self._removed, *self._buffers
+        if table.is_closed:
+            # All keys get the same amounts, so `amounts` needs no filtering.
+            keys = keys[table.filter_writable(keys)]
+        self._add_counts(
+            table.epoch, keys, amounts, self._max_rows, self._now_s, self._removed, *self._buffers
         )
-        if len(self._pending) == self._until_step:
+        if len(self._pending) == self._examples_per_flush:
             self.flush()
 
     def flush(self) -> None:
@@ -200,19 +212,27 @@ class PlainPairs:
         self._pending = []
         if pending:
             self._steps.apply({STACKING: self._pending_samples(pending)})
-        self._until_step = examples_until_update(self._steps.dense_state(STACKING), self._link)
+        self._examples_per_flush = examples_until_update(
+            self._steps.dense_state(STACKING), self._link
+        )
         # add_counts() needs space for three removed IDs per key, for each example until the next flush.
-        self._removed = self._rows.reserve_removals(3 * len(self._keys) * self._until_step)
+        self._removed = self._table.reserve_removals(3 * len(self._keys) * self._examples_per_flush)
 
     def _pending_samples(self, pending: list[Any]) -> F32:
-        numbers, *others = zip(*pending, strict=True)
+        """Pack the entries of `_pending` into one update of the regression."""
+        numbers, *logits_and_labels = zip(*pending, strict=True)
         values = np.frombuffer(bytearray().join(numbers), np.float32).reshape(len(pending), -1)
-        logits, labels = np.array(others, np.float32)
+        logits, labels = np.array(logits_and_labels, np.float32)
         return pack_examples(values, self._columns, logits, labels, None)
 
 
 class NumericPairs(PlainPairs):
-    """PlainPairs for a numeric label, which runs the model's own stage on `batch`."""
+    """PlainPairs for a numeric label, which runs the model's own stacking stage on `batch`.
+
+    batch: The one example that each record overwrites.
+    dense: Views of the shard's dense variables.
+    arguments: The arguments of PlainPairs.
+    """
 
     def __init__(
         self, model: Pipeline, batch: Batch, dense: Mapping[str, F32], *arguments: Any
@@ -226,7 +246,7 @@ class NumericPairs(PlainPairs):
             name: dense[name] for name in (self._loss.variable, extremes_variable_name())
         }
         self._before = {name: values.copy() for name, values in self._current.items()}
-        self._given_to_stage = Inputs(batch, {}, {}, {**dense, **self._before})
+        self._stage_inputs = Inputs(batch, {}, {}, {**dense, **self._before})
 
     def fill_pair_counts(self) -> None:
         for name, values in self._current.items():
@@ -235,11 +255,11 @@ class NumericPairs(PlainPairs):
 
     def apply_correction(self, prediction: float) -> float:
         self._logit[:] = self._loss.to_logits(np.array([prediction], np.float32))
-        return self._loss.predictions(self._stage.apply(self._logit, self._given_to_stage)).item()
+        return self._loss.predictions(self._stage.apply(self._logit, self._stage_inputs)).item()
 
     def train_one(self, prediction: float, label: float, event_ts_us: int) -> float:
         corrected = self.apply_correction(prediction)
-        inputs = self._given_to_stage
+        inputs = self._stage_inputs
         self._pending.append(self._stage.update(self._logit, inputs.batch, inputs.dense)[STACKING])
 
         labels = np.array([label], np.float32)

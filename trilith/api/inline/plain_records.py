@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from trilith.worker.learning.learners import Learner
 
 _EXTREMES = extremes_variable_name()
-_NUMBERS = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})
+_NUMBER_TYPES = frozenset({int, float, bool, np.int64, np.int32, np.float64, np.float32, np.bool_})
 
 
 class PlainRecords:
@@ -63,7 +63,7 @@ class PlainRecords:
         self._features = features = engine.spec.examples.features
         self._hash = lru_cache(1 << 16)(lambda text: value_identity(text, features.missing))
         # Each entry has an ID feature's index, its column, and the high bits of its feature IDs.
-        self._ids = [
+        self._id_columns = [
             (index, feature.columns[0], feature.slot << IDENTITY_BITS)
             for index, feature in enumerate(features.fid_features)
         ]
@@ -71,8 +71,9 @@ class PlainRecords:
         self._deleted = frozenset(deleted.fids.tolist() if deleted else ())
         # The ID values of the previous record. Callers often predict a record and then train on it, so this saves
         # computing its feature IDs twice.
-        self._values = [object()] * len(self._ids)
-        self._numbers = [
+        self._previous_values = [object()] * len(self._id_columns)
+        # Each entry has a numeric feature's index among the example's numbers, and its column. Pair counts have none.
+        self._number_columns = [
             *enumerate(feature.columns[0] for feature in features.dense if feature.columns)
         ]
 
@@ -80,31 +81,39 @@ class PlainRecords:
         self._loss = label.loss
         self._layout = features.layout
         encoding = engine.spec.examples.encodings.get(label.column, USUAL_ENCODING)
-        self._binary = (0, 1) if encoding == USUAL_ENCODING else ()  # labels that need no decoding
+        # The binary labels that need no decoding.
+        self._plain_labels = (0, 1) if encoding == USUAL_ENCODING else ()
 
         self._shard = engine.shards[0]
         self._model = Pipeline.from_model(engine.spec.make_model())
         # Views into the shard's dense variables. finish() invalidates these views.
-        self._dense: Mapping[str, F32] = {}
-        self._variables = list(self._model.dense_shapes())
+        self._variables: Mapping[str, F32] = {}
+        self._variable_names = list(self._model.dense_shapes())
 
-        # The floor's kernel reads the prediction, label and weight from the rows of this array.
-        self._sample = np.zeros((4, 1), np.float32)
-        self._cells: Any = self._sample.ravel().data  # a memoryview is faster to index
-        self._run_floor = compiled_for(train_floor, (self._sample[0], self._sample))
+        # The floor's kernel reads the prediction, label and weight from the rows of this array. The fourth row, JOINED,
+        # stays 0, because each record is predicted alone.
+        self._floor_sample = np.zeros((4, 1), np.float32)
+        self._floor_cells: Any = self._floor_sample.ravel().data  # a memoryview is faster to index
+        like_state = self._floor_sample[0]  # gives only the type of the floor's variable
+        self._run_floor = compiled_for(train_floor, (like_state, self._floor_sample))
 
         # One example is allocated here, and each record overwrites it in place.
-        self._fids = np.zeros(len(self._ids), np.uint64)
+        self._fids = np.zeros(len(self._id_columns), np.uint64)
         self._fid_cells = self._fids.data
-        dense = np.zeros((1, features.dense_width), np.float32)
-        labels = np.zeros(1, np.float32)
-        spans = (Span("", 0, 1),)
-        times = np.zeros(1, np.int64)
-        self._batch = Batch(1, {}, dense, times, labels, spans)
-        flat = Flat(self._fids, np.array([0, len(self._ids)]), None, None)
+        self._batch = Batch(
+            size=1,
+            columns={},
+            dense=np.zeros((1, features.dense_width), np.float32),
+            event_ts_us=np.zeros(1, np.int64),
+            labels=np.zeros(1, np.float32),
+            spans=(Span("", 0, 1),),
+        )
+        flat = Flat(self._fids, np.array([0, len(self._fids)]), field_offsets=None, values=None)
         inputs, offsets, _ = self._model.prepare_examples(self._batch, self._shard.pull_dense())
         self._example = learner.build_push(self._batch, flat, inputs=inputs.copy(), logits=offsets)
         self._label_cell = self._example.labels.data
+
+        # Both are None until a record begins the steps, and again after finish(). Only pair counts need `_pairs`.
         self._steps: ShardSteps | None = None
         self._pairs: PlainPairs | None = None
 
@@ -135,17 +144,20 @@ class PlainRecords:
             return None
 
         steps = self._steps or self._begin_steps()
-        if self._numbers:
-            self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense)
+        if self._number_columns:
+            self._example.inputs[:] = self._model.prepare(self._batch.dense, self._variables)
         # The result is None if an ID has no row yet, or if the prediction is not finite.
         prediction = steps.predict()
         if self._pairs is not None:
             self._pairs.fill_pair_counts()
             prediction = None if prediction is None else self._pairs.apply_correction(prediction)
+        if prediction is None:
+            return self._predict_with_defaults()
+
         # A slope below 1 means that the floor shrinks predictions. A weight of 0 applies it without training it.
-        if prediction is not None and self._model.floors and self._dense[FLOOR].item(SLOPE) < 1:
+        if self._model.floors and self._variables[FLOOR].item(SLOPE) < 1:
             return self._apply_floor(prediction, label=0.0, weight=0.0)
-        return self._predict_with_defaults() if prediction is None else prediction
+        return prediction
 
     def train_one(self, record: Mapping[str, Any], event_ts_us: int) -> tuple[float, float] | None:
         """Train on a record. Return None, without training, if the record needs the general path.
@@ -154,26 +166,29 @@ class PlainRecords:
         poor model toward the base rate.
         """
         label: Any = record.get(self._label)
-        if type(label) not in _NUMBERS or not self._load_record(record):
+        if type(label) not in _NUMBER_TYPES or not self._load_record(record):
             return None
 
         loss = self._loss
-        if loss.of_numbers:
+        if loss.of_numbers:  # the label is numeric, and amounts cannot be negative
             least = 0 if loss.is_of_amounts else -loss.largest_label
             is_valid = least <= label <= loss.largest_label
         else:
-            is_valid = label in self._binary
+            is_valid = label in self._plain_labels
         if not is_valid:
             return None
 
         self._label_cell[0] = label
         steps = self._steps or self._begin_steps()
+        # `updates` collects the changes to the statistics of labels and numbers, which the step applies.
         updates = self._limit_label() if loss.of_numbers else {}
         if updates is None:
             return None
 
-        if self._numbers:
-            self._example.inputs[:] = self._model.prepare(self._batch.dense, self._dense, updates)
+        if self._number_columns:
+            self._example.inputs[:] = self._model.prepare(
+                self._batch.dense, self._variables, updates
+            )
         if self._pairs is None:
             prediction = steps.train_one(event_ts_us, updates)
         else:
@@ -192,20 +207,21 @@ class PlainRecords:
 
         Returns None if the label is so extreme that the example gets no weight. The general path handles that case.
         """
-        extremes = self._dense[_EXTREMES]
+        extremes = self._variables[_EXTREMES]
         if is_inlier_label(self._label_cell[0], extremes):
-            extremes[0, SEEN] += 1
+            extremes[0, SEEN] += 1  # counts the label directly in the shard's variable
             return {}
-        limited, updates = neutralize_outliers(self._batch, self._loss, self._dense)
+        limited, updates = neutralize_outliers(self._batch, self._loss, self._variables)
         self._example.labels[:] = limited.labels
         return updates if limited.weights is None else None
 
     def _apply_floor(self, prediction: float, label: float, weight: float) -> float:
-        self._cells[PREDICTION] = prediction
-        self._cells[LABEL] = label
-        self._cells[WEIGHT] = weight
-        self._run_floor(self._dense[FLOOR], self._sample)
-        return float(self._cells[PREDICTION])
+        """Return the prediction after the floor, and train the floor on the label with this weight."""
+        self._floor_cells[PREDICTION] = prediction
+        self._floor_cells[LABEL] = label
+        self._floor_cells[WEIGHT] = weight
+        self._run_floor(self._variables[FLOOR], self._floor_sample)
+        return float(self._floor_cells[PREDICTION])
 
     def finish(self, span: Span) -> None:
         """Advance the shard's stream offset past the records trained on since the last call."""
@@ -219,12 +235,12 @@ class PlainRecords:
 
     def _begin_steps(self) -> ShardSteps:
         self._steps = self._shard.begin_per_example_steps(self._example)
-        self._dense = {name: self._steps.dense_weights(name) for name in self._variables}
+        self._variables = {name: self._steps.dense_weights(name) for name in self._variable_names}
         if self._features.pair_counts is not None:
             record = self._fids, self._batch.dense
             arguments = self._features, self._shard, self._steps, *record
             if self._loss.of_numbers:
-                self._pairs = NumericPairs(self._model, self._batch, self._dense, *arguments)
+                self._pairs = NumericPairs(self._model, self._batch, self._variables, *arguments)
             else:
                 self._pairs = PlainPairs(*arguments)
         return self._steps
@@ -232,24 +248,24 @@ class PlainRecords:
     def _load_record(self, record: Mapping[str, Any]) -> bool:
         """Write a record's feature IDs and numbers into the example. Return False if a value needs the general path."""
         rules = self._features.missing
-        for index, column, prefix in self._ids:
+        for index, column, prefix in self._id_columns:
             value = record.get(column)
-            if value is self._values[index]:
+            if value is self._previous_values[index]:
                 continue
             identity = self._hash(value) if type(value) is str else value_identity(value, rules)
             if identity is None:
                 return False
             if self._deleted and prefix | identity in self._deleted:
-                if any(column == name for _, name in self._numbers):
+                if any(column == name for _, name in self._number_columns):
                     return False  # the general path hides the deleted ID in numeric features too
-                identity ^= STRANGER_SALT
+                identity ^= STRANGER_SALT  # gives an ID that the model has never seen
             self._fid_cells[index] = prefix | identity
-            self._values[index] = value
+            self._previous_values[index] = value
 
-        for index, column in self._numbers:
+        for index, column in self._number_columns:
             value = record.get(column)
             number = math.nan if value is None else value
-            if type(number) not in _NUMBERS or abs(number) > LARGEST_INPUT:
+            if type(number) not in _NUMBER_TYPES or abs(number) > LARGEST_INPUT:
                 return False
             self._batch.dense[0, index] = number
         return True
@@ -259,9 +275,10 @@ class PlainRecords:
         fids = self._fids
         indexes = np.arange(len(self._fids))
         rows = self._shard.table(self._example.table).pull(fids)
-        dense = self._dense
+        numbers = self._batch.dense
+        # The record is one candidate with 0 shared fields. Field i comes in place i, and has fids[i] and rows[i].
         candidates = Candidates(
-            self._layout, 1, indexes, 0, indexes, fids, rows, self._batch.dense, dense
+            self._layout, 1, indexes, 0, indexes, fids, rows, numbers, self._variables
         )
         predictions = finite_predictions(self._loss, self._model.forward_candidates(candidates))
         return None if predictions is None else float(predictions[0])

@@ -51,8 +51,10 @@ def whole_slates(
 def _score_chunks(
     engine: Engine, reader: ExampleReader, chunks: Iterable[EventChunk]
 ) -> Predictions:
+    """Score the chunks, and sort the results by stream offset, which is a record's position in the input."""
     scorer = StoredScorer(engine.predictor)
     outputs = len(reader.answers)
+    # These lists grow together: each row of `values` has its record's offset in `offsets`.
     offsets: list[I64] = [np.empty(0, np.int64)]
     values: list[F32] = [np.empty((0, outputs), np.float32)]
     rejected: dict[int, str] = {}
@@ -63,11 +65,16 @@ def _score_chunks(
             # `examples.rows` maps each example to its record's row in the chunk. `usable` and `unusable` refer to
             # examples, and `without` to the rows that gave no example.
             examples = reader.build_examples(chunk)
-            offsets.append(chunk.offsets[examples.rows])
-            values.append(np.full((len(examples.rows), outputs), np.nan, np.float32))
+            example_offsets = chunk.offsets[examples.rows]
+            scores = np.full((len(examples.rows), outputs), np.nan, np.float32)
             if len(examples.usable):
-                values[-1][examples.usable] = scorer.score(examples).reshape(-1, outputs)
-            rejected |= {int(offsets[-1][index]): why for index, why in examples.unusable.items()}
+                scores[examples.usable] = scorer.score(examples).reshape(-1, outputs)
+            offsets.append(example_offsets)
+            values.append(scores)
+
+            rejected |= {
+                int(example_offsets[index]): why for index, why in examples.unusable.items()
+            }
             without_examples |= {
                 int(chunk.offsets[row]): why for row, why in examples.without.items()
             }

@@ -61,17 +61,21 @@ class InlineRecommender:
         self._listed_count = 0
 
     def user_column(self) -> str:
-        """Return the column that identifies the user. Raises SpecError if that is ambiguous."""
+        """Return the column that identifies the user. Raises SpecError if that is ambiguous.
+
+        The user is the first of these that exists: the task's user, the user of the selection rules, the owner of
+        the first user history, and the only categorical feature that is neither the item nor an attribute.
+        """
         spec = self._spec
-        ids = {
+        column_of = {
             feature.name: feature.columns[0]
             for feature in spec.features
             if feature.kind == "categorical" and feature.attribute_of is None
         }
-        del ids[str(spec.recommended)]
+        del column_of[str(spec.recommended)]
 
         history_owners = [
-            history.by for history in user_history_features(spec) if history.by in ids
+            history.by for history in user_history_features(spec) if history.by in column_of
         ]
         task_user = self._engine.spec.task.user
         if task_user is not None:
@@ -79,14 +83,14 @@ class InlineRecommender:
         elif spec.selection is not None and spec.selection.user is not None:
             users = [spec.selection.user]
         else:
-            users = history_owners[:1] or list(ids)
+            users = history_owners[:1] or list(column_of)
 
         if len(users) != 1:
-            example = ids[users[0]] if users else "FEATURE"
+            example = column_of[users[0]] if users else "FEATURE"
             raise SpecError(
                 f"it is not clear which feature identifies the user; pass a mapping such as {{{example!r}: 7}}"
             )
-        return ids[users[0]]
+        return column_of[users[0]]
 
     def recommend(self, request: pb.RecommendRequest) -> Recommendation:
         """Return the response to a request. Raises BadRequestError."""
@@ -102,6 +106,7 @@ class InlineRecommender:
                 self._served.add(best.prediction.request_id, best.items, inputs)
 
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
+        # `among` is the number of items that could be recommended. If the task does not count them, the search has.
         counted = engine.spec.task.count_items(engine.shards, self._count_listed_items)
         among = best.among if counted is None else counted
         return build_recommendation(prediction, best.items, among, best.reasons, best.next_page)
@@ -132,6 +137,7 @@ class InlineRecommender:
             if feature.name == self._spec.recommended
         )
         shards = self._engine.shards
-        [names, *_] = filter_name_tables(table.name for table in shards[0].spec.tables)
-        fids = np.concatenate([shard.table(names).export().fids for shard in shards])
+        [name_table, *_] = filter_name_tables(table.name for table in shards[0].spec.tables)
+        fids = np.concatenate([shard.table(name_table).export().fids for shard in shards])
+        # The high bits of a feature ID are the slot of its feature.
         return np.sort(fids[fids >> np.uint64(IDENTITY_BITS) == slot])

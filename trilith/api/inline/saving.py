@@ -39,7 +39,7 @@ class EngineCopy:
 def copy_state(engine: Engine) -> EngineCopy:
     engine.ids.flush()
     engine.purge_deleted_ids()
-    shards = [encode_block(engine.export(shard, 0)) for shard in engine.shards]
+    shards = [encode_block(engine.export(shard, now_us=0)) for shard in engine.shards]
     worker = without_deleted_groups(engine.ledger.state().encode(), engine.deletions.ids)
     return EngineCopy(describe_model(engine.spec.shards), shards, worker, dict(engine.ids.values))
 
@@ -49,7 +49,8 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
     spec = spec.with_stored_model(TrainedModel(copy.description, is_loaded=True))
     spec = replace(spec, shards=spec.shard_specs(len(copy.shards)))
     change = module_change(copy.description, describe_model(spec.shards))
-    # A changed module is accepted only if its variables load as they are, and its logits show no `difference`.
+    # A changed PyTorch module is accepted only if no stored variable is moved, dropped or unusable, and if it computes
+    # the same logits as the stored one. `difference` is the reason why it does not.
     needs_conversion = change.moves or change.replaced or change.unfit
     if change.is_changed and (needs_conversion or change.difference):
         raise SpecError(
@@ -62,7 +63,7 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
     if change.moves:
         blocks = _with_all_buffers(blocks, spec, copy.description, change)
 
-    shards = [Shard(shard) for shard in spec.shards]
+    shards = [Shard(shard_spec) for shard_spec in spec.shards]
     for shard, stored in zip(shards, blocks, strict=True):
         block = replace(stored, model=shard.spec.model)
         for name, rows in block.tables.items():
@@ -76,21 +77,20 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
 def _with_all_buffers(
     blocks: list[Block], spec: ModelSpec, stored: ModelDescription, change: ModuleChange
 ) -> list[Block]:
-    """Fill in the constant buffers of a module, which earlier releases did not store."""
-    fit = DenseFit(stored, spec.shards, PartNames(None, None, ()), change)
+    """Fill in the constant buffers of a module, which earlier releases did not store.
+
+    The dense variables of all blocks are joined, converted, and split among the shards again.
+    """
+    same_names = PartNames(stored=None, job=None, reset=())
+    fit = DenseFit(stored, spec.shards, same_names, change)
     whole = join_deltas({key: value for block in blocks for key, value in block.dense.items()})
 
     variables = describe_model(spec.shards).dense
     sliced = {name for name, variable in variables.items() if variable.sliced}
     dense = split_deltas(fit.convert(whole), sliced, len(blocks))
-    return [
-        replace(
-            block,
-            dense={
-                variable.key: dense[variable.key]
-                for variable in shard.dense
-                if variable.key in dense
-            },
-        )
-        for block, shard in zip(blocks, spec.shards, strict=True)
-    ]
+
+    completed = []
+    for block, shard in zip(blocks, spec.shards, strict=True):
+        keys = [variable.key for variable in shard.dense if variable.key in dense]
+        completed.append(replace(block, dense={key: dense[key] for key in keys}))
+    return completed

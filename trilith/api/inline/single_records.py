@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 # The stream partition of all single records.
 _PARTITION = "records"
+# The fast path flushes by itself once this many records are pending.
 _SCORED_TOGETHER = 4_096
 # Each record takes this many entries in the flat list SingleRecords._unscored: the record, its time, its raw
 # prediction, and that prediction after it was shrunk toward the base rate.
@@ -68,6 +69,7 @@ class SingleRecords:
         # The previous record's time, if it jumped so far ahead that a second record must confirm it.
         self._doubted_us: int | None = None
 
+        # The stream offset up to which the shard has committed. Pending records of the fast path follow it.
         self._offset = engine.client.positions().get(_PARTITION, 0)
         self._plain = PlainRecords.from_engine(engine, self._learner.learner)
         # The records of the fast path that are not in the metrics yet, with their times and predictions.
@@ -136,8 +138,11 @@ class SingleRecords:
             unscored = self._unscored
             self._unscored = []
             records, times, *predictions = (unscored[entry::_ENTRIES] for entry in range(_ENTRIES))
+            begin = self._offset
             self._offset += len(records)
-            self._plain.finish(Span(_PARTITION, self._offset - len(records), self._offset))
+            self._plain.finish(Span(_PARTITION, begin, self._offset))
+
+            # The batch is built only for the metrics, because the shard has already trained on these records.
             if records:
                 prepared = self._prepare_batch(self._micro_batch(records, times, back=len(records)))
                 unshrunk, final = np.array(predictions, np.float32)
@@ -148,10 +153,11 @@ class SingleRecords:
         from trilith.worker.stream.deleted_records import drop_deleted_records
 
         engine = self._engine
-        batch = self._micro_batch([record], [0])
+        batch = self._micro_batch([record], times=[0])
         return drop_deleted_records(batch, engine.spec.examples, engine.deletions.ids).skipped > 0
 
     def _train_batch(self, records: MicroBatch) -> None:
+        """Train with a worker's usual steps. If any record is invalid, raise RecordsError before anything changes."""
         prepared = self._prepare_batch(records)
         if prepared.records.rejected:
             rejected = prepared.records.rejected[0]
@@ -176,7 +182,10 @@ class SingleRecords:
     def _micro_batch(
         self, records: Sequence[Record], times: Sequence[int], back: int = 0
     ) -> MicroBatch:
-        """Return the records as a batch. Its first stream offset is the current offset minus `back`."""
+        """Return the records as a batch with these event times.
+
+        back: How many of the records the current offset and the shard's count of records already include.
+        """
         columns = _records_to_columns(records, self._columns)
         chunk = EventChunk.from_rows(_PARTITION, self._offset - back, columns)
         place = self._shard.trained.records - back
@@ -197,7 +206,8 @@ class SingleRecords:
         time_us = record_time_us(record, time, "trained on")
         doubted_us = self._doubted_us
         self._doubted_us = None
-        if not trained.event_ts_us or time_us - trained.event_ts_us <= self._max_jump_us:
+        is_first_time = not trained.event_ts_us
+        if is_first_time or time_us - trained.event_ts_us <= self._max_jump_us:
             return time_us
         if doubted_us is not None and abs(time_us - doubted_us) <= self._max_jump_us:
             return time_us  # the previous record had a similar time, so the jump is real
@@ -213,7 +223,7 @@ def record_time_us(record: Record, time: EventTimeSpec, use: str) -> int:
     """
     value = record_value(record, time.column)
     time_us = scalar_time_us(value, time.format) if time.zone is None else None
-    if time_us is None:
+    if time_us is None:  # the general parser handles all other values, and words the errors
         rows = InputRows(_records_to_columns([record], [time.column]), np.zeros(1, np.int64))
         time_us = int(time.extract(rows)[0])
         if rows.rejections:
@@ -236,9 +246,11 @@ def _records_to_columns(records: Sequence[Record], names: Iterable[str]) -> pa.R
         values = [
             record_value(record, name) if "." in name else record.get(name) for record in records
         ]
+        # A packed column holds several statistics of a record in one binary value.
         columns[name] = (
             pa.array(values, pa.binary())
             if packed_statistic_names(name)
             else values_to_column(name, values)
         )
+    # A batch without columns would have no rows.
     return pa.RecordBatch.from_pydict(columns or {"nothing": pa.nulls(len(records))})
