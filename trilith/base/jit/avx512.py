@@ -19,7 +19,7 @@ from trilith.base.jit.kernel_target import AVX2, AVX512, AVX512_KERNELS
 
 
 def add_avx512_kernels(folder: WritableKernelFolder) -> None:
-    """Complete a folder for AVX2, from the process that filled it. Raises KernelFolderError."""
+    """Add the AVX-512 kernels to a folder that this process has filled for AVX2. Raises KernelFolderError."""
     settings = {"NUMBA_CPU_NAME": AVX512.cpu, "PYTHONPATH": os.pathsep.join(sys.path)}
     command = [sys.executable, "-P", "-m", __name__, str(folder.path)]
     child = subprocess.run(  # noqa: S603  # this module
@@ -30,7 +30,7 @@ def add_avx512_kernels(folder: WritableKernelFolder) -> None:
         raise KernelFolderError(
             f"cannot compile for AVX-512 ({reason}); try again, or use --native"
         )
-    folder.added += int(child.stdout)
+    folder.added += int(child.stdout)  # the child prints the result of _compile()
 
 
 def _compile(path: Path) -> int:

@@ -13,7 +13,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
-# numba compiles under a global lock, so only one thread changes this. Nested kernels follow their caller.
+# The stack of the names of the functions that are being compiled, with the outermost first. numba compiles under a
+# global lock, so only one thread changes it.
 _in_progress: list[str] = []
 _subscribers: list[Callable[[str], object]] = []
 # This holds at most one display, that of set_default_display().
@@ -60,7 +61,12 @@ def on_first_compile(show: Callable[[str], object]) -> Iterator[None]:
     """Call `show` with a message for the user when the first compilation starts, and never again."""
     # The first compilation empties this list, so later ones show nothing.
     unshown = ["compiling kernels, which takes about a minute the first time"]
-    with on_compile(lambda _: unshown and show(unshown.pop())):
+
+    def show_once(_kernel: str) -> None:
+        if unshown:
+            show(unshown.pop())
+
+    with on_compile(show_once):
         yield
 
 
@@ -87,6 +93,8 @@ def subscribe_to_numba_events() -> None:
     displays = ExitStack()
 
     class Listener(event.Listener):
+        """Reports only the outermost compilation, and not those of the functions that it calls."""
+
         def on_start(self, event: Any) -> None:
             fn = event.data["dispatcher"].py_func
             _in_progress.append(fn.__name__)
@@ -103,6 +111,6 @@ def subscribe_to_numba_events() -> None:
                 for reference in _resumers.copy():
                     if (method := reference()) is not None:
                         method()
-            del _in_progress[-1:]
+            del _in_progress[-1:]  # unlike pop(), this accepts an empty stack
 
     event.register("numba:compile", Listener())  # type: ignore[no-untyped-call]

@@ -1,6 +1,13 @@
 """Shorten the compilation of kernels and their helpers with numba's private API (docs/design/library.md#start-up).
 
 If a numba release lacks a part of that API, Trilith logs a warning and compiles with numba's defaults.
+
+There are two parts. KernelCompiler skips passes and, while it runs, replaces slow functions of numba. KernelHelper
+compiles a helper only to LLVM IR, which is linked into the kernels that call it.
+
+numba compiles in two stages, each with its own *context*. The *typing* context infers types, and the *target* context
+generates LLVM IR into a *library*. The target's `_defns` maps a function to the code generators of its calls, by
+argument types. A *description* (numba's FunctionDescriptor) has a compiled function's symbol and types.
 """
 
 from __future__ import annotations
@@ -27,6 +34,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 _core: Any = numba.core
+# The probe touches the private names that this module uses, so it raises if numba lacks one.
 _SLOW_COMPILING: Fallback = Fallback(
     "kernels take twice as long to compile",
     lambda: (
@@ -46,6 +54,7 @@ _SLOW_COMPILING: Fallback = Fallback(
         _core.transforms.canonicalize_cfg,
         _core.postproc.VariableLifetime,
         _core.compiler.Flags().no_compile,
+        # KernelHelper._compile() passes nine arguments by position.
         signature(_core.compiler.compile_extra).bind(*range(7), None, KernelCompiler),
         _core.compiler_machinery.PassManager("").passes,
         _core.compiler_machinery.CompilerPass.name,
@@ -61,6 +70,7 @@ _UNUSED_PASSES = frozenset({
     "ir_legalization", "annotate_types",
 })  # fmt: skip
 _SETS_UP_PASSES_PER_FUNCTION = tuple(map(int, numba.__version__.split(".")[:2])) >= (0, 62)
+# The cache of _type_of_call(). It maps (function, *argument types) to the call's signature and its implementation's key.
 _call_types: dict[tuple[Any, ...], tuple[Any, Any]] = {}
 
 
@@ -74,7 +84,9 @@ class KernelCompiler(_core.compiler.Compiler):  # type: ignore[misc]
 
         for pipeline in pipelines:
             pipeline.passes = [
-                entry for entry in pipeline.passes if entry[0].name() not in _UNUSED_PASSES
+                (compiler_pass, description)
+                for compiler_pass, description in pipeline.passes
+                if compiler_pass.name() not in _UNUSED_PASSES
             ]
             pipeline.finalize()
         return pipelines
@@ -98,6 +110,7 @@ def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
     """Return faster equivalents of numba's functions, as (class or module, name, replacement).
 
     Together, they save about 30% of a first `trilith train` (docs/reference/benchmarks.md#private-apis).
+    Each function below gets numba's `original` first, and then the arguments that the original would get.
     """
     undefined = _core.ir.UNDEFINED
     base = _core.base.BaseContext
@@ -128,6 +141,12 @@ def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
             sizes[str(kind)] = original(target, kind)
         return sizes[str(kind)]
 
+    def pair_member(index: int) -> Callable[..., Any]:
+        return lambda _original, _target, builder, pair, _type: builder.extract_value(pair, index)
+
+    def leave_unchanged(_original: Any, code: Any) -> Any:
+        return code
+
     def replace(owner: Any, name: str, faster: Callable[..., Any]) -> Any:
         original = getattr(owner, name)
         return owner, name, lambda *args, **named: faster(original, *args, **named)
@@ -144,13 +163,13 @@ def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
         (_core.base, "_has_loc", cache(_core.base._has_loc)),
         replace(base, "get_abi_sizeof", size_of),
         # numba would copy each item of a loop to the stack twice.
-        replace(base, "pair_first", lambda _, __, code, pair, ___: code.extract_value(pair, 0)),
-        replace(base, "pair_second", lambda _, __, code, pair, ___: code.extract_value(pair, 1)),
+        replace(base, "pair_first", pair_member(0)),
+        replace(base, "pair_second", pair_member(1)),
         replace(base, "get_function", find_function),
         replace(_core.codegen.CPUCodeLibrary, "_optimize_functions", _optimize_definitions),
         # These would search all code for `with` and for dictionaries.
-        replace(_core.interpreter, "peep_hole_delete_with_exit", lambda _, code: code),
-        replace(_core.interpreter, "peep_hole_fuse_dict_add_updates", lambda _, code: code),
+        replace(_core.interpreter, "peep_hole_delete_with_exit", leave_unchanged),
+        replace(_core.interpreter, "peep_hole_fuse_dict_add_updates", leave_unchanged),
     ]
 
 
@@ -177,8 +196,11 @@ def _type_of_call(search: Any, function: Any, typing: Any, args: Any, named: Any
     if (key := (function, *args)) not in _call_types:
         found = search(function, typing, args, named)
         _call_types[key] = found, function._impl_keys[found.args]
-    # Code with other options than a kernel's may have chosen another implementation since.
-    found, function._impl_keys[found.args] = _call_types[key]
+
+    # A search also records its choice in `_impl_keys`. Restore that entry, because code with other options than a
+    # kernel's may have chosen another implementation since.
+    found, implementation = _call_types[key]
+    function._impl_keys[found.args] = implementation
     return found
 
 
@@ -223,6 +245,7 @@ class KernelHelper:
         if needs_fallback(_SLOW_COMPILING):
             return self._dispatcher._numba_type_
         # numba offers a template plain types first, and constants only if that fails.
+        # This defines a template class, whose generic() gives numba the signature of each call.
         members = {
             "key": self,
             "generic": lambda _, args, named: self._resolve_signature(args, named),
@@ -252,21 +275,26 @@ class KernelHelper:
         key = (types, target.codegen().magic_tuple())
         library = _linked_library_class()(target.codegen(), self.py_func.__qualname__)
 
-        parts = None
+        cached = None
         with nullcontext() if files is None else compile_lock(files.path):
             with tolerate_cache_errors():
-                parts = None if files is None else files.load(key)
-            if parts is not None:
-                description, bitcode = parts
+                cached = None if files is None else files.load(key)
+            if cached is not None:
+                # The empty library passes as compiled, and parses the cached IR when a kernel links to it.
+                description, bitcode = cached
                 library._get_module_for_linking = cache(partial(llvm.parse_bitcode, bitcode))
                 library._finalized = True
             else:
                 description = self._compile(types, library)
+                # Dynamic globals are addresses in this process, so IR that has them cannot be cached.
                 if files is not None and not library.has_dynamic_globals:
                     bitcode = library._get_module_for_linking().as_bitcode()
                     with tolerate_cache_errors():
                         files.save(key, (description, bitcode))
-        if isinstance(description.restype, _core.types.Optional):  # it returns None as a status
+
+        # Register how kernels call the helper. An optional result needs numba's own call, because a function returns
+        # None as a status, which _emit_call() would take for an error.
+        if isinstance(description.restype, _core.types.Optional):
             target.insert_user_function(self, description, [library])
         else:
             target._defns[self].append(partial(_emit_call, description, library), types)
@@ -279,20 +307,28 @@ class KernelHelper:
         cpu.options.parse_as_flags(flags, {**self._options, "nopython": True})
         flags.no_compile = flags.no_cpython_wrapper = flags.no_cfunc_wrapper = True
         contexts = cpu.typing_context, cpu.target_context
+        return_type = None  # numba infers it
+        local_types: dict[str, Any] = {}
         description = _core.compiler.compile_extra(
-            *contexts, self.py_func, types, None, flags, {}, library, KernelCompiler
+            *contexts, self.py_func, types, return_type, flags, local_types, library, KernelCompiler
         ).fndesc
         description.typemap = description.calltypes = None  # they cannot be pickled
         return description
 
 
 def _emit_call(description: Any, library: Any, target: Any, builder: Any, _: Any, args: Any) -> Any:
-    """Emit a call of a helper, with a third of the instructions that numba would need to pass on an error."""
+    """Emit a call of a helper, with a third of the instructions that numba would need to pass on an error.
+
+    A compiled function takes a pointer for its result, a pointer for the details of an exception, and then its
+    arguments. It returns a status, which is 0 on success. The helper gets the caller's own exception pointer, so
+    the caller passes on an error by returning the status.
+    """
     target.add_linking_libs([library])
     callee = target.declare_function(builder.module, description)
     result = _core.cgutils.alloca_once(builder, callee.args[0].type.pointee)
     packed = target.get_arg_packer(description.argtypes).as_arguments(builder, args)
-    status = builder.call(callee, [result, builder.function.args[1], *packed])
+    exception_pointer = builder.function.args[1]
+    status = builder.call(callee, [result, exception_pointer, *packed])
     with builder.if_then(builder.icmp_signed("!=", status, status.type(0)), likely=False):
         builder.ret(status)
     return target.get_returned_value(builder, description.restype, builder.load(result))

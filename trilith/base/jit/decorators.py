@@ -51,6 +51,7 @@ def kernel(fn: _Fn) -> _Fn:
 
 
 def _compile_with_cache(fn: _Fn, *, nogil: bool) -> _Fn:
+    """Return a numba dispatcher whose disk cache is outdated by any change to the function's folder."""
     package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
     is_ours = package == "trilith"
 
@@ -59,7 +60,8 @@ def _compile_with_cache(fn: _Fn, *, nogil: bool) -> _Fn:
     dispatcher = make_dispatcher(fn)
     digest = _folder_digest(Path(inspect.getfile(fn)).parent)
     if not add_cache(dispatcher, digest, name if is_ours else None):
-        # Run uncached, because numba's unmodified cache misses changes to inlined functions.
+        # The failure has left the dispatcher unusable. Its replacement runs uncached, because numba's unmodified cache
+        # misses changes to inlined functions.
         dispatcher = make_dispatcher(fn)
 
     if is_ours:

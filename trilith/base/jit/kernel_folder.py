@@ -81,11 +81,16 @@ class KernelFolder:
         return self.path / f"{kernel}{variant}-{key.hex()}{_SUFFIX}"
 
     def _uses_avx512(self, kernel: str) -> bool:
+        """Return whether to read the AVX-512 version, which a folder for AVX2 has for a few kernels."""
         return kernel in AVX512_KERNELS and self.target == AVX2 and not AVX512.missing_features()
 
 
 class WritableKernelFolder(KernelFolder):
-    """A cache folder of compiled numba kernels, to which this process adds the kernels that it compiles."""
+    """A cache folder of compiled numba kernels, to which this process adds the kernels that it compiles.
+
+    If read() misses a kernel, numba compiles it or loads it from its own cache, and base.jit.numba_private passes
+    the code to add_kernel(). save() then writes the code of every miss, and adds their number to `added`.
+    """
 
     def __init__(self, path: Path, target: Target, *, writes_avx512: bool = False) -> None:
         """Create the folder, and delete kernels of other versions or targets. Raises KernelFolderError.
@@ -95,17 +100,20 @@ class WritableKernelFolder(KernelFolder):
         super().__init__(path, target)
         self.added = 0
         self._writes_avx512 = writes_avx512
+        # The entries of both are identified by a kernel's name and its argument types.
         self._cache_misses: set[tuple[str, str]] = set()
         self._offered_code: dict[tuple[str, str], bytes] = {}
 
         contents = json.dumps(self._contents, indent=2).encode()
         try:
             path.mkdir(parents=True, exist_ok=True)
-            if not any(path.iterdir()) and path.stat().st_uid == os.getuid():
+            is_own_empty_folder = not any(path.iterdir()) and path.stat().st_uid == os.getuid()
+            if is_own_empty_folder:
                 path.chmod(path.stat().st_mode | 0o055)  # other users may read a new folder
 
             stored = (path / _CONTENTS).read_bytes() if (path / _CONTENTS).exists() else b""
-            if stored and b'"made_with"' not in stored and not self.files():
+            looks_foreign = bool(stored) and b'"made_with"' not in stored
+            if looks_foreign and not self.files():
                 raise KernelFolderError(
                     f"Trilith did not write {path / _CONTENTS}; use another folder"
                 )
@@ -118,7 +126,8 @@ class WritableKernelFolder(KernelFolder):
 
     def files(self) -> Sequence[Path]:
         """Return the folder's kernel files, sorted."""
-        return sorted(self.path.glob(f"*-{'[0-9a-f]' * 2 * _CHECKSUM_BYTES}{_SUFFIX}"))
+        key_pattern = "[0-9a-f]" * (2 * _CHECKSUM_BYTES)  # the hash in _kernel_path(), in hex
+        return sorted(self.path.glob(f"*-{key_pattern}{_SUFFIX}"))
 
     def record_miss(self, kernel: str, types: str, why: str) -> None:
         del why
@@ -132,8 +141,9 @@ class WritableKernelFolder(KernelFolder):
     def save(self) -> None:
         """Write the newly compiled kernels to the folder. Raises KernelFolderError on failure."""
         if lost := self._cache_misses - self._offered_code.keys():
+            kernel, _ = min(lost)
             raise KernelFolderError(
-                f"numba {_build_environment()['numba']} did not export kernel {min(lost)[0]} for "
+                f"numba {_build_environment()['numba']} did not export kernel {kernel} for "
                 f"{self.target.cpu}; install a supported numba version or a newer Trilith"
             )
         try:
@@ -200,7 +210,8 @@ def active_kernel_folder() -> KernelFolder | None:
     if _filling:
         return _filling[0]
 
-    # After a warning, the changed variable keeps child processes from repeating it.
+    # After a warning, the variable is changed so that child processes do not repeat it. Deleting it skips the
+    # configured folder, and emptying it skips the wheel's too.
     if configured_path := os.environ.get(VARIABLE):
         if folder := _open_or_warn(Path(configured_path).absolute()):
             return folder

@@ -2,6 +2,14 @@
 
 Any numba release may break one of these uses. Trilith then logs a warning, and falls back to numba's public
 API for that part.
+
+A *dispatcher* is numba's object for one function, and holds an *overload* for each signature that it has compiled.
+Its `_cache` stores an overload as a tuple of *parts*, under the *key* (signature, CPU, hashes of the code), in which
+the CPU is (LLVM triple, name, features). A kernel is looked up in this order:
+
+1. The folder of precompiled kernels, if there is one (_PrecompiledFirstCache).
+2. numba's disk cache, with files in Trilith's format (_ChecksummedCacheFiles).
+3. The compiler, in a child process (base.jit.parallel) or in this one (_compile_under_lock).
 """
 
 from __future__ import annotations
@@ -104,7 +112,7 @@ def add_cache(dispatcher: Any, digest: str, name: str | None) -> bool:
 
 def open_helper_cache(dispatcher: Any, digest: str) -> Any:
     """Return the cache files for the IR of a dispatcher's function, or None if it cannot be cached."""
-    if not add_cache(dispatcher, digest, None):
+    if not add_cache(dispatcher, digest, name=None):
         return None
     files = getattr(dispatcher._cache, "_cache_file", None)
     if not isinstance(files, _ChecksummedCacheFiles):
@@ -122,6 +130,7 @@ class _ChecksummedCacheFiles:
 
     def __init__(self, dispatcher: Any, digest: str) -> None:
         replaced = dispatcher._cache._cache_file
+        # No index is written. The names of the cache files and of the lock file are derived from its path.
         self.path = Path(replaced._index_path)
         versions = numba.__version__, llvmlite.__version__, _COMPILER_DIGEST
         self._stamp = repr((replaced._source_stamp, dispatcher.targetoptions, digest, versions))
@@ -161,6 +170,7 @@ def _enable_cache(dispatcher: Any, digest: str) -> None:
         if not _cache_in_temporary_folder():
             return
         dispatcher.enable_caching()
+
     # numba raises OSError by default, but a full disk must not stop a process that can run uncached.
     dispatcher._cache._guard_against_spurious_io_errors = tolerate_cache_errors
     dispatcher._cache.load_overload = partial(_load_overload, dispatcher._cache)
@@ -188,6 +198,7 @@ def _compile_under_lock(dispatcher: Any) -> None:
                 compiled = compile_unlocked(types, return_type)
                 save(types, compiled)
             else:
+                # Register the function, as compiling it would have, so that other kernels can call it.
                 dispatcher.targetctx.insert_user_function(
                     compiled.entry_point, compiled.fndesc, [compiled.library]
                 )
@@ -289,11 +300,17 @@ class _PrecompiledFirstCache:
             self._is_open = True
             self._open_numba_cache(folder)
         compiled = self._default_cache.load_overload(signature, target)
+        # A child process can hand over a kernel only through a disk cache. If this thread has such a child,
+        # report_cache_miss() raises, and the wrapper from delegate_cache_misses() catches that.
         if compiled is None and isinstance(self._default_cache, _core.caching.FunctionCache):
             report_cache_miss()
         return compiled
 
     def _open_numba_cache(self, folder: KernelFolder | None) -> None:
+        """Replace `_default_cache` with a disk cache.
+
+        _enable_cache() works on `dispatcher._cache`, so this object steps aside there until the cache is set up.
+        """
         dispatcher = self._dispatcher
         try:
             dispatcher._cache = copy(self._default_cache)  # a failure damages only the copy

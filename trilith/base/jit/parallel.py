@@ -25,7 +25,8 @@ logger = logging.getLogger(__name__)
 # The peak memory of a process that compiles the largest kernel, with a margin.
 _COMPILER_BYTES = 600 << 20
 
-# `compiler` is the _CompilerProcess of the current thread while it runs tasks.
+# `compiler` is the _CompilerProcess of the current thread while it runs tasks. If it is missing or None, the thread
+# compiles kernels itself.
 _thread = threading.local()
 
 
@@ -74,7 +75,12 @@ def delegate_cache_misses(load_or_compile: Callable[[Any], Any], name: str) -> C
 
 
 class _TaskRunner:
-    """A queue of tasks, and the threads that run them. Each thread has at most one child process."""
+    """A queue of tasks, and the threads that run them. Each thread has at most one child process.
+
+    The caller of finish() is the first thread, and `_threads` holds the others. A thread calls try_add_thread() only
+    at its first cache miss, so only the newest thread can add one. All threads change `_tasks` and `_errors`, but
+    only with atomic operations, so there is no lock.
+    """
 
     def __init__(
         self,
@@ -103,7 +109,8 @@ class _TaskRunner:
         """Start another thread if a core and a task are left. Return whether to use child processes at all."""
         if self._processes is None:
             self._processes = min(available_cpus(), free_memory_bytes() // _COMPILER_BYTES)
-        if self._tasks and len(self._threads) + 1 < self._processes:
+        thread_count = len(self._threads) + 1  # including the caller of finish()
+        if self._tasks and thread_count < self._processes:
             thread = threading.Thread(target=self._run_helper_thread, name="compile", daemon=True)
             self._threads.append(thread)
             thread.start()
@@ -156,8 +163,10 @@ class _CompilerProcess:
             if self._child is None and not self._start():
                 return False
             notify_compile_started(name.rpartition(".")[2])
-            self._child[1].send((name, signature))
-            return bool(self._child[1].receive()[0])
+            _, channel = self._child
+            channel.send((name, signature))
+            has_compiled, _ = channel.receive()
+            return bool(has_compiled)
         except (OSError, EOFError) as error:
             logger.warning(
                 "kernels compile on fewer cores, because a child process failed: %r", error
@@ -170,5 +179,6 @@ class _CompilerProcess:
         if not (sys.executable and has_memory_files() and self._may_start()):
             return False
         self._child = start_fork_server("trilith.base.jit.compiler_process")
-        self._child[1].send(sys.path)
+        _, channel = self._child
+        channel.send(sys.path)  # a fork server expects this first
         return True
