@@ -29,16 +29,16 @@ logger = logging.getLogger(__name__)
 
 # A handler attribute, set to the method name, that defers the thread until the request has arrived.
 REQUEST_FIRST = "request_first"
-_BEHIND = "this server is overloaded; try another server, or reduce the request rate"
+_OVERLOADED = "this server is overloaded; try another server, or reduce the request rate"
 # gRPC's call limit does not count calls that arrived slowly, so they are rejected beyond this queue length.
 _MOST_WAITING = 64
-# More than _QUEUE waiting calls count as a queue, and continue to for _QUEUE_S seconds.
+# The server is backlogged while more than _QUEUE calls wait for a thread, and for _QUEUE_S seconds afterward.
 _QUEUE = 4
 _QUEUE_S = 1.0
 
 
 def _abort_overloaded(_requests: Iterator[bytes], context: grpc.ServicerContext) -> NoReturn:
-    context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, _BEHIND)
+    context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, _OVERLOADED)
     raise AssertionError("context.abort() did not raise")
 
 
@@ -54,14 +54,22 @@ def overload_rejection_handler() -> grpc.RpcMethodHandler[Any, Any]:
 
 
 class ReceivedRequest(NamedTuple):
-    """A received gRPC request. `body` is None if the request is missing or exceeds the memory budget."""
+    """A received gRPC request.
+
+    body: None if the call sent no request, or if `has_room` is False.
+    has_room: Whether the request was admitted, and its size reserved in the memory budget.
+    """
 
     body: bytes | None
     has_room: bool
 
 
 class ReceiveFirstExecutor:
-    """A thread-safe executor for gRPC that starts a call only once its request has arrived."""
+    """A thread-safe executor for gRPC that starts a call only once its request has arrived.
+
+    gRPC's own thread calls submit(). The handler of a deferred call then gets a ReceivedRequest. The handler of a call
+    that got its thread first builds one with admit(wait(...)). Both must pass it to release() at the end.
+    """
 
     def __init__(
         self,
@@ -79,11 +87,12 @@ class ReceiveFirstExecutor:
         self._unfinished = unfinished
         self._rejected = rejected
         self._backlog = backlog
-        self._windows = windows
+        self._stream_limits = windows
         self._bounds_wait = bounds_wait
         self._lock = threading.Lock()
-        self._bytes_left = max_bytes
-        self._queue_until_s = 0.0  # used only by gRPC's own thread
+        self._bytes_left = max_bytes  # the lock protects only this
+        self._backlogged_until_s = 0.0  # used only by gRPC's own thread
+        # gRPC's thread sets this, and take_late_flag() clears it. It is only a hint of overload, so it has no lock.
         self._was_late = False
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> ScheduledCall | None:
@@ -92,9 +101,9 @@ class ReceiveFirstExecutor:
         # `method` is None for a handler that does not defer its thread.
         method = getattr(call.behavior, REQUEST_FIRST, None)
         if call.behavior is REJECTION.stream_unary or self._will_miss_deadline(method, call):
-            call.reject(_BEHIND.encode())
-            if self._windows.can_reduce_limit:
-                self._windows.reduce_limit(call.raw_call, call.peer)
+            call.reject(_OVERLOADED.encode())
+            if self._stream_limits.can_reduce_limit:
+                self._stream_limits.reduce_limit(call.raw_call, call.peer)
             return None
 
         if method is None or self._is_backlogged():
@@ -119,10 +128,11 @@ class ReceiveFirstExecutor:
         return job
 
     def _will_miss_deadline(self, method: str | None, call: NewCall) -> bool:
-        """Return whether the call's deadline will certainly pass before it gets a response."""
+        """Return whether the call's deadline will certainly pass before it gets a response. If so, count its rejection."""
         if method is None or not self._bounds_wait:
             return False
-        # Its turn comes in about wait_s. Leave a margin, because needless rejections cause retries.
+        # The call would start in about wait_s. It is rejected only if it has at most half of that time, because
+        # needless rejections cause retries.
         if call.remaining_s > self._backlog.wait_s / 2:
             return False
         self._was_late = True
@@ -133,8 +143,8 @@ class ReceiveFirstExecutor:
         """Return whether many calls are waiting for a thread, or recently were."""
         now_s = time.monotonic()
         if self._threads.waiting_count > _QUEUE:
-            self._queue_until_s = now_s + _QUEUE_S
-        return now_s < self._queue_until_s
+            self._backlogged_until_s = now_s + _QUEUE_S
+        return now_s < self._backlogged_until_s
 
     def take_late_flag(self) -> bool:
         """Return whether any call has arrived too late to meet its deadline since the previous check."""

@@ -21,40 +21,48 @@ if TYPE_CHECKING:
 LEAST_S = 0.1
 # The weight of the newest response in the moving average, which spans about 20 responses.
 _NEWEST = 0.05
-# A response slower than _STILL_S and _STILL times the average indicates a paused process.
-_STILL_S = 0.1
-_STILL = 10.0
+# A response that takes longer than both _PAUSE_S and _PAUSE_FACTOR times the average indicates a paused process. It
+# enters the average with the larger of these two times.
+_PAUSE_S = 0.1
+_PAUSE_FACTOR = 10.0
 # The shortest deadline is remembered for one to two such periods.
 _PERIOD_S = 2.0
 
 
 class BacklogEstimator:
-    """A thread-safe estimator of whether a new call would wait too long in the queue."""
+    """A thread-safe estimator of whether a new call would wait too long in the queue.
+
+    Changes take the lock. Reads do not, because a slightly outdated value only shifts an estimate.
+    """
 
     def __init__(self, clock: Clock, waiting: Callable[[], int]) -> None:
         """Create the estimator. `waiting` returns the number of calls that have not started."""
         self._clock = clock
         self._waiting = waiting
         self._lock = threading.Lock()
+        # The mean interval between responses, which is the time in which the queue advances by one call.
         self._mean_call_s = 0.0
+        # The time of the previous response, or None if no call was waiting then.
         self._last_response_s: float | None = None
         self._period_ends_s = -math.inf
-        # The shortest deadlines of the current and the previous period.
-        self._min_wait_s = self._previous_min_wait_s = math.inf
+        # The least time left that any call had, in the current and in the previous period.
+        self._shortest_deadline_s = self._previous_shortest_deadline_s = math.inf
 
     def record_deadline(self, left_s: float) -> None:
         """Record the time left until a call's deadline, which is inf if it has none."""
         now_s = self._clock.monotonic_s()
-        if left_s >= self._min_wait_s and now_s < self._period_ends_s:
+        if left_s >= self._shortest_deadline_s and now_s < self._period_ends_s:
             return
         with self._lock:
             if now_s >= self._period_ends_s:
                 # If a whole period has passed without calls, the old minimum is forgotten.
                 is_next = now_s < self._period_ends_s + _PERIOD_S
-                self._previous_min_wait_s = self._min_wait_s if is_next else math.inf
-                self._min_wait_s = math.inf
+                self._previous_shortest_deadline_s = (
+                    self._shortest_deadline_s if is_next else math.inf
+                )
+                self._shortest_deadline_s = math.inf
                 self._period_ends_s = now_s + _PERIOD_S
-            self._min_wait_s = min(self._min_wait_s, left_s)
+            self._shortest_deadline_s = min(self._shortest_deadline_s, left_s)
 
     def record_response(self) -> None:
         """Record a completed response. Do not call this for a call that its client abandoned.
@@ -64,7 +72,7 @@ class BacklogEstimator:
         now_s = self._clock.monotonic_s()
         with self._lock:
             took_s = 0.0 if self._last_response_s is None else now_s - self._last_response_s
-            longest_s = max(_STILL_S, _STILL * self._mean_call_s)
+            longest_s = max(_PAUSE_S, _PAUSE_FACTOR * self._mean_call_s)
             self._mean_call_s += (min(took_s, longest_s) - self._mean_call_s) * _NEWEST
             # The next interval measures the service time only if a call is already waiting.
             self._last_response_s = now_s if self._waiting() else None
@@ -79,7 +87,7 @@ class BacklogEstimator:
         """The expected queueing delay as a fraction of the limit. Above 1, the queue is too long."""
         if not self._waiting():
             return 0.0
-        shortest_s = min(self._min_wait_s, self._previous_min_wait_s)
+        shortest_s = min(self._shortest_deadline_s, self._previous_shortest_deadline_s)
         return self.wait_s / max(LEAST_S, shortest_s / 2)
 
     @property

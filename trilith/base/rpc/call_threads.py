@@ -36,8 +36,10 @@ def use_dedicated_threads(handler: _Handler) -> _Handler:
 class ScheduledCall:
     """A gRPC call in the thread pool. It also serves as the call's future.
 
-    is_counted: Whether the call counts toward gRPC's limit on concurrent calls.
-    is_busy: Whether the call occupies an active thread.
+    is_counted: Whether the call counts toward gRPC's limit on concurrent calls. It does until it is detached or ends,
+        and gRPC is told at that moment that the call is done.
+    is_busy: Whether the call is in the pool's count of active calls. It is from its start until it is detached. A call
+        that was detached before its start is therefore busy, but not counted.
     """
 
     __slots__ = ("_lock", "_when_done", "is_busy", "is_counted", "work")
@@ -103,6 +105,7 @@ class CallThreadPool:
         self._lock = threading.Lock()
         self._queue: deque[ScheduledCall] = deque()
         self._idle_workers: list[_Worker] = []
+        # Every running call is in one of these counts: the first if it `is_busy`, and otherwise the second.
         self._busy_count = 0
         self._detached_count = 0
         self._current = threading.local()
@@ -157,8 +160,9 @@ class CallThreadPool:
             worker.wake.release()
 
     def _can_start_call(self) -> bool:
-        is_room = self._busy_count + self._detached_count < self._most
-        return is_room and self._busy_count < self._threads + self._detached_count
+        running_count = self._busy_count + self._detached_count
+        busy_limit = self._threads + self._detached_count
+        return running_count < self._most and self._busy_count < busy_limit
 
     def _start_queued_calls(self) -> None:
         """Start as many queued calls as the limits allow. The caller holds the lock."""
@@ -194,14 +198,16 @@ class CallThreadPool:
 
     def _wait_for_next_call(self, job: ScheduledCall, worker: _Worker) -> ScheduledCall | None:
         """Finish a call and wait for the next one. Return None if the thread should exit."""
+        # End the call. Then take the next one from the queue, or else list this thread as idle.
         following = None
         with self._lock:
-            is_counted = job.is_counted
+            was_counted = job.is_counted
             job.is_counted = False
             if job.is_busy:
                 self._busy_count -= 1
             else:
                 self._detached_count -= 1
+
             if self._queue and self._can_start_call():
                 following = self._dequeue_call()
                 if not self._queue:
@@ -209,11 +215,14 @@ class CallThreadPool:
             else:
                 worker.job = None
                 self._idle_workers.append(worker)
+
         # detach() has already notified gRPC of a call that is not counted.
-        if is_counted:
+        if was_counted:
             job.notify_done()
         if following is not None:
             return following
+
+        # The thread that removes this one from `_idle_workers` releases `wake`.
         if not worker.wake.acquire(timeout=_IDLE_S):
             with self._lock:
                 if worker in self._idle_workers:

@@ -48,7 +48,7 @@ def make_job_certificate(now_us: int) -> Tls:
         serialization.PrivateFormat.PKCS8,
         serialization.NoEncryption(),
     )
-    return Tls(pem, private, pem, _NAME)
+    return Tls(cert=pem, key=private, ca=pem, server_name=_NAME)
 
 
 def internal_client_tls(tls: Tls | None) -> Tls | None:
@@ -61,10 +61,10 @@ def internal_client_tls(tls: Tls | None) -> Tls | None:
         return None
     is_mutual = tls.ca is not None
     return Tls(
-        tls.cert if is_mutual else None,
-        tls.key if is_mutual else None,
-        tls.cert,
-        _alt_name(_load_leaf(tls.cert)),
+        cert=tls.cert if is_mutual else None,
+        key=tls.key if is_mutual else None,
+        ca=tls.cert,
+        server_name=_alt_name(_load_leaf(tls.cert)),
     )
 
 
@@ -95,4 +95,5 @@ def _alt_name(cert: Certificate) -> str:
 
     hosts = names.get_values_for_type(x509.DNSName)
     valid_names = hosts or [str(address) for address in names.get_values_for_type(x509.IPAddress)]
+    # A wildcard such as *.example.com is not a host name itself, but it covers any.example.com.
     return valid_names[0].replace("*", "any") if valid_names else ""

@@ -53,7 +53,7 @@ class NewCall:
 
     def __init__(self, run: Callable[..., Any], args: tuple[Any, ...]) -> None:
         """Wrap the arguments that gRPC passed to the pool's submit()."""
-        self._run = run
+        self._run = run  # gRPC calls submit(run, *args), and expects the pool to call run(*args)
         self._args = args
         # gRPC passes its worker function, the call's event and state, the handler, a function that returns the
         # request, and further arguments. with_request() replaces the fifth.
@@ -140,7 +140,7 @@ def _run_self_test() -> str | None:
     """Run test calls against a loopback server, and describe the failure, or return None."""
     if _server is None or _cygrpc is None:
         return "its private modules have moved"
-    threads = CallThreadPool(1, 1, "trial")
+    threads = CallThreadPool(threads=1, most=1, name="trial")
     pool: Any = _SelfTest(threads)
     try:
         server = grpc.server(pool, options=[("grpc.so_reuseport", 0)])
@@ -169,7 +169,8 @@ _ECHO: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(
 _REJECT: grpc.RpcMethodHandler[Any, Any] = grpc.stream_unary_rpc_method_handler(
     lambda _request, _context: b"not refused"
 )
-_ENDS = {
+# The expected status of each test method, with its response or its error details. Every call sends Echo's response.
+_EXPECTED = {
     "Echo": (grpc.StatusCode.OK, b"a request"),
     "Refuse": (grpc.StatusCode.RESOURCE_EXHAUSTED, b"a refusal"),
 }
@@ -192,8 +193,9 @@ class _SelfTest:
 
         try:
             call = NewCall(run, args)
+            # Reading `remaining_s` and `peer` tests them too.
             if call.behavior is _REJECT.stream_unary and call.remaining_s > 0 and call.peer:
-                call.reject(_ENDS["Refuse"][1])
+                call.reject(_EXPECTED["Refuse"][1])
                 return None
             call.receive(on_request_received, self._results.put)
         except Exception as error:  # noqa: BLE001  # it would end gRPC's thread
@@ -207,15 +209,17 @@ class _SelfTest:
             # The last call checks that the accepting thread has survived the others.
             for method in ("Echo", "Refuse", "Echo"):
                 call: Any = channel.unary_unary(f"/{_SERVICE}/{method}")
-                future = call.future(_ENDS["Echo"][1])
+                future = call.future(_EXPECTED["Echo"][1])
                 future.add_done_callback(self._results.put)
-                found = self._results.get(timeout=_TIMEOUT_S)
+                result = self._results.get(timeout=_TIMEOUT_S)
                 # gRPC's futures are exceptions too, so the call's own future must be told from an error.
-                if isinstance(found, Exception) and found is not future:
-                    raise found
-                is_responded = future.code() is grpc.StatusCode.OK
-                end = future.code(), future.result() if is_responded else future.details().encode()
-                if end != _ENDS[method]:
+                if isinstance(result, Exception) and result is not future:
+                    raise result
+
+                code = future.code()
+                reply = future.result() if code is grpc.StatusCode.OK else future.details().encode()
+                outcome = code, reply
+                if outcome != _EXPECTED[method]:
                     raise ValueError(
-                        f"the gRPC self-test call {method} returned the unexpected result {end}"
+                        f"the gRPC self-test call {method} returned the unexpected result {outcome}"
                     )

@@ -95,10 +95,10 @@ class GrpcServer:
         clock = SystemClock()
         self._port: int | None = None
         name = service.rpartition(".")[2].lower()
-        most = settings.threads + _MORE_THREADS
+        max_threads = settings.threads + _MORE_THREADS
         max_streams = settings.max_calls + _MORE_STREAMS
         self.tokens = TokenChecker(settings.tokens, clock) if settings.tokens else None
-        self._threads = CallThreadPool(settings.threads, most, name)
+        self._threads = CallThreadPool(settings.threads, max_threads, name)
         self._intake = AdmissionInterceptor(
             service,
             clock,
@@ -130,7 +130,7 @@ class GrpcServer:
             maximum_concurrent_rpcs=settings.max_calls,
         )
         register(self._server)
-        self.health = Health(("", service))
+        self.health = Health(("", service))  # the empty name stands for the whole server
         health_pb2_grpc.add_HealthServicer_to_server(self.health, self._server)
         names = (service, health.SERVICE_NAME, reflection.SERVICE_NAME)
         reflection.enable_server_reflection(names, self._server)
@@ -190,6 +190,7 @@ class GrpcServer:
     def _monitor_clients(self) -> None:
         """Check periodically for stalled clients, so that their calls do not block other calls."""
         while not self._stopping.is_set():
+            # Check sooner if calls are waiting for a thread. A call counts as slow only after MOMENT_S.
             self._threads.pressed.wait(_POLL_S)
             if not self._stopping.wait(MOMENT_S):
                 self._intake.check_timeouts()

@@ -31,7 +31,7 @@ def server_credentials(tls: Tls) -> grpc.ServerCredentials:
     reload_lock = threading.Lock()
 
     def load_certificate() -> Any:
-        contents = iter(files.read())
+        contents = iter(files.read())  # those of the sources that are paths, in order
         cert, key, *authorities = [
             next(contents) if isinstance(pem, Path) else pem for pem in sources
         ]

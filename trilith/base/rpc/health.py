@@ -47,7 +47,7 @@ class _HealthWatch:
         with self._send_lock:
             if not self._has_ended:
                 self._has_ended = True
-                self._send(None)
+                self._send(None)  # tells gRPC to end the stream
 
 
 class Health(health_pb2_grpc.HealthServicer):

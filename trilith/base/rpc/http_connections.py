@@ -81,14 +81,17 @@ class ReloadingTlsContext:
 
 
 class _State(Enum):
-    NEW = auto()
-    ARRIVING = auto()
-    SERVING = auto()
-    IDLE = auto()
+    NEW = auto()  # nothing has arrived yet; times out after BODY_S
+    ARRIVING = auto()  # a request has begun; times out after BODY_S
+    SERVING = auto()  # the request is complete and awaits its response; never times out
+    IDLE = auto()  # the last request has its response; times out after `idle_s`
 
 
 class Connection(asyncio.Protocol):
-    """An HTTP connection that tracks the state of its request, and is aborted at the deadline `due_s`."""
+    """An HTTP connection that tracks the state of its request, and is aborted at the deadline `due_s`.
+
+    It passes all events on to `inner`, which is aiohttp's protocol for the connection.
+    """
 
     def __init__(
         self, owner: HttpConnections, sock: socket.socket, inner: asyncio.Protocol
@@ -99,6 +102,7 @@ class Connection(asyncio.Protocol):
         self.due_s = self.opened_s + BODY_S
         self._owner = owner
         self._socket = sock
+        # This is None until the connection is set up, which includes the TLS handshake.
         self._transport: asyncio.Transport | None = None
 
     def mark_request_started(self) -> None:
@@ -168,7 +172,8 @@ class Connection(asyncio.Protocol):
 class HttpConnections:
     """The open connections of an HTTP server. Use this class only in the thread of a running event loop.
 
-    At the connection limit, a new connection evicts the least recently used one.
+    At the connection limit, a new connection evicts the least recently used one that is not being served. If all are
+    being served, the new one is closed.
     """
 
     def __init__(
@@ -190,6 +195,7 @@ class HttpConnections:
         self._max_connections = limit
         # The connections by their aiohttp protocol, with the least recently used first.
         self._connections: dict[asyncio.BaseProtocol, Connection] = {}
+        # The event loop keeps only weak references to its tasks.
         self._opening_tasks: set[asyncio.Task[None]] = set()
         # This starts the periodic check, which schedules itself again.
         self._abort_expired()
@@ -214,7 +220,8 @@ class HttpConnections:
         self._listeners = []
         for listener in listeners:
             self._loop.remove_reader(listener)
-            self._accept(listener, self._max_connections)  # closing would reset pending connections
+            # Accept the pending connections, which closing the listener would reset.
+            self._accept(listener, most=self._max_connections)
             listener.close()
 
         until_s = self._loop.time() + grace_s
@@ -242,7 +249,7 @@ class HttpConnections:
         return is_any_left
 
     def _start_accepting(self, listener: socket.socket) -> None:
-        if listener in self._listeners:
+        if listener in self._listeners:  # close() may have run during a pause
             self._loop.add_reader(listener, self._accept, listener, _AT_ONCE)
 
     def _accept(self, listener: socket.socket, most: int) -> None:
@@ -269,6 +276,7 @@ class HttpConnections:
             task.add_done_callback(self._opening_tasks.discard)
 
     def _evict_waiting_connection(self) -> bool:
+        """Abort the least recently used connection that is not being served. Return False if there is none."""
         waiting = (
             connection
             for connection in self._connections.values()

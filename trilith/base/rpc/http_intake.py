@@ -5,8 +5,7 @@
 3. The request waits for a thread, or is rejected if the queue is too long or too slow. Brief requests run in
    the event loop instead while few others wait and no long one runs (base.rpc.brief_calls).
 
-The step numbers appear as comments in the code. A request may be brief if its body is small and its endpoint never
-waits. All other requests count as long.
+A request may be *brief* if its body is small and its endpoint never waits. All other requests count as *long*.
 """
 
 from __future__ import annotations
@@ -84,12 +83,13 @@ class HttpAdmissionControl:
             SimpleQueue()
         )
         self._backlog = BacklogEstimator(clock, self._queue.qsize)
-        self._threads = 0
+        self._thread_count = 0
         # The admitted calls, those of them that may take long, and the bytes of all bodies in flight.
         # Only the event loop changes these counts, so they need no lock.
         self._calls = 0
         self._long_calls = 0
         self._bytes = 0
+        # This tracks whether the recent calls that might have been brief really were.
         self._streak = FastCallStreak(clock)
 
     async def respond(
@@ -106,7 +106,7 @@ class HttpAdmissionControl:
         headers = request.headers
         bearer = headers.get("Authorization", "").encode(errors="surrogateescape")
         token = bearer_token((("authorization", bearer),))
-        self._check_token(endpoint, token)  # 1
+        self._check_token(endpoint, token)  # step 1
         self.check_origin(endpoint, headers)
 
         deadline_s = self._parse_deadline_s(endpoint, headers.get(TIMEOUT_HEADER))
@@ -121,9 +121,9 @@ class HttpAdmissionControl:
 
         try:
             if request.body_exists:
-                await self._read_body(endpoint, request, call)  # 2
+                await self._read_body(endpoint, request, call)  # step 2
             arrived()
-            return await self._admit_and_run(endpoint, call)  # 3
+            return await self._admit_and_run(endpoint, call)  # step 3
         finally:
             self._bytes -= call.size
 
@@ -142,9 +142,12 @@ class HttpAdmissionControl:
         scheme, _, address = origin.partition("://")
         has_port = address.rpartition(":")[2].isdigit()
         host = host_of(address) if has_port else address
-        is_same = address == headers.get("Host") or headers.get("Sec-Fetch-Site") == "same-origin"
+        is_same_origin = (
+            address == headers.get("Host") or headers.get("Sec-Fetch-Site") == "same-origin"
+        )
         # Without TLS, any page can point its own name at this server (DNS rebinding).
-        if not (is_same and (scheme == "https" or is_loopback(host))):
+        is_own_page = is_same_origin and (scheme == "https" or is_loopback(host))
+        if not is_own_page:
             why = (
                 f"web pages from {origin!r} may not call {endpoint.path}; add serve.origins or "
                 "serve.tokens for predictions, and events.tokens for feedback and events"
@@ -153,7 +156,7 @@ class HttpAdmissionControl:
 
     def close(self) -> None:
         """Stop the threads after they have handled the queued requests."""
-        for _ in range(self._threads):
+        for _ in range(self._thread_count):
             self._queue.put(None)
         self._service.close()
 
@@ -168,7 +171,9 @@ class HttpAdmissionControl:
     def _parse_deadline_s(self, endpoint: Endpoint, header: str | None) -> float | None:
         if header is None:
             return None
-        if not (header.isdecimal() and len(header) < 10 and int(header) <= _LONGEST_TIMEOUT_MS):
+        # The length is checked first, because int() raises for thousands of digits.
+        is_valid = header.isdecimal() and len(header) < 10 and int(header) <= _LONGEST_TIMEOUT_MS
+        if not is_valid:
             why = (
                 f"the {TIMEOUT_HEADER} header is {header!r}; send an integer number of milliseconds, up "
                 "to one day"
@@ -177,9 +182,10 @@ class HttpAdmissionControl:
         return self._clock.monotonic_s() + int(header) / 1_000
 
     async def _read_body(self, endpoint: Endpoint, request: BaseRequest, call: _Call) -> None:
+        """Receive the body into `call`. Its bytes are added to `_bytes`, and respond() subtracts them at the end."""
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
             why = "compressed request bodies are not supported; send the body uncompressed"
-            status = HTTPStatus(415)
+            status = HTTPStatus.UNSUPPORTED_MEDIA_TYPE
             self._reject(endpoint, HttpError("INVALID_ARGUMENT", why, status=status))
         self._check_size(endpoint, request.content_length or 0)
 
@@ -216,7 +222,8 @@ class HttpAdmissionControl:
         most = self._service.max_message_bytes
         if size > most:
             why = f"the request is larger than max ({size} vs. {most} bytes); split it"
-            self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, status=HTTPStatus(413)))
+            status = HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+            self._reject(endpoint, HttpError("RESOURCE_EXHAUSTED", why, status=status))
 
     async def _admit_and_run(self, endpoint: Endpoint, call: _Call) -> object:
         left_s = call.time_remaining()
@@ -246,10 +253,11 @@ class HttpAdmissionControl:
         if is_long:
             self._long_calls += 1
         try:
-            if self._threads < min(self._calls, self._service.threads):
+            # Threads start on demand, one per admitted call up to the limit, and run until close().
+            if self._thread_count < min(self._calls, self._service.threads):
                 name = f"http-{self._service.name}"
                 threading.Thread(target=self._run_worker, name=name, daemon=True).start()
-                self._threads += 1
+                self._thread_count += 1
             response = asyncio.get_running_loop().create_future()
             self._queue.put((endpoint, call, response))
             return await response

@@ -41,11 +41,13 @@ logger = logging.getLogger(__name__)
 _DISABLED_LOGGER = logging.getLogger(f"{__name__}.clients")
 _DISABLED_LOGGER.disabled = True
 
+# The number of connections that the kernel queues until they are accepted.
 _BACKLOG = 1_024
 # The extra time that shutdown may take after the grace period.
 _END_S = 2.0
 _STARTING = "this server is starting and has no model yet; try again soon"
 
+# The answers to a browser's CORS preflight request.
 _ALLOWED_HEADERS = f"Authorization, Content-Type, {TIMEOUT_HEADER}, *"
 _PREFLIGHT_CACHE_S = 7_200
 
@@ -76,10 +78,14 @@ class HttpServer:
 
         self._idle_s = services[0].idle_s if services else IDLE_S
         self._max_connections = max_connections()
-        self._is_ready = self._is_shutting_down = self._has_finished = False
+        # These flags only change from False to True, so threads share them without a lock. The controlling thread
+        # sets the first two. The event loop sets the last if all requests finish within the grace period.
+        self._is_ready = False
+        self._is_shutting_down = False
+        self._has_finished = False
         self._thread: threading.Thread | None = None
         # The server runs until this future receives the grace period of its shutdown.
-        self._grace_s: asyncio.Future[float] | None = None
+        self._stop_signal: asyncio.Future[float] | None = None
 
     def start(self, host: str, port: int, *, shares_port: bool = False) -> None:
         """Start listening. See GrpcSettings for `port` and `shares_port`. Raises PortUnavailableError."""
@@ -92,11 +98,11 @@ class HttpServer:
         sockets = open_listeners(host, port, backlog=_BACKLOG, shared=shares_port)
         self.port = sockets[0].getsockname()[1]
         loop = asyncio.new_event_loop()
-        self._grace_s = grace_s = loop.create_future()
+        self._stop_signal = stop_signal = loop.create_future()
 
         def run() -> None:
             with asyncio.Runner(loop_factory=lambda: loop) as runner:
-                runner.run(self._serve(sockets, certificates, grace_s))
+                runner.run(self._serve(sockets, certificates, stop_signal))
 
         self._thread = threading.Thread(target=run, name="http", daemon=True)
         self._thread.start()
@@ -112,8 +118,8 @@ class HttpServer:
     def begin_stop(self, grace_s: float) -> None:
         """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
         self.mark_not_ready()
-        stop_signal = self._grace_s
-        self._grace_s = None
+        stop_signal = self._stop_signal
+        self._stop_signal = None
         if stop_signal is not None:
             stop_signal.get_loop().call_soon_threadsafe(stop_signal.set_result, grace_s)
 
@@ -130,8 +136,11 @@ class HttpServer:
         self,
         sockets: list[socket.socket],
         certificates: ReloadingTlsContext | None,
-        grace_s: asyncio.Future[float],
+        stop_signal: asyncio.Future[float],
     ) -> None:
+        """Serve connections until `stop_signal` is resolved, and then close them. This runs in the event loop."""
+
+        # The first connection builds the server, so that a server without services imports aiohttp only then.
         @cache
         def build_server() -> web.Server:
             return web.Server(
@@ -154,10 +163,11 @@ class HttpServer:
             self._idle_s,
             self._max_connections,
         )
-        # The connections are served while this task waits for begin_stop() to resolve `grace_s`.
-        self._has_finished = await self._connections.close(await grace_s)
+        grace_s = await stop_signal
+        self._has_finished = await self._connections.close(grace_s)
 
     async def _handle_request(self, request: web.BaseRequest) -> web.Response:
+        """Respond to a request, with CORS headers if it comes from a web page that may call the service."""
         response = await self._respond(request)
         if "Origin" in request.headers:
             with suppress(HttpError):  # an unknown path
@@ -281,5 +291,6 @@ class _VerbError(HttpError):
 
 
 def _check_http_method(request: web.BaseRequest, verb: str) -> None:
-    if request.method != verb and (request.method, verb) != ("HEAD", "GET"):
+    is_allowed = request.method == verb or (request.method == "HEAD" and verb == "GET")
+    if not is_allowed:
         raise _VerbError(request.path, request.method, verb)

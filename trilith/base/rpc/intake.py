@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 # The retry delay suggested to clients when the server is at capacity.
-_ROOM_S = 0.05
+_RETRY_AFTER_S = 0.05
 # Once the backlog falls below this fraction of its limit, connections may have more streams again.
 _CAUGHT_UP = 0.5
 # The minimum interval between log messages about undecodable requests.
@@ -115,6 +115,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             bounds_wait=bounds_wait,
         )
 
+        # With the private API, the executor recognizes REJECTION and ends the call without a thread.
         has_private_api = private_api_works()
         self.pool: Any = self.arrivals if has_private_api else ExecutorAdapter(threads)
         self._rejection = REJECTION if has_private_api else overload_rejection_handler()
@@ -125,33 +126,34 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return a method's handler, wrapped in the admission steps. gRPC calls this for every call."""
-        method = handler_call_details.method
-        handler = self._handlers.get(method)
+        path = handler_call_details.method  # such as /trilith.Service/Method
+        handler = self._handlers.get(path)
         if handler is None:
             unwrapped: Any = continuation(handler_call_details)
             if unwrapped is None:
                 return None
-            handler = self._handlers[method] = self._wrap_handler(method, unwrapped)
+            handler = self._handlers[path] = self._wrap_handler(path, unwrapped)
 
-        if not method.startswith(self._prefix):
+        if not path.startswith(self._prefix):  # a health check or reflection
             return handler
-        if self._bounds_wait and self._backlog.exceeds_deadlines:  # 0
-            self._on_rejected(method.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
+        if self._bounds_wait and self._backlog.exceeds_deadlines:  # step 0
+            self._on_rejected(path.rpartition("/")[2], grpc.StatusCode.RESOURCE_EXHAUSTED)
             return self._rejection
 
         if self._tokens is None:
             return handler
-        rejection = self._tokens.rejection_reason(  # 1
-            bearer_token(handler_call_details.invocation_metadata)
-        )
-        return handler if rejection is None else self._rejection_handler(method, rejection)
+        token = bearer_token(handler_call_details.invocation_metadata)
+        rejection = self._tokens.rejection_reason(token)  # step 1
+        return handler if rejection is None else self._rejection_handler(path, rejection)
 
     def check_timeouts(self) -> None:
         """Time out stalled clients and adjust the stream limits of connections. Call this periodically."""
         self._unfinished.check_timeouts()
         self._unread_responses.check_timeouts()
+
         self._stream_limits.restore_idle_limits()
-        if not self.arrivals.take_late_flag() and self._backlog.load_ratio == 0.0:
+        had_late_calls = self.arrivals.take_late_flag()
+        if not had_late_calls and self._backlog.load_ratio == 0.0:
             self._stream_limits.raise_limits()
         if self._stream_limits.is_any_reduced:
             self._network.use_batch_scheduling()
@@ -163,32 +165,38 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
 
         Every wrapper is registered as taking a stream of requests without a deserializer. gRPC then passes it an
         iterator of bytes, instead of waiting for the body and decoding it first. Only the unary methods of the
-        service itself go through steps 3 and 4.
+        service itself go through steps 3 and 4. The wrapper depends on the kind of method:
+
+            respond_with_limit          a unary method of the service
+            respond                     any other unary method, such as Health.Check
+            respond_streaming           a stream of responses, which keeps its thread
+            start_nonblocking_stream    a stream of responses without a thread, such as Health.Watch
+            respond_bidi                a stream of requests, such as reflection
         """
         method = path.rpartition("/")[2]
         decode = handler.request_deserializer
 
         def receive_request(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
-            body = self.arrivals.wait(method, requests, context)  # 2
+            body = self.arrivals.wait(method, requests, context)  # step 2
             return self._decode_request(method, decode, body, context)
 
         def respond(requests: Iterator[bytes], context: grpc.ServicerContext) -> Any:
             response = handler.unary_unary(receive_request(requests, context), context)
-            self._unread_responses.add(context)  # 6
+            self._unread_responses.add(context)  # step 6
             return response
 
         def respond_with_limit(
             requests: ReceivedRequest | Iterator[bytes], context: grpc.ServicerContext
         ) -> Any:
             # The REQUEST_FIRST mark makes ReceiveFirstExecutor receive the body before it calls this function.
-            # Without gRPC's private API, that executor is not the pool, so this thread waits for the body.
+            # While that executor is backlogged, or without gRPC's private API, this thread waits for the body instead.
             if not isinstance(requests, ReceivedRequest):
                 requests = self.arrivals.admit(self.arrivals.wait(method, requests, context))
             try:
                 response = self._respond_with_limit(method, handler, requests, context)
             finally:
                 self.arrivals.release(requests)
-            self._unread_responses.add(context)  # 6
+            self._unread_responses.add(context)  # step 6
             return response
 
         def respond_streaming(
@@ -246,7 +254,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
     ) -> Any:
         """Wait until the concurrency limit allows the call, then run the handler and return its response."""
         self._backlog.record_deadline(context.time_remaining())
-        if not request.has_room:  # 3
+        if not request.has_room:  # step 3
             self._reject_with_retry_hint(
                 method,
                 context,
@@ -259,7 +267,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             self._threads.detach(self._threads.current_call)
             return work(self._decode_request(method, decode, request.body, context), context)
 
-        self._acquire_permit(method, context)  # 4
+        self._acquire_permit(method, context)  # step 4
         try:
             response = work(self._decode_request(method, decode, request.body, context), context)
         finally:
@@ -273,6 +281,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         return response
 
     def _acquire_permit(self, method: str, context: grpc.ServicerContext) -> None:
+        """Take a permit, waiting until the call's deadline at most, or reject the call."""
         try:
             self._permits.get(block=False)
         except Empty:
@@ -294,7 +303,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         body: bytes | None,
         context: grpc.ServicerContext,
     ) -> Any:
-        """Decode a request body, or reject the call."""  # 5
+        """Decode a request body, or reject the call. This is step 5."""
         if body is None:
             self._reject(
                 method, context, grpc.StatusCode.INVALID_ARGUMENT, "the call has no request message"
@@ -312,7 +321,7 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         return self._reject(method, context, grpc.StatusCode.INVALID_ARGUMENT, why)
 
     def _reject_with_retry_hint(
-        self, method: str, context: grpc.ServicerContext, why: str, wait_s: float = _ROOM_S
+        self, method: str, context: grpc.ServicerContext, why: str, wait_s: float = _RETRY_AFTER_S
     ) -> NoReturn:
         """Reject a call with a hint for when to retry."""
         context.set_trailing_metadata(retry_after_trailer(wait_s))

@@ -16,6 +16,7 @@ _Request = TypeVar("_Request")
 
 # An empty object takes 2 bytes in a body and about 70 in memory, so the size limit of a body does not bound memory.
 MOST_CONTAINERS = 1_000_000
+# A large body is scanned in parts of this many bytes, which bounds the temporary arrays.
 _COUNTED_AT_ONCE = 1 << 20
 _LEGACY_CHARSETS = frozenset({"iso-8859-1", "latin1", "windows-1252"})
 # A float64 represents all integers below this exactly.
@@ -110,6 +111,7 @@ def _type_info(kind: Any) -> inspect.Type:
 
 
 def _union_variants(kind: inspect.Type) -> list[inspect.Type]:
+    """Return the members of a union, or else the type itself, without any annotations."""
     if isinstance(kind, inspect.Metadata):
         return _union_variants(kind.type)
     if isinstance(kind, inspect.UnionType):
@@ -154,6 +156,7 @@ def _normalize_struct(sent: dict[str, Any], struct: inspect.StructType) -> dict[
 
 
 def _normalize_field(value: Any, field: inspect.Field) -> Any:
+    """Normalize a member. A float for an integer is rounded if it counts microseconds, and rejected if it is inexact."""
     kinds = {type(option) for option in _union_variants(field.type)}
     expects_integer = inspect.IntType in kinds and inspect.FloatType not in kinds
     if not (expects_integer and isinstance(value, float)):

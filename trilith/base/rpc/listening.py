@@ -52,17 +52,20 @@ def open_listeners(
             f"{join_host_port(host, port)} cannot be listened on: the host name {host} does not resolve"
         ) from error
 
-    for family, _, _, _, (name, _, *ipv6_fields) in dict.fromkeys(addresses):
+    for family, _, _, _, address in dict.fromkeys(addresses):
+        ip, _, *ipv6_fields = address
+        # With port 0, the first socket picks the port for all.
         common_port = sockets[0].getsockname()[1] if sockets else port
         try:
             sockets.append(
-                _open_listener(family, (name, common_port, *ipv6_fields), backlog, shared=shared)
+                _open_listener(family, (ip, common_port, *ipv6_fields), backlog, shared=shared)
             )
         except OSError as error:
-            # A name may resolve to IPv4 and IPv6 addresses, while this machine supports only one family.
             if failure is None or error.errno == errno.EADDRINUSE:
                 failure = error
 
+    # A name may resolve to IPv4 and IPv6 addresses, while this machine supports only one family. A failure therefore
+    # counts only if no address works, or if the port is in use on any of them.
     if failure is not None and (not sockets or failure.errno == errno.EADDRINUSE):
         for listener in sockets:
             listener.close()
@@ -133,10 +136,9 @@ def _open_listener(
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, int(shared))
         if family == socket.AF_INET6:
+            is_ipv6_only = address[0] != "::"  # the wildcard address accepts IPv4 too
             with suppress(OSError):
-                listener.setsockopt(
-                    socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(address[0] != "::")
-                )
+                listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(is_ipv6_only))
         listener.bind(address)
         # Binding alone does not keep other processes off the port.
         listener.listen(backlog)

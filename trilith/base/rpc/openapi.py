@@ -53,6 +53,7 @@ def openapi_document(services: Sequence[HttpService]) -> dict[str, Any]:
     references, components = msgspec.json.schema_components(
         kinds, ref_template="#/components/schemas/{name}"
     )
+    # Each type's schema, or a reference to it in `components`, by the identity of the type.
     schemas = {id(kind): schema for kind, schema in zip(kinds, references, strict=True)}
 
     paths: dict[str, Any] = {

@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 BODY_S = 10.0
 SHORT_BODY_S = 1.0
 MANY = 64
-# A call that waits this long for its body is detached. Beyond MOST_DETACHED, gRPC's limit counts them.
+# A call that waits MOMENT_S for its body is detached, if it is among the oldest MOST_DETACHED such calls. The others
+# still count toward gRPC's limit.
 MOMENT_S = 0.1
 MOST_DETACHED = 1_024
 # The timeout for reading a response. A call with an earlier deadline ends by itself.
@@ -64,6 +65,7 @@ class UnfinishedCalls:
                     break  # all later calls are newer
                 if len(slow) < MOST_DETACHED:
                     slow.append(job)
+                # The short timeout cancels the oldest calls only until MANY are left.
                 is_many = len(self._started_calls) - len(overdue) > MANY
                 if now_s - began_s >= (SHORT_BODY_S if is_many else BODY_S):
                     overdue.append(call)
@@ -86,6 +88,7 @@ class UnreadResponses:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()
+        # The time of each call's response, oldest first.
         self._response_times_s: dict[grpc.ServicerContext, float] = {}
 
     def add(self, call: grpc.ServicerContext) -> None:

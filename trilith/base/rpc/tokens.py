@@ -84,6 +84,8 @@ class TokenChecker:
             [source.file for source in self._sources if source.file is not None]
         )
 
+        # Every accepted token has an entry under its hash, even without a rate limit. A reload replaces the whole
+        # dict, so is_feedback_only() can read it without the lock.
         self._rate_limits: dict[bytes, _RateLimitState] = {}
         self._next_poll_s = clock.monotonic_s() + _POLL_S
         try:
@@ -122,7 +124,8 @@ class TokenChecker:
 
     def is_feedback_only(self, token: bytes) -> bool:
         """Return whether an admitted token may only send feedback. A revoked token gets the least access."""
-        return (self._rate_limits.get(_digest(token)) or self._sources[-1]).feedback_only
+        most_restricted = self._sources[-1]
+        return (self._rate_limits.get(_digest(token)) or most_restricted).feedback_only
 
     def _reload_if_changed(self, now_s: float) -> None:
         self._next_poll_s = now_s + _POLL_S
@@ -136,7 +139,8 @@ class TokenChecker:
             )
 
     def _load_tokens(self) -> None:
-        contents = iter(self._files.read())
+        """Read all tokens again. A token that stays keeps the allowance that it has used."""
+        contents = iter(self._files.read())  # those of the sources that have a file, in order
         limits: dict[bytes, _RateLimitState] = {}
         for source in self._sources:
             texts = (
@@ -186,7 +190,8 @@ class ClientToken:
         return self._metadata
 
     def _load_token(self, file: Path) -> None:
-        self._metadata = bearer_metadata(read_tokens(self._watched.read()[0], file)[0])
+        [content] = self._watched.read()
+        self._metadata = bearer_metadata(read_tokens(content, file)[0])
 
 
 def read_tokens(content: bytes, file: Path) -> list[str]:

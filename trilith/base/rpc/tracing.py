@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 _FLUSH_MS = 1_000
 _TRACED_PREFIX = "/trilith."
+# The names of gRPC's status codes, by number.
 _CODE_NAMES = {code.value[0]: code.name for code in grpc.StatusCode}
 _starting = threading.Lock()
 

@@ -73,7 +73,7 @@ class _WireWalker:
 
     def read_message(self, offset: int, end: int, kind: Descriptor) -> None:
         """Read the fields of a message, data[offset:end]. Raises _BrokenError."""
-        counts: dict[int, int] = {}
+        counts: dict[int, int] = {}  # the occurrences of each repeated field so far
         while offset < end and self._fields_left:
             self._fields_left -= 1
             tag, offset = self._read_varint(offset, end)
@@ -115,6 +115,7 @@ class _WireWalker:
         return offset + size
 
     def _check_content(self, offset: int, end: int, field: FieldDescriptor) -> None:
+        """Check the bytes of a length-delimited field against its type. Raises _BrokenError."""
         if field.type == FieldDescriptor.TYPE_MESSAGE:
             assert field.message_type is not None  # noqa: S101  # it is a message
             self.read_message(offset, end, field.message_type)
@@ -133,6 +134,7 @@ class _WireWalker:
             raise _BrokenError("the field contains an unterminated varint")
 
     def _read_varint(self, offset: int, end: int) -> tuple[int, int]:
+        """Return a varint and the offset after it. Each byte holds 7 bits, the lowest first."""
         value = 0
         for shift in range(0, 7 * _LONGEST_VARINT, 7):
             if offset >= end:
