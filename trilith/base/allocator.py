@@ -12,10 +12,11 @@ _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 
 # The highest mmap threshold that glibc accepts. Smaller allocations come from the heap.
-_LARGEST_KEPT_BYTES = 32 << 20
-_MOST_KEPT_BYTES = 256 << 20
+_MMAP_THRESHOLD_BYTES = 32 << 20
+# glibc keeps up to this much free memory at the end of a heap.
+_TRIM_THRESHOLD_BYTES = 256 << 20
 # glibc's initial mmap threshold, before it adapts.
-_LARGEST_NOT_MAPPED_BYTES = 128 << 10
+_INITIAL_MMAP_THRESHOLD_BYTES = 128 << 10
 
 
 @cache
@@ -25,7 +26,7 @@ def keep_freed_memory() -> bool:
     Each batch message allocates a megabyte or more. Returning that memory costs a page fault per 4 KiB on the
     next allocation, which is over half the cost of serving a pull. The setting applies to the whole process.
     """
-    return _set_malloc_thresholds(_LARGEST_KEPT_BYTES, _MOST_KEPT_BYTES)
+    return _set_malloc_thresholds(_MMAP_THRESHOLD_BYTES, _TRIM_THRESHOLD_BYTES)
 
 
 def trim_heap() -> None:
@@ -36,7 +37,10 @@ def trim_heap() -> None:
     """
     if (trim := libc_function("malloc_trim")) is None:
         return
-    if keep_freed_memory.cache_info().currsize and keep_freed_memory():
+
+    # keep_freed_memory() is cached. If it has run before, calling it changes nothing and returns its result.
+    was_requested = keep_freed_memory.cache_info().currsize > 0
+    if was_requested and keep_freed_memory():
         _trim_thread_heap()
     trim(ctypes.c_size_t(0))
 
@@ -51,10 +55,10 @@ def _trim_thread_heap() -> None:
     mallopt(_M_TRIM_THRESHOLD, 0)
     try:
         # glibc trims a heap when a block of at least 64 KiB is freed in it.
-        block = malloc(ctypes.c_size_t(_LARGEST_NOT_MAPPED_BYTES))
+        block = malloc(ctypes.c_size_t(_INITIAL_MMAP_THRESHOLD_BYTES))
         libc_function("free", None)(ctypes.c_void_p(block))
     finally:
-        mallopt(_M_TRIM_THRESHOLD, _MOST_KEPT_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _TRIM_THRESHOLD_BYTES)
 
 
 def _set_malloc_thresholds(map_bytes: int, trim_bytes: int) -> bool:

@@ -14,7 +14,8 @@ from types import CodeType, FunctionType, ModuleType
 
 from xxhash import xxh3_64_hexdigest
 
-# The operands of jumps and these instructions depend on line breaks.
+# Line breaks decide whether these instructions occur, so the digest omits them. It also omits the targets of jumps,
+# which they shift.
 _PADDING = ("NOP", "EXTENDED_ARG")
 _JUMPS = {*dis.hasjrel, *dis.hasjabs}
 _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR")
@@ -44,17 +45,18 @@ class _Walker:
         self._package = package
         self._visited: set[object] = set()
         self._instructions: list[str] = []
-        self._constants: list[tuple[str, str]] = []
+        self._constants: list[tuple[str, str]] = []  # each one's name and text
         # The code assigns these names, so their values are state, such as a counter.
         self._assigned: set[str] = set()
 
     def digest(self) -> str | None:
         if not self._instructions:
             return None
-        constants = [entry for entry in self._constants if entry[0] not in self._assigned]
+        constants = [(name, text) for name, text in self._constants if name not in self._assigned]
         return xxh3_64_hexdigest(ascii([self._instructions, constants]).encode())
 
     def visit(self, name: str, value: object) -> None:
+        """Record a constant, or walk a class or function of the user. `name` is "" for a base class or a default."""
         if _is_constant(value):
             if not name.startswith("__"):
                 self._constants.append((name, _describe_constant(value)))
@@ -89,6 +91,7 @@ class _Walker:
 
             value = function.__globals__[name]
             self.visit(name, value)
+            # For `helpers.scale`, both words are among the names, so this finds the module's members that are used.
             if isinstance(value, ModuleType) and self._is_own(value.__name__):
                 for attribute in sorted(vars(value).keys() & names):
                     self.visit(attribute, vars(value)[attribute])
@@ -120,9 +123,9 @@ class _Walker:
             return False
 
         file = vars(sys.modules[module]).get("__file__")
-        return bool(file) and {"site-packages", "dist-packages"}.isdisjoint(
-            PurePath(str(file)).parts
-        )
+        if not file:
+            return False
+        return {"site-packages", "dist-packages"}.isdisjoint(PurePath(str(file)).parts)
 
 
 def _undecorated(value: object) -> object:

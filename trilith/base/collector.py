@@ -17,15 +17,15 @@ def skip_needless_collections() -> None:
     Modules create hundreds of thousands of objects that never become garbage. The collector would scan each of
     them in every generation, and several more times at exit.
     """
-    modules = 0
+    module_count = 0
     is_frozen = False
 
     def promote_imported_objects(phase: str, _: object) -> None:
-        nonlocal modules, is_frozen
+        nonlocal module_count, is_frozen
         # Act only before a collection, and only if modules have been imported since the previous one.
-        if is_frozen or phase != "start" or modules == len(sys.modules):
+        if is_frozen or phase != "start" or module_count == len(sys.modules):
             return
-        modules = len(sys.modules)
+        module_count = len(sys.modules)
         # Frozen objects, as in a fork server, must stay frozen. Counting them again would be slow.
         is_frozen = gc.get_freeze_count() > 0
         if not is_frozen:
@@ -34,7 +34,7 @@ def skip_needless_collections() -> None:
             gc.unfreeze()
 
     gc.callbacks.append(promote_imported_objects)
-    atexit.register(gc.freeze)
+    atexit.register(gc.freeze)  # the collections at exit skip frozen objects
     _skips_exit.set()
 
 

@@ -72,15 +72,18 @@ def serve_forks(
                 gc.freeze()  # otherwise a child's first collection would copy every page with objects
                 continue
 
-            # Reap the children that have exited.
-            with suppress(ChildProcessError):
-                while os.waitpid(-1, os.WNOHANG) != (0, 0):
-                    pass
+            _reap_exited_children()
             if (pid := os.fork()) == 0:
                 channel.close_after_fork()
                 _run_child(run, sockets[0])
             os.close(sockets[0])
             channel.send(pid)
+
+
+def _reap_exited_children() -> None:
+    with suppress(ChildProcessError):  # there are no children
+        while os.waitpid(-1, os.WNOHANG) != (0, 0):  # (0, 0) means that all others still run
+            pass
 
 
 def _run_child(run: Callable[[ProcessChannel], object], end: int) -> NoReturn:

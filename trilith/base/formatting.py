@@ -117,7 +117,8 @@ def pack_lines(
 def limit_similar(lines: Sequence[T], key: Callable[[T], object]) -> list[tuple[T, list[T]]]:
     """Return the lines to show, each with the omitted lines that would follow it.
 
-    A list that is longer than a screen is grouped by key, and only the first three of a large group are shown.
+    A list that is longer than a screen is grouped by key. A group of more than six lines shows only its first three,
+    and the third carries the omitted ones.
     """
     if len(lines) <= LINES_SHOWN:
         return [(line, []) for line in lines]
@@ -129,8 +130,9 @@ def limit_similar(lines: Sequence[T], key: Callable[[T], object]) -> list[tuple[
     shown: list[tuple[T, list[T]]] = []
     for group in groups.values():
         count = REASONS_SHOWN if len(group) > 2 * REASONS_SHOWN else len(group)
-        shown += [(line, []) for line in group[: count - 1]]
-        shown.append((group[count - 1], group[count:]))
+        *first_lines, last_line = group[:count]
+        shown += [(line, []) for line in first_lines]
+        shown.append((last_line, group[count:]))
     return shown
 
 

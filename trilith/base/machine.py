@@ -87,6 +87,8 @@ def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
         yield machine.get("MemAvailable:", total_kib) * _KIB, total_kib * _KIB
 
     for group in _cgroup_folders(root, "memory"):
+        # Only the files of the group's own version exist. v2 has memory.max, memory.high and memory.current. v1 has
+        # the files that end in `_in_bytes`, hierarchical_memory_limit and total_inactive_file.
         stats = _read_counters(group / "memory.stat")
         # Above memory.high, a process is throttled. The hierarchical limit includes invisible parents.
         files = ("memory.max", "memory.high", "memory.limit_in_bytes")
@@ -94,7 +96,7 @@ def _memory_limits(root: Path) -> Iterator[tuple[int, int]]:
             int(word) for file in files for word in _read_words(group / file) if word.isdecimal()
         ]
         limits.append(stats.get("hierarchical_memory_limit", 0))
-        limit = min(filter(None, limits), default=0)
+        limit = min(filter(None, limits), default=0)  # 0 stands for no limit
 
         used = _read_words(group / "memory.current") or _read_words(group / "memory.usage_in_bytes")
         # cgroup v1 reports "unlimited" as a number larger than any machine's memory.
@@ -115,6 +117,7 @@ def thread_names(root: Path = _ROOT) -> dict[int, str]:
 def _cgroup_folders(root: Path, controller: str) -> Iterator[Path]:
     """Yield the folders of this process's cgroups, from the innermost to the outermost."""
     for line in _read_text(root / "proc/self/cgroup").splitlines():
+        # A line is like "4:cpu,cpuacct:/docker/ab12" in v1, and "0::/docker/ab12" in v2.
         _, controllers, name = line.split(":", 2)
         if controllers and controller not in controllers.split(","):
             continue

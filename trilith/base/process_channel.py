@@ -26,7 +26,9 @@ if TYPE_CHECKING:
 
 # Linux's limit on file descriptors per message, minus the one that carries the value.
 MOST_FILES = 252
+# Each part of a payload starts at a multiple of this offset.
 _ALIGNED_BYTES = 64
+_INT64_BYTES = 8
 # Linux's struct ucred: process, user and group ID.
 _CREDENTIALS = "3i"
 
@@ -59,10 +61,10 @@ class SharedPayload:
 def _load_payload(file: int) -> Any:
     """Deserialize the value in a SharedPayload's file. Arrays are mapped copy-on-write."""
     whole = memoryview(mmap.mmap(file, 0, access=mmap.ACCESS_COPY))
-    count = int.from_bytes(whole[:8], "little")
-    sizes = np.frombuffer(whole, dtype=np.int64, count=count, offset=8)
+    count = int.from_bytes(whole[:_INT64_BYTES], "little")
+    sizes = np.frombuffer(whole, dtype=np.int64, count=count, offset=_INT64_BYTES)
 
-    offset = 8 * (1 + count)
+    offset = _INT64_BYTES * (1 + count)
     parts = []
     for size in sizes.tolist():
         offset = _align_offset(offset)
@@ -72,6 +74,7 @@ def _load_payload(file: int) -> Any:
 
 
 def _align_offset(offset: int) -> int:
+    """Round an offset up to a multiple of _ALIGNED_BYTES."""
     return -(-offset // _ALIGNED_BYTES) * _ALIGNED_BYTES
 
 
@@ -111,7 +114,7 @@ class ProcessChannel:
         flags = socket.MSG_NOSIGNAL | (0 if wait else socket.MSG_DONTWAIT)
         try:
             rights = array("i", [payload.file, *files])
-            # Not socket.send_fds, which ignores flags.
+            # socket.send_fds() would ignore the flags. The one byte of data lets receive() tell a message from the end.
             self._end.sendmsg([b"\0"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)], flags)
         except BlockingIOError:
             return False

@@ -14,11 +14,15 @@ HIDDEN = "***"
 ALMOST_A_URL = "has a user name and password but no :// after the URL scheme; add ://"
 
 # Input may be long and untrusted, so every pattern is bounded or anchored to run in linear time.
+
+# Captures a URL's scheme with its slashes, and the rest.
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*:/{1,3})(.*)", re.DOTALL)
-# A mistyped URL would be created as a local path, and its password would appear in messages.
+# Matches a known scheme without its full "://", as in "s3:key" or "s3//key". Such a mistyped URL would be created as a
+# local path, and its password would appear in messages.
 _ALMOST_A_URL = re.compile(r"(s3a?|gs|gcs|az|abfss?|adl|https?|s?ftp|hdfs)(:(?!//)|//)")
-# Excludes the punctuation of the surrounding sentence.
+# Matches a URL within a text, without the punctuation that follows it.
 _URL_IN_TEXT = re.compile(r"""[A-Za-z][A-Za-z0-9+.-]{0,20}:/{1,3}[^\s'"<>]*[^\s'"<>.,;:!?)}\]]""")
+# Captures the "?name=" or "&name=" of a query parameter, and its value.
 _PARAMETER = re.compile(r"([?&;][^=&;?]*=)([^&;]*)")
 # Help texts use the placeholder PORT.
 _PORT = re.compile(r"[0-9]{0,5}|PORT")
@@ -39,7 +43,13 @@ _LEAST_SECRET = 4
 def redact_url(url: str) -> str:
     """Redact a URL's user name, password and query values. Return any other string unchanged.
 
-    This errs toward hiding too much, because a password may contain / or @, and the final @ may be missing.
+    This errs toward hiding too much, because a password may contain / or @, and the final @ may be missing:
+
+        s3://key:a/b@bucket/model    s3://***@bucket/model
+        s3://key:secret/model        s3://key:***
+        https://host/file?sig=abc    https://host/file?sig=***
+        https://host/file?abc        https://host/file?***
+        s3://bucket/part-?.csv       is unchanged
     """
     match = _URL.fullmatch(url)
     if match is None:
@@ -86,7 +96,10 @@ def redact_value(text: str) -> str:
 def is_malformed_credential_url(text: str) -> bool:
     """Return whether a string looks like a URL with credentials that lacks its "://"."""
     scheme = _ALMOST_A_URL.match(text)
-    return scheme is not None and ":" in text[scheme.end() :].rpartition("@")[0]
+    if scheme is None:
+        return False
+    credentials, _, _ = text[scheme.end() :].rpartition("@")  # empty if there is no @
+    return ":" in credentials
 
 
 def is_secret_name(name: str) -> bool:
@@ -101,8 +114,9 @@ def url_secrets(url: str) -> tuple[str, ...]:
         return ()
 
     _, _, rest = url.partition("://")
-    user = rest.rpartition("@")[0]
-    parts = {user, *user.split(":"), *(value for _, value in _PARAMETER.findall(url))}
+    credentials = rest.rpartition("@")[0]
+    query_values = (value for _, value in _PARAMETER.findall(url))
+    parts = {credentials, *credentials.split(":"), *query_values}
     if shown.endswith(HIDDEN):  # the @ is missing, or the query has no parameter name
         parts |= {rest.partition(separator)[2] for separator in ":?"}
     parts |= {unquote(part) for part in parts}

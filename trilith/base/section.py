@@ -9,6 +9,7 @@ Import the types of keys at run time, not under TYPE_CHECKING, because pydantic 
 
 import dataclasses
 from collections.abc import Callable
+from contextlib import suppress
 from copy import copy
 from functools import cache
 from inspect import cleandoc
@@ -63,7 +64,10 @@ def key(
 
 
 def tag_key(value: str) -> Any:
-    """Declare the required job-file key that selects one of several kinds of section."""
+    """Declare the key that selects one of several kinds of section.
+
+    A job file must state it. A section that is built in Python gets `value` by default.
+    """
     return dataclasses.field(default=value, metadata={"title": "Format", "is_tag": True})
 
 
@@ -125,6 +129,7 @@ def _build_keys_dataclass(cls: Any) -> Any:
 
 def declared_keys(cls: Any) -> dict[str, dataclasses.Field[Any]]:
     """Return the key() declarations of a section's class, by their names in the job file."""
+    # A class that is no dataclass may list its keys in `key_fields`. Only a declared key has metadata.
     members = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "key_fields", {})
     return {
         field.metadata.get("alias", name): field
@@ -174,16 +179,14 @@ def to_seconds(value: object) -> float:
 
     Raises a pydantic ValueError for a negative number or any other value.
     """
-    seconds = -1.0
+    seconds = None
     if isinstance(value, int | float) and not isinstance(value, bool):
         seconds = float(value)
     elif isinstance(value, str):
-        try:
+        with suppress(ValueError):
             seconds = parse_duration(value)
-        except ValueError:
-            seconds = -1.0
 
-    if not seconds >= 0:
+    if seconds is None or not seconds >= 0:  # this also rejects NaN
         raise _validation_error(
             "duration", "it should be a duration such as 250ms, 30s, 5m, 6h, 7d, or seconds"
         )
@@ -201,6 +204,7 @@ def to_bytes(value: object) -> int:
         n_bytes = value
     else:
         try:
+            # Any value other than a string fails to parse, as the empty string does.
             n_bytes = parse_size(value if isinstance(value, str) else "")
         except OverflowError:
             n_bytes = _LARGEST_BYTES + 1
@@ -219,6 +223,7 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
     def __init__(self, limit: str, *, least: str = "0s") -> None:
         self._max_text = limit
         self._min_text = least
+        # Every size ends in "B", and no duration does. The default minimum is 0 for both.
         self._max_value, self._min_value = (
             to_bytes(text) if text.endswith("B") else to_seconds(text) for text in (limit, least)
         )

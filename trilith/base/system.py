@@ -132,7 +132,8 @@ def start_writeback(fd: int, offset: int, size: int) -> None:
 
 def is_open_for_writing(fd: int) -> bool:
     """Return whether a local process is known to have this file open for writing."""
-    # Linux grants a read lease only if there is no writer. A new writer causes SIGURG, which is ignored.
+    # Linux grants a read lease only if there is no writer, and otherwise raises BlockingIOError. A writer that arrives
+    # during the lease causes a signal. It is set to SIGURG, which is ignored, because the default SIGIO would be fatal.
     try:
         fcntl.fcntl(fd, fcntl.F_SETSIG, signal.SIGURG)
         fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)
@@ -200,11 +201,15 @@ def process_start_ticks(pid: int) -> int | None:
 
 
 def is_process_alive(pid: int, started: int) -> bool | None:
-    """Return whether the process with these `process_start_ticks` runs, or None if another one may have its ID."""
+    """Return whether the process with this ID, for which process_start_ticks() gave `started`, still runs.
+
+    Only Linux has start times. Elsewhere, the result is False if no process has the ID, and otherwise None,
+    because another process may have reused it.
+    """
     if IS_LINUX:
         return process_start_ticks(pid) == started
     try:
-        os.kill(pid, 0)
+        os.kill(pid, 0)  # signal 0 only checks that the process exists
     except OSError as error:
         return False if error.errno == errno.ESRCH else None
     return None
