@@ -76,6 +76,7 @@ class _OneLabelCommand(ConsoleCommand):
     """A command that rejects several labels. For other options, the last value wins."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        # Splitting at "=" treats `--label=a` like `--label a`.
         words = [part for word in args for part in word.split("=", 1)]
         labels = {value for option, value in pairwise(words) if option == "--label"}
         if len(labels) > 1:

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from trilith.cli.reporter import Reporter
 
 # The interval between progress messages in a live panel, and as log lines.
-_PANEL_EVERY_S, _LINE_EVERY_S = 0.2, 2.0
+_PANEL_EVERY_S = 0.2
+_LINE_EVERY_S = 2.0
 _LONGEST_PERIOD_S = 36_500 * 86_400
 
 Every = Annotated[
@@ -115,7 +116,8 @@ def backtest(
             raise typer.Exit(signals.exit_code)
         if signals.signal_name:
             notes.append(f"the backtest was stopped by {signals.signal_name}")
-        if every_s is None and result.schedule.every_s < DEFAULT_PERIODS_S[0]:
+        daily_s = DEFAULT_PERIODS_S[0]
+        if every_s is None and result.schedule.every_s < daily_s:
             notes.append("the log is too short for daily retraining; --every sets the period")
 
         findings = summarize_backtest(result, notes)

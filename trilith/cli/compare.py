@@ -135,7 +135,9 @@ def compare(
                     title += f", stopped by {signals.signal_name}"
                 print_comparison(title, trials, findings)
                 if json_file is not None:
-                    _write_json(json_file, trials, findings, [trial.changes for trial in variants])
+                    _write_json(
+                        json_file, trials, findings, [variant.changes for variant in variants]
+                    )
                 if not no_report or out is not None:
                     default_path = Path("runs", name, "compare.html")
                     write_report_page(comparison_page(title, trials, findings), out, default_path)
@@ -164,7 +166,11 @@ def run_comparison(
     keep_all: bool,
     hashed: bool = False,
 ) -> list[TrialResult]:
-    """Compile the kernels, then train all configurations on one stream. Without `server`, use this process."""
+    """Compile the kernels, then train all configurations on one stream. Without `server`, use this process.
+
+    keep_all: Stop no configuration early.
+    hashed: Add a hash of each model's weights to its result.
+    """
     from trilith.base.clock import SystemClock
     from trilith.cli.reporter import PanelReporter
     from trilith.job.warmup import warm_up, warm_up_reading
@@ -235,18 +241,18 @@ def print_table(title: str, data: DataTable) -> None:
 def _write_json(
     file: Path, trials: Sequence[TrialResult], findings: Findings, changes: Sequence[Any]
 ) -> None:
+    """Write the findings. `trials` and `changes`, the job keys that each one varies, are indexed by its number."""
     from trilith.tools.report.outcome import run_results
 
     settings = []
-    for trial in findings.contenders:
-        run = trials[trial.number]
+    for contender in findings.contenders:
+        run = trials[contender.number]
+        changed_keys = changes[contender.number]
         settings.append(
             {
-                "setting": trial.name,
-                "changes": {
-                    ".".join(map(str, key)): value for key, value in changes[trial.number].items()
-                },
-                "compared": asdict(trial),
+                "setting": contender.name,
+                "changes": {".".join(map(str, key)): value for key, value in changed_keys.items()},
+                "compared": asdict(contender),
                 "alone": run_results(run.plan.name, run.progress, run.metrics, run.digest),
             }
         )

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
 
 
+# The files that a demo writes to its output folder.
 _FILES = {"quarantine.jsonl", "summary.json", "report.html"}
 _SECONDS = 15.0
 _HISTORY_EVENTS = 3_200_000
@@ -94,7 +95,7 @@ def _run_demo(
             summary = summarize(result)
             report = _write_results(out, result, summary)
         _print_results(summary, result.errors, report)
-        if exactly_once_tile(summary).good is False:
+        if exactly_once_tile(summary).good is False:  # None is no verdict
             return Exit.FAILED
         return signals.exit_code
 

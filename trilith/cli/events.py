@@ -29,7 +29,9 @@ Examples:
   trilith events tail events/clicks
 """
 _LISTEN = "127.0.0.1:8600"
+# The message about an unreadable record shows this much of it.
 _SHOWN_CHARS = 200
+# For standard input, the progress line is updated once per this many records.
 _REPORTED_EVERY = 1_000
 # Print a notice if the service does not respond within this time.
 _CALL_TIMEOUT_S = 2.0
@@ -96,6 +98,7 @@ def append(
                 )
 
             records = _read_stdin(skipped) if file == "-" else _read_batches(file, kind, skipped)
+            # Standard input yields single records as dicts, and files yield batches.
             for item in records:
                 client.append(stream, item)
                 appended += 1 if isinstance(item, dict) else item.num_rows
@@ -128,7 +131,7 @@ def _read_stdin(skipped: _SkippedRecords) -> Iterator[dict[str, Any]]:
 
     stream = typer.get_binary_stream("stdin")
     for number, record in enumerate(iter_json_records(iter(stream.readline, b""))):
-        value = parse_object_leniently(record)
+        value = parse_object_leniently(record)  # the object, or the reason why it is invalid
         if isinstance(value, dict) and value:
             yield value
         else:
@@ -226,6 +229,7 @@ def status(
 
 
 def _describe_streams(folder: Path) -> dict[str, dict[str, Any]]:
+    """Describe each stream, and each partition in a numbered subfolder such as clicks/0. Raises SourceError."""
     from trilith.base.clock import SystemClock
     from trilith.ingest.errors import SourceError
     from trilith.ingest.log.reader import LogReader
@@ -286,6 +290,7 @@ def tail(
             for name in source.partitions()
         }
 
+        # A reader that follows its partition yields an idle marker when it has caught up, and continues afterward.
         while True:
             for reader in readers.values():
                 for chunk in takewhile(lambda chunk: not chunk.is_idle_marker, reader):
@@ -294,6 +299,7 @@ def tail(
             if not follow:
                 return
             source.wait(_WAIT_S)
+            # Read any new partitions from their start.
             readers |= {
                 partition: source.read(partition, 0)
                 for partition in source.partitions()

@@ -45,8 +45,8 @@ _MAX_PATH_CHARS = 200
 def exit_on_error(subject: str, *, as_json: bool = False) -> Iterator[None]:
     """Catch a Trilith error, print its message to standard error, and exit with its code.
 
-    Messages start with `subject`. With as_json, the error is also printed as JSON. Any other exception is a
-    bug and exits with 1 and a traceback.
+    Messages start with `subject`. With as_json, the error is also printed as JSON. An OSError that names a file is
+    printed likewise, and exits with 1. Any other exception is a bug and exits with 1 and a traceback.
     """
     from trilith.cluster.errors import UnsavedError
     from trilith.ingest.errors import SourceError, SourceSpecError, UnusableDataError
@@ -65,7 +65,8 @@ def exit_on_error(subject: str, *, as_json: bool = False) -> Iterator[None]:
     try:
         yield
     except errors.TrilithError as error:
-        code = next((code for kinds, code in codes if isinstance(error, kinds)), Exit.FAILED)
+        matching = (exit_code for kinds, exit_code in codes if isinstance(error, kinds))
+        code = next(matching, Exit.FAILED)
         # The problems of a job file start with the file's name.
         message = str(error) if isinstance(error, JobFileError) else f"{subject}: {error}"
         if code is Exit.UNUSABLE:

@@ -146,8 +146,9 @@ def _parse_slate(
 
     features = plan.examples.features
     fields = input_fields(features)
-    others = [candidate for argument in beside for candidate in parse_candidates(argument, fields)]
-    if features.statistics is None or not features.statistics.has_slate_statistics:
+    others = [other for argument in beside for other in parse_candidates(argument, fields)]
+    compares_items = features.statistics is not None and features.statistics.has_slate_statistics
+    if not compares_items:
         others = []
     elif not others:
         typer.echo(
@@ -194,7 +195,7 @@ def _explain_from_store(
     model = open_checkpoint(plan, plan.store_url, epoch, lambda line: typer.echo(line, err=True))
     predictor = model.predictor(clock)
     candidates = [slate.candidate, *slate.beside]
-    rules = QueryRules(predictor.fields, len(candidates))
+    rules = QueryRules(predictor.fields, max_candidates=len(candidates))
     query = read_query(row_wise_request(slate.context, candidates), rules, clock.now_us())
     return predictor.explain(query, label)
 
@@ -221,6 +222,7 @@ def _display_values(plan: ModelSpec, example: Mapping[str, FeatureValue]) -> dic
 def _computed_features(
     plan: ModelSpec, example: Mapping[str, FeatureValue]
 ) -> dict[str, FeatureValue]:
+    """Return the example's value in each of the job's computed columns."""
     from trilith.model.columns.values import python_value
     from trilith.serving.predict.inputs import input_fields
     from trilith.serving.predict.query import QueryRules, read_query
@@ -232,6 +234,7 @@ def _computed_features(
 
     rules = QueryRules(input_fields(spec), max_candidates=1)
     query = read_query(row_wise_request({}, [example]), rules, now_us=0)
+    # A computed column ends up in the batch of the candidates or in that of the context.
     batches = [
         batch
         for batch in spec.with_computed_columns(query.candidates, query.context)
@@ -250,7 +253,9 @@ def _group_contributions(
 ) -> list[tuple[Contribution, int]]:
     """Sum the contributions of the statistics of each ID feature or pair, and return each sum with its number of terms.
 
-    Counts are matched by name, such as "item click rate 1h rank", because a server may track other pairs.
+    Counts are matched by name, such as "item click rate 1h rank", because a server may track other pairs. That one
+    joins the group "item, as counted". A statistic whose name starts with no feature or pair joins "page, as counted".
+    Every other feature keeps its own contribution.
     """
     from trilith.model.explanation import Contribution
     from trilith.model.features.statistic import Statistic
@@ -264,6 +269,7 @@ def _group_contributions(
         *(feature.name for feature in spec.fid_features),
         *(spec.pair_counts.key_features if spec.pair_counts else ()),
     }
+    # The name of a statistic joins a pair of features with one of these two separators.
     pairs = [
         f"{first}{separator}{other}"
         for first in ids
@@ -279,9 +285,11 @@ def _group_contributions(
         if name not in ungrouped:
             subject = next((key for key in longest_first if name.startswith(f"{key} ")), "page")
             name = f"{subject}, as counted"
-        total, count = groups.get(name, (Contribution(name, 0.0, 0.0), 0))
+
+        total, count = groups.get(name, (Contribution(name, alone=0.0, together=0.0), 0))
+        alone = total.alone + contribution.alone
         together = total.together + contribution.together
-        groups[name] = Contribution(name, total.alone + contribution.alone, together), count + 1
+        groups[name] = Contribution(name, alone, together), count + 1
     return list(groups.values())
 
 
@@ -335,6 +343,7 @@ def _contributions_table(
     grouped = _group_contributions(plan, explanation.contributions)
     for contribution, count in sorted(grouped, key=lambda pair: -abs(pair[0].total)):
         unknown = " (no embedding)" if prediction.unknown_fids.get(contribution.feature) else ""
+        # A group of statistics has no value of its own.
         value = (
             values.get(contribution.feature)
             or f"{formatting.format_count(count, 'number')} of the stream"
@@ -363,12 +372,14 @@ def _show_largest_weights(
     store = OfflineStore.open(plan.store.url)
     manifest = store.manifest(epoch)
     number = _resolve_slot(slot, manifest.description.features or ())
-    slots = store.inspect_slot(number, None, rows, "weight", at=str(manifest.at.epoch))
+    at = str(manifest.at.epoch)
+    slots = store.inspect_slot(number, table=None, rows=rows, order="weight", at=at)
     if as_json:
         typer.echo(json.dumps(slots_to_json(slots), indent=2))
         return
 
-    # A model with its own uncertainty stores sums of evidence instead of weights.
+    # A row's first column is a linear weight if the model initializes it to zero. A model with its own uncertainty
+    # stores sums of evidence instead of weights.
     model = plan.make_model()
     has_linear_weight = model.leading_zeros > 0
     has_weight = has_linear_weight and core_uncertainty_fn(model) is None

@@ -99,8 +99,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     from trilith.ps.store.records.deletions import follow_deletions
     from trilith.ps.store.records.versioned import poll_in_background
     from trilith.ps.store.records.withdrawals import refresh_withdrawals
-    from trilith.serving.errors import ConfigError
-    from trilith.serving.sharded.part import NO_BUCKETS, Part
+    from trilith.serving.sharded.part import NO_BUCKETS
     from trilith.serving.starting import http_url
 
     clock = SystemClock()
@@ -108,19 +107,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     if options.listen is not None and options.http is None:
         config = replace(config, http_port=None)  # that port belongs to the job's own server
 
-    part = None
-    if options.part is not None:
-        try:
-            part = Part.parse(options.part)
-        except ConfigError as error:
-            raise typer.BadParameter(f"--part: {error}") from error
-    addresses = [_parse_addresses(argument) for argument in options.parts or ()]
-    if part is not None and addresses:
-        raise typer.BadParameter(
-            "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
-            "the servers that clients call"
-        )
-
+    part, addresses = _parse_role(options)
     if part is not None:
         buckets = part.buckets
     elif addresses:
@@ -128,7 +115,6 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     else:
         buckets = None  # this server holds them all
 
-    # Without training, there is no progress for a live panel to show.
     with (
         StopOnSignal(reloads=True) as signals,
         exit_if_compiling(plan.name, signals, is_done=True),
@@ -141,6 +127,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
         replica = checkpoint.read_replica(clock, shared=config.is_multiprocess, buckets=buckets)
 
         with ExitStack() as cleanup:
+            # The weights are frozen, but deletions of users and withdrawals of items still take effect.
             forget = partial(replica.forget, checkpoint.spec.examples.features)
             cleanup.enter_context(follow_deletions(lambda: checkpoint.location, forget))
 
@@ -160,9 +147,10 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                     config = replace(config, parallel_predictions=config.threads)
                     reporter.show_step("waiting for the parts")
                     cleanup.callback(other_parts.close)
-                    if not other_parts.wait_reachable(
+                    are_reachable = other_parts.wait_reachable(
                         signals.stop, reporter.notify, predictor.warm_up_model
-                    ):
+                    )
+                    if not are_reachable:
                         return
                 else:
                     reporter.show_step("preparing the model")
@@ -188,8 +176,30 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                     f"stopped by {signals.signal_name}: finishing the requests in flight"
                 )
             )
+            # Keep serving for a while as not ready, so that clients can move to other servers before this one stops.
             server.mark_not_ready()
             threading.Event().wait(signals.shutdown_delay_s(config.notice_s))
+
+
+def _parse_role(options: FrozenOptions) -> tuple[Part | None, list[list[str]]]:
+    """Return the part of --part, and the addresses of each part's servers from --parts. At most one is given."""
+    from trilith.serving.errors import ConfigError
+    from trilith.serving.sharded.part import Part
+
+    part = None
+    if options.part is not None:
+        try:
+            part = Part.parse(options.part)
+        except ConfigError as error:
+            raise typer.BadParameter(f"--part: {error}") from error
+
+    addresses = [_parse_addresses(argument) for argument in options.parts or ()]
+    if part is not None and addresses:
+        raise typer.BadParameter(
+            "--part and --parts cannot be combined: use --part on embedding servers, and --parts on "
+            "the servers that clients call"
+        )
+    return part, addresses
 
 
 def _start_server(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
@@ -225,7 +235,7 @@ def _with_listen_address(config: ServingConfig, listen: str) -> ServingConfig:
 def _parse_addresses(argument: str) -> list[str]:
     from trilith.base.rpc.addresses import is_host_port
 
-    addresses = [part.strip() for part in argument.split(",")]
+    addresses = [address.strip() for address in argument.split(",")]
     for address in addresses:
         if not is_host_port(address):
             raise typer.BadParameter(

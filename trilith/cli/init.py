@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.tools.init.drafter import Draft, Options
 
+# The panels in which the help groups the options.
 _GUESSES = "Override a guess"
 _FORMAT = "Override the file format"
 _RECOMMENDER = "Override a guess for a recommender"
@@ -34,7 +35,9 @@ def init(
     ],
     label: Annotated[
         str | None,
-        _option("--label", "COLUMN", "The column to predict, by name or position from 1.", None),
+        _option(
+            "--label", "COLUMN", "The column to predict, by name or position from 1.", panel=None
+        ),
     ] = None,
     output: Annotated[
         Path,
@@ -43,7 +46,7 @@ def init(
         ),
     ] = Path("job.yaml"),
     name: Annotated[
-        str | None, _option("--name", "NAME", "The job's name. Default: from the data.", None)
+        str | None, _option("--name", "NAME", "The job's name. Default: from the data.", panel=None)
     ] = None,
     online: Annotated[
         bool, typer.Option("--online", help="Write a job that serves and trains on feedback.")
@@ -208,11 +211,11 @@ def init(
     weight_column, event_weights = _parse_weights(weight or [])
     options = Options(
         source=FormatOptions(
-            file_format,
-            "\t" if delimiter in ("\\t", "tab") else delimiter,
-            header,
-            None if columns is None else [name.strip() for name in columns.split(",")],
-            encoding,
+            format=file_format,
+            delimiter="\t" if delimiter in ("\\t", "tab") else delimiter,
+            header=header,
+            columns=None if columns is None else [column.strip() for column in columns.split(",")],
+            encoding=encoding,
         ),
         label=label,
         positive_if=positive_if,
@@ -249,12 +252,13 @@ def init(
         if keep_going:
             draft.sections.setdefault("train", {})["max_unusable"] = None
         name = name or job_text.job_name(data, output.parent, online=online)
+        # `offline` trains on the data file. With --online, the completed draft is a closed loop instead.
         offline = job_text.add_paths(draft, data, output.parent, name)
         draft = _complete_draft(offline, options, name, window, places)
 
         text = job_text.render_job_file(draft, name, output.name)
         job = parse_job(text, file=f"{output} (not written)", folder=output.parent.absolute())
-        resolve_job_config(job)
+        resolve_job_config(job)  # raises if the job is invalid
         catalog_counts = _count_catalog(job, options)
 
         if not draft.is_catalog:
@@ -327,8 +331,8 @@ def _add_trial(
 
     features = [feature for feature in trainable.features if feature.entry["kind"] != "text"]
     if not features:
-        text = "the job was not tried, because its text encoder needs a download"
-        return replace(draft, notes=[*draft.notes, Note(NoteKind.TRIAL, text)])
+        reason = "the job was not tried, because its text encoder needs a download"
+        return replace(draft, notes=[*draft.notes, Note(NoteKind.TRIAL, reason)])
 
     tried = replace(trainable, features=features, notes=draft.notes)
     text = render_job_file(tried, name, output.name)

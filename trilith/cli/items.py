@@ -34,6 +34,7 @@ Examples:
 """
 # A server that is still loading a large catalog lists it only afterward.
 _TIMEOUT_S = 60.0
+# How long to wait for the events service: to send changes, and to find out whether the job runs.
 _CONNECT_S = 10.0
 _PROBE_S = 1.0
 _IDS_SHOWN = 5
@@ -154,6 +155,7 @@ def sync(
     with _connect(job, as_json=as_json) as served:
         served.status.update(f"reading {file.name}")
         batches = [*read_catalog(served.job, file, may_skip=keep_missing)]
+        # Converting the records validates all of them before anything is sent, and gives their IDs as integers.
         id_parts = [
             served.items.to_updates(part).items for part in served.records(batches, "checking")
         ]
@@ -166,7 +168,8 @@ def sync(
 
         missing = []
         if not keep_missing:
-            missing = [names[index] for index in np.flatnonzero(~np.isin(served_ids, exported_ids))]
+            is_missing = ~np.isin(served_ids, exported_ids)
+            missing = [names[index] for index in np.flatnonzero(is_missing)]
         updated = int(np.isin(exported_ids, served_ids).sum())
         report = {
             "added": len(exported_ids) - updated,
@@ -210,6 +213,7 @@ class _ServedJob:
         self.status = make_console(stderr=True).status("calling the job", spinner="line")
 
     def events(self, address: str | None, wait_s: float | None = None) -> EventsClient:
+        """Connect to the events service at `address`, or else at the job's. Raises SpecError or SinkError."""
         from trilith.ingest.errors import SinkError
         from trilith.ingest.events_service.client import EventsClient
         from trilith.ingest.events_service.relay import published_address
@@ -228,7 +232,10 @@ class _ServedJob:
         return client
 
     def withdraw(self, items: list[str], events: str | None, *, restore: bool) -> None:
-        """Withdraw or restore items through the events service, the admin service or a stopped job's store."""
+        """Withdraw or restore items through the events service, the admin service or a stopped job's store.
+
+        events: The address from --events, which rules out the store.
+        """
         from trilith.base.rpc.certificates import internal_client_tls
         from trilith.base.rpc.tokens import pick_internal_token
         from trilith.cluster.admin.client import AdminClient
@@ -243,6 +250,7 @@ class _ServedJob:
             typer.echo("the job is not running, so the change was saved to its store", err=True)
             return
 
+        # If the job has neither service, events() reports that.
         if self._config.events is not None or admin is None:
             with self.events(events) as client:
                 send = client.restore_items if restore else client.withdraw_items
@@ -258,17 +266,19 @@ class _ServedJob:
             coordinator.withdraw(items, restore=restore)
 
     def _is_stopped(self, store: str) -> bool:
+        """Return whether the job is known to be stopped: no events service responds, and its store says so."""
         from trilith.cluster.admin.offline import OfflineStore
 
         # Try the events service first, because the job may run with another store, or with one that
         # this machine cannot read.
-        with suppress(TrilithError), self.events(None, _PROBE_S):
+        with suppress(TrilithError), self.events(address=None, wait_s=_PROBE_S):
             return False
         with suppress(TrilithError):
             return OfflineStore.open(store).is_stopped()
         return False
 
     def servers(self, address: str | None) -> PredictClient:
+        """Return a client for `address`, or else for the replicas that the store lists and the job file's address."""
         from trilith.base.rpc.addresses import join_host_port
         from trilith.base.rpc.certificates import internal_client_tls
         from trilith.base.rpc.tokens import pick_internal_token
@@ -280,7 +290,8 @@ class _ServedJob:
         addresses = [address or join_host_port(serve.host, serve.port)]
         if address is None and store is not None:
             with suppress(SpecError):  # only a job on a cluster lists its replicas
-                addresses = [*dict.fromkeys([*replicas_from_store(store)(), *addresses])]
+                list_replicas = replicas_from_store(store)
+                addresses = [*dict.fromkeys([*list_replicas(), *addresses])]
         token = pick_internal_token(serve.tokens)
         tls = internal_client_tls(serve.tls)
         return PredictClient(addresses, timeout_s=_TIMEOUT_S, token=token, tls=tls)
@@ -305,9 +316,9 @@ def _connect(file: Path, *, as_json: bool) -> Iterator[_ServedJob]:
 
 
 def _confirm(problem: str) -> None:
-    if not (
-        confirmation.is_interactive() and typer.confirm(f"{problem}. Withdraw them?", err=True)
-    ):
+    question = f"{problem}. Withdraw them?"
+    is_confirmed = confirmation.is_interactive() and typer.confirm(question, err=True)
+    if not is_confirmed:
         raise SpecError(
             f"nothing was changed: {problem}; give --yes to withdraw them, or --keep-missing"
         )

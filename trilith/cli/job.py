@@ -70,7 +70,8 @@ def validate(
             plan = resolve_job_config(job, store=store)
             source_error = error
 
-        resume = ResumeSpec(None, tuple(reset or ()), accept_change)
+        resume = ResumeSpec(reset=tuple(reset or ()), accepts_change=accept_change)
+        # `fitted` has the plan as adapted to the store's checkpoint, and the job's changes since then.
         fitted = check_plan(plan, resume, lambda line: typer.echo(line, err=True))
         check_feedback_path(job)
         check_replica_memory(job, fitted.plan, fitted.rows or {})
@@ -87,7 +88,7 @@ def validate(
             screen.print("data  none yet: its stream begins with the first events", soft_wrap=True)
             for note in collect_data_warnings(job, plan.examples, None, workers=plan.train.workers):
                 screen.print(f"  {note}", soft_wrap=True)
-        elif isinstance(fitted.plan, Plan):
+        elif isinstance(fitted.plan, Plan):  # only resolve_plan() gives one, with an open source
             from trilith.base import formatting
             from trilith.ingest.sources.staged import StagedSource
             from trilith.job.data_notes.data_facts import profile_data

@@ -107,7 +107,7 @@ def _feature_cells(group: Sequence[facts.FeatureFacts]) -> list[str]:
     if others:
         name += f" and {len(others):,} more"
         reads = ""
-        if first.table:
+        if first.table:  # without a table, every feature's slot is "dense"
             slot = ""
     return [name, first.kind, reads, slot, first.table or "", first.ttl, first.admission]
 
@@ -141,8 +141,10 @@ def _print_dense_variables(screen: Console, plan: JobConfig) -> None:
 
     # Show the job's dense optimizer, which applies to the variables that declare none themselves.
     shapes = plan.make_model().dense_shapes()
-    ordinary = {name for name, shape in shapes.items() if not shape.optimizer}
-    example = next((variable for variable in variables if variable.name in ordinary), variables[0])
+    without_optimizer = {name for name, shape in shapes.items() if not shape.optimizer}
+    example = next(
+        (variable for variable in variables if variable.name in without_optimizer), variables[0]
+    )
     total = sum(variable.size for variable in variables)
     _print_line(screen, "dense", f"{total:,} floats, {example.optimizer}")
 
@@ -157,6 +159,7 @@ def _print_dense_variables(screen: Console, plan: JobConfig) -> None:
 
 
 def _general_path_reasons(plan: JobConfig) -> dict[str, str]:
+    """Return, by feature, why Predict requests compute it with the general feature code instead of the fast path."""
     return general_path_reasons(plan.examples.features) if "Predict" in plan.task.calls else {}
 
 
@@ -180,8 +183,8 @@ def print_data_summary(screen: Console, profile: DataFacts) -> None:
         print_line(f"  {note}")
     _print_columns(screen, profile.columns)
 
-    values = {reason.reason: reason.value for reason in profile.reasons}
-    counts = {reason.reason: reason.records for reason in profile.reasons}
+    values = {entry.reason: entry.value for entry in profile.reasons}
+    counts = {entry.reason: entry.records for entry in profile.reasons}
     for reason, records in formatting.limit_reason_counts(counts):
         mostly = "" if values.get(reason) is None else f", mostly {values[reason]!r}"
         print_line(f"  quarantined: {records:,} × {reason}{mostly}")

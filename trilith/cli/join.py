@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
 # The interval between progress lines.
 _REPORT_EVERY_S = 10.0
+# The pause between attempts during an outage of Kafka.
 _RETRY_S = 2.0
 
 
@@ -52,6 +53,7 @@ def join(
     is_fraction = number.isdecimal() and parts.isdecimal()
     if not (is_fraction and 1 <= int(number) <= int(parts)):
         raise typer.BadParameter(f"--part {part}: give K/N, as in 2/4, with K from 1 to N")
+    part_index = int(number) - 1  # the option counts from 1
 
     from trilith.base.clock import SystemClock
     from trilith.cli.signals import StopOnSignal
@@ -69,8 +71,10 @@ def join(
         clock = SystemClock()
         kafka = None if job.settings.join is None else job.settings.join.kafka
         reported_s = clock.monotonic_s()
-        # A failure at the first start is not retried, because its usual cause is a wrong setting.
-        # This deadline for retries therefore starts in the past. It is None while the joiner runs.
+
+        # `give_up_s` is the deadline for retries. It is None while the joiner runs, and an outage then sets it. A
+        # failure at the first start is not retried, because its usual cause is a wrong setting, so the first deadline
+        # has already passed.
         give_up_s: float | None = reported_s
 
         def report_progress() -> None:
@@ -82,7 +86,7 @@ def join(
         while True:
             try:
                 with (
-                    open_join(job, int(number) - 1, int(parts), follow=not to_end) as plan,
+                    open_join(job, part_index, int(parts), follow=not to_end) as plan,
                     JoinerProcess(plan) as process,
                 ):
                     give_up_s = None

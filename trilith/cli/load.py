@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from trilith.tools.load.synthetic import SyntheticRequests
 
 # Requests are built in advance, so that sending is cheap, and are then reused in a cycle.
-_MOST_REQUESTS, _MOST_BYTES = 1_000, 256 << 20
+# The limit on their number applies only to synthetic ones.
+_MOST_REQUESTS = 1_000
+_MOST_BYTES = 256 << 20
 # The first response of a newly started server may be slow.
 _FIRST_S = 30.0
 
@@ -117,7 +119,12 @@ def load(
         if report is not None and report.exists():
             check_not_input(report, Path(), requests)
         settings = LoadSettings(
-            rate, parse_seconds(duration), parse_seconds(deadline), callers, arrivals, seed
+            rate_per_s=rate,
+            duration_s=parse_seconds(duration),
+            deadline_s=parse_seconds(deadline),
+            callers=callers,
+            arrivals=arrivals,
+            seed=seed,
         )
 
         retries = None if retry else RetrySettings(rounds=1)
@@ -139,6 +146,8 @@ def load(
         if report is not None:
             write_report(report, chosen, target)
         print_load_results(steps, chosen, ramp, as_json=as_json)
+
+    # A step holds if enough of its requests met the deadline: all of them, or the percentage of --ramp.
     if signals.exit_code or not chosen.holds:
         raise typer.Exit(signals.exit_code or Exit.FAILED)
 
@@ -209,7 +218,8 @@ def _run_load_tests(
             )
 
         if target_percent is None:
-            return [build_ramp_step(settings.rate_per_s, measure_at_rate(settings.rate_per_s), 1.0)]
+            recorded = measure_at_rate(settings.rate_per_s)
+            return [build_ramp_step(settings.rate_per_s, recorded, wanted=1.0)]
         return find_max_rate(
             measure_at_rate, settings.rate_per_s, target_percent / 100, signals.stop
         )

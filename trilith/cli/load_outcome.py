@@ -33,16 +33,18 @@ _RECENT_S = 2.0
 
 
 def format_progress(settings: LoadSettings, now_s: float, recording: Recording) -> str:
-    """Return a progress line for the completed requests of the last two seconds."""
+    """Return a progress line for the requests that were due in the last two seconds, and have completed."""
     begin, end = np.searchsorted(recording.due_s, [now_s - _RECENT_S, now_s]).tolist()
     statuses = np.array(recording.statuses[begin:end])
     took_ms = (recording.ended_s - recording.due_s)[begin:end][statuses == OK] * 1e3
     p99 = float(np.percentile(took_ms, 99)) if len(took_ms) else None
-    is_completed = statuses != ""
+    is_completed = statuses != ""  # a pending request has no status
     failed = np.count_nonzero(is_completed & (statuses != OK))
 
+    duration = formatting.format_elapsed(settings.duration_s)
+    elapsed = formatting.format_elapsed(max(now_s, 0.0))
     return (
-        f"{settings.rate_per_s:,.4g}/s for {formatting.format_elapsed(settings.duration_s)}, {formatting.format_elapsed(max(now_s, 0.0))} so far: "
+        f"{settings.rate_per_s:,.4g}/s for {duration}, {elapsed} so far: "
         f"p99 {format_milliseconds(p99)}, {failed:,} failed"
     )
 

@@ -37,6 +37,7 @@ Examples:
 models_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
 
+# This decorator gives a command the options that select a job, and passes it a Session for that job.
 _on_job = partial(session_command, codes=partial(exit_on_error, "models"))
 
 
@@ -220,10 +221,11 @@ def _models_table(models: Sequence[ServedModel]) -> Table:
         for row, model in zip(rows, models, strict=True):
             row.extend(cells_of(model))
 
+    # A score has a `loss_name`, such as "1 - GAUC", only if its models are not compared by their log loss.
     scores = [model.score for model in models if model.score is not None]
-    is_ranked = any(score.loss_name for score in scores)
-    score_cells = partial(_score_cells, is_ranked=is_ranked)
-    if is_ranked:
+    has_other_loss = any(score.loss_name for score in scores)
+    score_cells = partial(_score_cells, has_other_loss=has_other_loss)
+    if has_other_loss:
         add_columns(["metric", "loss", "difference"], score_cells)
     elif scores:
         add_columns(["log loss", "difference", "AUC", "calibration"], score_cells)
@@ -272,12 +274,13 @@ def _value_cells(model: ServedModel) -> list[str]:
     return [f"{value.per_request:,.4g}", gain]
 
 
-def _score_cells(model: ServedModel, *, is_ranked: bool) -> list[str]:
+def _score_cells(model: ServedModel, *, has_other_loss: bool) -> list[str]:
+    """Return a model's cells for the columns of scores in _models_table(), which depend on `has_other_loss`."""
     from trilith.base.formatting import UNKNOWN, format_metric
 
     score = model.score
     if score is None:
-        return [UNKNOWN] * (3 if is_ranked else 4)
+        return [UNKNOWN] * (3 if has_other_loss else 4)
 
     difference = UNKNOWN
     if model.label != "live" and score.difference is not None:
@@ -285,6 +288,6 @@ def _score_cells(model: ServedModel, *, is_ranked: bool) -> list[str]:
         difference = f"{score.difference:+.4f}{margin}"
 
     loss = format_metric(score.loss if score.loss_name else score.log_loss)
-    if is_ranked:
+    if has_other_loss:
         return [score.loss_name or "log loss", loss, difference]
     return [loss, difference, format_metric(score.auc), format_metric(score.calibration)]

@@ -76,6 +76,7 @@ class ClusterOptions(NamedTuple):
 
 
 def reject_cluster_options(**options: object) -> None:
+    """Raise BadParameter if any of these options is set, for a command that runs without --cluster."""
     flags = [f"--{name.replace('_', '-')}" for name, value in options.items() if value]
     if flags:
         raise typer.BadParameter(
@@ -105,6 +106,7 @@ def train_on_cluster(
             reporter.show_progress(progress)
             report.record(progress)
 
+        # `poll` is the job's last status, if it has reported one.
         poll = run.monitor(signals.stop, report_progress)
         if _leave_without_finishing(run, signals, reporter, plan, options.address):
             return signals.exit_code
@@ -166,8 +168,13 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
 def _leave_without_finishing(
     run: ClusterRun, signals: StopOnSignal, reporter: Reporter, plan: JobConfig, address: str
 ) -> bool:
-    """Return True if the job has not started training, or is a serving job that SIGHUP leaves running."""
-    if signals.signal == signal.SIGHUP and plan.cluster.replicas and address != "local":
+    """Return whether the command should exit without finishing the job.
+
+    SIGHUP leaves a job with replicas running, unless its cluster is private, so this detaches from it. A job that has
+    not started training has nothing to finish, so this only reports the stop.
+    """
+    outlives_terminal = plan.cluster.replicas and address != "local"
+    if signals.signal == signal.SIGHUP and outlives_terminal:
         run.detach()
         return True
     if not run.has_begun:
@@ -206,7 +213,9 @@ def _open_cluster_run(
             job,
             options.address,
             wanted=ResumeSpec(
-                options.from_epoch, tuple(options.reset or ()), options.accepts_change
+                epoch=options.from_epoch,
+                reset=tuple(options.reset or ()),
+                accepts_change=options.accepts_change,
             ),
             notify=reporter.notify,
             step=reporter.show_step,
