@@ -4,6 +4,8 @@ Each value, such as a category, has two rows in the @best table: its newest item
 
 Such a row lists float64 pairs: an item's identity (the low 48 bits of its feature ID) plus 1, or 0 if the entry is
 unused, and a score. The score of a new item is the time of its first event (FIRST).
+
+In shapes, r counts the requests. A history lists its newest item first.
 """
 
 from __future__ import annotations
@@ -43,9 +45,10 @@ if TYPE_CHECKING:
     from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.tables import ItemAttribute
 
-# The parts of a history that candidates are compared with, and how a weight fades from one item to the next.
+# The parts of a history that candidates are compared with.
 SPANS = ("the last item", "recent items", "all items")
 LATEST_ITEMS = 50
+# The factor of each history item in each span, [3, 1, LATEST_ITEMS]. With each step back, it fades by 0, 0.7 or 0.97.
 _FADING = np.array([0, 0.7, 0.97], np.float32)[:, None, None] ** np.arange(LATEST_ITEMS)
 # The index in HALF_LIVES_S of the popularity within a value: 14 days.
 _POPULAR = 3
@@ -105,7 +108,7 @@ class ValueSource(CandidateSource):
         # Each value of an item offers two entries, which alternate: for the newest items, and for the popular ones.
         owners = np.concatenate([part.items for part in values])
         list_ids = [self._item_list_ids(part.attribute, part.values) for part in values]
-        keys = self.state.item_fids(np.concatenate(list_ids).reshape(-1))
+        offered_fids = self.state.item_fids(np.concatenate(list_ids).reshape(-1))
         counts = events.counts[owners]
         popularity = popularity_scores(
             counts[:, COUNTS + _POPULAR], counts[:, LATEST], HALF_LIVES_S[_POPULAR]
@@ -113,8 +116,8 @@ class ValueSource(CandidateSource):
         scores = np.column_stack([counts[:, FIRST], popularity]).reshape(-1)
         items = events.distinct[owners].repeat(2) + 1
 
-        lists, places = np.unique(keys, return_inverse=True)
-        rows = as_float64(pull({BEST: lists})[BEST])
+        list_fids, places = np.unique(offered_fids, return_inverse=True)
+        rows = as_float64(pull({BEST: list_fids})[BEST])
         stored_items = rows[:, ::2]
         stored_scores = rows[:, 1::2]
 
@@ -126,13 +129,14 @@ class ValueSource(CandidateSource):
         is_written = will_exist[places] & (scores > admission_scores(rows)[places])
 
         # A listed item is written again only with a higher score, because an unchanged list needs no sync.
+        # Entry listed[i] finds its own item in column columns[i] of its list.
         offered = np.flatnonzero(is_written)
-        matched, cells = np.nonzero(stored_items[places[offered]] == items[offered, None])
+        matched, columns = np.nonzero(stored_items[places[offered]] == items[offered, None])
         listed = offered[matched]
-        is_written[listed] = scores[listed] > stored_scores[places[listed], cells]
+        is_written[listed] = scores[listed] > stored_scores[places[listed], columns]
 
         entries = pack_entries(items, scores)[is_written]
-        return {BEST: StateUpdate(lists[places[is_written]], entries)}
+        return {BEST: StateUpdate(list_fids[places[is_written]], entries)}
 
     def _add_top_candidates(
         self, lists: I64, liked: F32, k: int, pool: CandidatePool, pull: Pull
@@ -141,13 +145,14 @@ class ValueSource(CandidateSource):
 
         liked: The values' weights, float32[r, attributes, LIKED_VALUES]. lists: Two list identities for each, or -1.
         """
-        lists, places = distinct_ids(lists.ravel())
-        rows = as_float64(pull({BEST: self.state.item_fids(lists)})[BEST])
+        distinct_lists, places = distinct_ids(lists.ravel())
+        rows = as_float64(pull({BEST: self.state.item_fids(distinct_lists)})[BEST])
         ranked = np.zeros((len(rows), BEST_ITEMS), np.int64)
         sort_lists(rows, np.empty(BEST_ITEMS), ranked)
 
         values_per_request = liked.size // len(liked)
         size = hash_set_size(values_per_request * BEST_ITEMS)
+        # These are the kernel's `cells`, `tree`, `offered` and `votes`.
         scratch = (
             np.empty(size, np.int64),
             np.empty(size, np.int32),
@@ -170,9 +175,14 @@ class ValueSource(CandidateSource):
     def _candidate_support(
         self, listed: Candidates, recent: F32, likeness: F32, causes: I64
     ) -> SourceSupport:
-        """Return the support of candidates, given their likeness to the recent items and to all items."""
-        # An item that a user would have been shown anyway is "popular", unless it is much like the user's. With
-        # twice the item's share of all events, this support exceeds that share from a likeness of one half.
+        """Return the support of candidates, given their likeness to the recent items and to all items.
+
+        recent, likeness: Those two likenesses, float32[n].
+        causes: For each candidate, the place in the history of the item that its reason names.
+        """
+        # The strongest support gives a candidate's reason. This one is about recent * 2 * the item's share of all
+        # events. It thus exceeds that share, and beats the reason "popular", if `recent` is at least one half.
+        # The last count in `totals` is the one that never decays.
         all_events = listed.totals.item(-1) + PRIOR_EVENTS
         doubled_shares = (listed.events * (2 / all_events)).astype(np.float32)
         return SourceSupport(recent * (doubled_shares + _SUPPORT_WITHOUT_EVENTS), causes, likeness)

@@ -57,7 +57,7 @@ class _HistoryVectors(NamedTuple):
     # For each attribute, the unit vectors of the distinct items in the histories.
     vectors: list[F32]
     places: I64  # [r, h]: indices of those items
-    pull: Pull
+    pull: Pull  # write_features() reads the candidates' vectors with it
 
 
 class NearVectors(ValueSource):
@@ -99,6 +99,7 @@ class NearVectors(ValueSource):
     def state_updates(self, events: Events, pull: Pull) -> Mapping[str, StateUpdate]:
         values = []
         for attribute, directions in zip(self.attributes, self._directions, strict=True):
+            # `span` is the range of dense inputs that holds the vector. It is unrelated to SPANS, and never None here.
             vectors = events.batch.dense[events.last_example_indices, slice(*attribute.span or ())]
             items = np.flatnonzero(vectors.any(axis=1))
             buckets = _hash_to_buckets(vectors[items], directions)
@@ -109,16 +110,16 @@ class NearVectors(ValueSource):
         self, requests: Requests, k: int, pool: CandidatePool, pull: Pull
     ) -> _HistoryVectors:
         # Adding 1 turns the padding into the item 0, which gets a vector of zeros.
-        items, places = distinct_ids(requests.items[:, :_LATEST_ITEMS] + 1)
+        items_plus_1, places = distinct_ids(requests.items[:, :_LATEST_ITEMS] + 1)
         recent = history_weights(requests, _LATEST_ITEMS)[RECENT]
-        stored = self.vectors(np.maximum(items - 1, 0), pull)
+        stored = self.vectors(np.maximum(items_plus_1 - 1, 0), pull)
 
         # For each request and attribute, these get the weights of the heaviest buckets, and the IDs of their two
         # lists (newest and most popular items). The ID -1 stands for no list.
         liked = np.empty((len(places), len(stored), LIKED_VALUES), np.float32)
         lists = np.empty((*liked.shape, 2), np.int64)
         for index, (vectors, directions) in enumerate(zip(stored, self._directions, strict=True)):
-            vectors[items == 0] = 0
+            vectors[items_plus_1 == 0] = 0
             has_vector = np.asarray(vectors.any(axis=1))[places]
             buckets = _hash_to_buckets(vectors, directions)[places]
             heaviest, weights = _heaviest_buckets(buckets, recent * has_vector)
@@ -142,12 +143,14 @@ class NearVectors(ValueSource):
 
         # For each attribute, `out` gets the weighted mean cosine over each span, and then the largest cosine.
         cosines = out.reshape(len(history_vectors), len(SPANS) + 1, size)
+        # This gets each candidate's cosine with each item of its history, summed over the attributes.
         by_history_item = np.zeros((size, places.shape[1]), np.float32)
         for history, vectors, attribute_cosines in zip(
             history_vectors, self.vectors(listed.distinct, pull), cosines, strict=True
         ):
             for request, (begin, end) in enumerate(pairwise(listed.offsets)):
                 candidates = slice(begin, end)
+                # These are the cosines of the request's candidates with its history, [candidates, h].
                 products = vectors[listed.places[candidates]] @ history[places[request]].T
                 attribute_cosines[:-1, candidates] = weights[:, request] @ products.T
                 attribute_cosines[-1, candidates] = products.max(axis=1, initial=0)
@@ -157,7 +160,10 @@ class NearVectors(ValueSource):
         means = np.maximum(cosines.mean(axis=0), 0) ** 4
         np.maximum(1 - out, 0, out=out)  # turns the cosines into distances
         causes = by_history_item.argmax(axis=1)
-        return self._candidate_support(listed, means[-1], means[ALL], causes)
+        nearest_item_likeness = means[-1]
+        return self._candidate_support(
+            listed, recent=nearest_item_likeness, likeness=means[ALL], causes=causes
+        )
 
 
 def _heaviest_buckets(buckets: I64, weights: F32) -> tuple[I64, F32]:
@@ -181,7 +187,7 @@ def read_item_vectors(
     """Return the stored vectors of items, scaled to length 1. A missing vector is zero."""
     table = StoredVectors.table
     rows = pull({table: state.item_fids(items ^ attribute.salt)})[table]
-    vectors = rows[:, 1 : 1 + attribute.size]
+    vectors = rows[:, 1 : 1 + attribute.size]  # the vector follows one word of header
     lengths = np.sqrt(np.einsum("ij,ij->i", vectors, vectors))
     unit_vectors: F32 = vectors / np.maximum(lengths, np.float32(1e-20))[:, None]
     return unit_vectors
@@ -196,7 +202,10 @@ def vector_buckets(vectors: F32) -> FidColumn:
 
 @cache
 def _random_directions(size: int) -> F32:
-    """Return random directions that are the same in every process and version, as float32[size, any]."""
+    """Return random directions that are the same in every process and version, as float32[size, any].
+
+    Each of the _HASHES * _DIRECTIONS columns is a unit vector, which is made from 48-bit hashes.
+    """
     rows = np.arange(1, 1 + size, dtype=np.uint64)[:, None]
     uniform = hash_id_pairs(rows, np.arange(_HASHES * _DIRECTIONS)) / (1 << 48) - 0.5
     return np.asarray(uniform / np.linalg.norm(uniform, axis=0), np.float32)

@@ -1,6 +1,9 @@
 """Kernels that find and describe candidates by their attributes.
 
 `values` and `offsets` hold the distinct values of m items. Those of attribute a of item i begin at offsets[a * m + i].
+
+A user's *taste* for a value is the weight of the history items that have it. In shapes, r counts the requests and h the
+items of a history, newest first. A cell of a hash set holds its value plus 1, or 0 if it is empty.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from trilith.ps.kernels.intrinsics import load, store
 # The columns of `tastes`, which has a row for each attribute value in a user's history. The first three are the
 # value's weights in three spans: the last item (0), recent items and all items. The fourth is its newest position.
 RECENT, ALL, _PLACE, TASTES = 1, 2, 3, 4
+# The multipliers of the hash that _hash_pair() shares with tables.hash_id_pairs().
 MULTIPLIERS = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 _SPANS = 3
@@ -59,9 +63,9 @@ def decode_values(
 
         # Sort by insertion, and drop missing and repeated values.
         for word_at in range(first, first + 2 * count, 2):
-            value = np.int64(load(words, word_at + 1)) << _HALF_BITS | np.int64(
-                load(words, word_at)
-            )
+            low_half = np.int64(load(words, word_at))
+            high_half = np.int64(load(words, word_at + 1))
+            value = high_half << _HALF_BITS | low_half
             at = end
             while at > begin and load(values, at - 1) > value:
                 at -= 1
@@ -111,13 +115,12 @@ def _sum_tastes(
         begin, end = load(offsets, first + place), load(offsets, first + place + 1)
         for j in range(begin, end):
             value_cell = find_cell(cells, 0, len(cells), load(values, j))
+            is_new = load(cells, value_cell) == 0  # an empty cell has stale tastes
             for span in range(_SPANS):
-                before = (
-                    load(tastes, TASTES * value_cell + span) if load(cells, value_cell) else 0.0
-                )
+                before = 0.0 if is_new else load(tastes, TASTES * value_cell + span)
                 added = load(weights, span * history.size + entry) / math.sqrt(end - begin)
                 store(tastes, TASTES * value_cell + span, before + added)
-            if load(cells, value_cell) == 0:
+            if is_new:
                 store(cells, value_cell, load(values, j) + 1)
                 store(tastes, TASTES * value_cell + _PLACE, age)
 
@@ -140,6 +143,7 @@ def write_liked_lists(
     history: int64[r, h], indices of items, padded with -1.
     weights: float32[3, r, h].
     cells, tastes: Scratch.
+    salts: Each attribute's salt. A value's two lists, of new and of popular items, hash it with salt and salt + 1.
     liked: float32[r, attributes, v]. It receives the weights, and `lists` each value's two list identities, or -1.
     """
     requests, attributes, most = liked.shape
@@ -161,6 +165,7 @@ def write_liked_lists(
                         best_cell = np.int64(cell)
                         best_weight = weight
 
+            # If the hash set has run empty, the weight stays -1 and there are no lists.
             for side in range(2):
                 identity = _hash_pair(load(salts, a) + side, load(cells, best_cell) - 1)
                 store(lists, 2 * out_at + side, identity if best_weight >= 0 else -1)
@@ -206,10 +211,10 @@ def write_overlaps(
         first = a * (len(offsets) - 1) // attributes
         _sum_tastes(values, offsets, history, weights, cells, tastes, r, first)
 
-        first = a * (len(candidate_offsets) - 1) // attributes
+        candidates_first = a * (len(candidate_offsets) - 1) // attributes
         for i in range(load(bounds, r), load(bounds, r + 1)):
-            begin = load(candidate_offsets, first + load(places, i))
-            end = load(candidate_offsets, first + load(places, i) + 1)
+            begin = load(candidate_offsets, candidates_first + load(places, i))
+            end = load(candidate_offsets, candidates_first + load(places, i) + 1)
             last = recent = lasting = np.float64(0)
             for j in range(begin, end):
                 cell = find_cell(cells, 0, len(cells), load(candidate_values, j))
@@ -217,9 +222,8 @@ def write_overlaps(
                     last += np.float32(load(tastes, TASTES * cell))
                     recent += np.float32(load(tastes, TASTES * cell + RECENT))
                     lasting += np.float32(load(tastes, TASTES * cell + ALL))
-                    store(
-                        ages, i, min(load(ages, i), np.int64(load(tastes, TASTES * cell + _PLACE)))
-                    )
+                    age = np.int64(load(tastes, TASTES * cell + _PLACE))
+                    store(ages, i, min(load(ages, i), age))
 
             for span, total in enumerate((last, recent, lasting)):
                 overlap = np.float32(total / math.sqrt(end - begin) if end - begin > 1 else total)
@@ -234,6 +238,7 @@ def write_overlaps(
 @kernel
 def sort_lists(rows: F64, scores: F64, ranked: I64) -> None:
     """Write the identities plus 1 in rows of @best to `ranked` (zeros), best first. `scores` is scratch for a row."""
+    # `first` numbers the first entry of a row. Entry e has its identity at rows[2 * e], and its score after it.
     for first in range(0, ranked.size, len(scores)):
         used = 0
         while used < len(scores) and load(rows, 2 * (first + used)) > 0:
@@ -281,21 +286,25 @@ def add_voted_candidates(
 ) -> None:
     """Add the `limit` items with the most votes from the liked values' first lists, and then from their second ones.
 
+    keys, numbers, items, counts: The arrays of the CandidatePool.
+    ranked: The lists, as sort_lists() writes them.
     places: The two rows of `ranked` for each weight in `liked`, or -1. A vote is that weight times `by_rank`.
     The last four arrays are scratch, with a hash set's size for the entries of one request's first lists.
     """
-    lists = liked.size // len(counts)
-    size = len(keys) // len(counts)
+    values_per_request = liked.size // len(counts)
+    cells_per_request = len(keys) // len(counts)
     for request_side in range(2 * len(counts)):
         # Each request has two passes: one for the first lists, and one for the second.
         r = request_side // 2
+        side = request_side % 2
         n = 0
         for cell in range(len(cells)):
             store(cells, cell, 0)
 
-        # Sum the votes of the n distinct items in the lists.
-        for value in range(r * lists, (r + 1) * lists):
-            first = load(places, 2 * value + request_side % 2) * len(by_rank)
+        # Sum the votes of the n distinct items in the lists. Until the tournament is built, `tree` maps an item's
+        # cell to its index in `offered` and `votes`.
+        for value in range(r * values_per_request, (r + 1) * values_per_request):
+            first = load(places, 2 * value + side) * len(by_rank)
             for rank in range(len(by_rank) if first >= 0 else 0):
                 item = load(ranked, first + rank) - 1
                 if item < 0:
@@ -303,14 +312,13 @@ def add_voted_candidates(
                 item_cell = find_cell(cells, 0, len(cells), item)
                 if load(cells, item_cell) == 0:
                     store(cells, item_cell, item + 1)
-                    store(
-                        tree, item_cell, n
-                    )  # until the tournament, this is the hash set's payload
+                    store(tree, item_cell, n)
                     store(offered, n, item)
                     store(votes, n, 0.0)
                     n += 1
                 vote = load(liked, value) * load(by_rank, rank)
-                store(votes, load(tree, item_cell), load(votes, load(tree, item_cell)) + vote)
+                index = load(tree, item_cell)
+                store(votes, index, load(votes, index) + vote)
 
         # Build a tournament tree. Its leaves are tree[n:2 n], and tree[1] is the winner.
         for i in range(n):
@@ -322,7 +330,8 @@ def add_voted_candidates(
         remaining = limit
         while n and remaining and load(votes, load(tree, 1)) >= 0:
             best = load(tree, 1)
-            if add_candidate(keys, numbers, items, counts, size, r, load(offered, best)) >= 0:
+            winner = load(offered, best)
+            if add_candidate(keys, numbers, items, counts, cells_per_request, r, winner) >= 0:
                 remaining -= 1
             store(votes, best, -1.0)
             node = n + best
@@ -354,6 +363,9 @@ def write_groups(
     A group combines a context feature (or none) with an attribute (or, if a is 0, the item itself). It has a member
     for each pair, value and context ID. The rows of `out` are the member's key, its pair, and its parent, which is
     the member with the same pair and value but no context. ends: Receives the end of each group's members.
+    prefix: The bits that are set in every key.
+
+    With one attribute and one context feature, the groups are (item), (value), (item, context) and (value, context).
     """
     m = (len(offsets) - 1) // max(len(salts) - 1, 1)
     capacity = out.shape[1]
@@ -367,6 +379,7 @@ def write_groups(
         # Each context feature visits the parents in the same order, from the first one.
         parent = parent if a else 0
         for i in range(len(items)):
+            # ids[begin:end] is the item itself, or its values of attribute a - 1.
             ids = items
             begin = i
             end = i + 1
@@ -380,7 +393,8 @@ def write_groups(
                 for column in range(first_column, end_column):
                     at = load(requests, i) * contexts.shape[1] + column
                     context = load(contexts, at) if column >= 0 else 0
-                    if context == 0 and end_column > first_column + 1:
+                    is_list_padding = context == 0 and end_column > first_column + 1
+                    if is_list_padding:
                         break
 
                     # Group 0 has neither context nor attribute, so its key is the item's identity.

@@ -1,7 +1,10 @@
 """Kernels that collect the candidates of r requests. Arrays are contiguous, and items are identities or -1 for none.
 
 Each request has a hash set of `size` cells, a power of 2. A cell of `keys` holds an identity plus 1, and its
-cell of `numbers` the candidate's number, or -1 if the item is excluded.
+cell of `numbers` the candidate's number, or -1 if the item is excluded. An empty cell has the key 0.
+
+`keys`, `numbers`, `items` and `counts` are the arrays of a CandidatePool. A request has room for `most` candidates in
+`items`, and a candidate's number is its column there.
 """
 
 from __future__ import annotations
@@ -97,7 +100,7 @@ def add_candidates(
     k = offered.shape[1]
     for r in range(len(counts)):
         remaining = limit
-        first = r % len(offered) * k
+        first = r % len(offered) * k  # 0 if all requests share one row
         for i in range(k):
             item = load(offered, first + i)
             number: Int = -1
@@ -119,6 +122,7 @@ def list_eligible(
 ) -> Int:
     """List the pool's items that are not barred and have a row places[cell] of @items. Return their count.
 
+    places, is_barred: One element for each cell of the pool, which is an index into the flattened `items`.
     out: int64[4, items.size]. It receives the items, requests, cells and places of Candidates.
     offsets: Receives the end of each request's items.
     events: Receives the last count in each item's row.
@@ -225,50 +229,58 @@ def add_neighbor_candidates(
     """Add each request's limits[i] most related items, and write the SUMS of all its candidates.
 
     words, floats: Two views of the lists.
-    places: int64[r * last], the pairs of rows with the lists of a request's latest items, newest first, or
-        -1.
-    weights: float32[r * last], the weights of those items.
+    places: int64[r * h], for the h latest items of each request, newest first. The item with place p has its "after"
+        list in row 2 p, and its "before" list in row 2 p + 1. The place -1 has no lists.
+    weights: float32[r * h], the weights of those items.
     out: float32[r * most * SUMS], zeros.
     out_causes: int32[r * most], which of the items gave the largest share.
-    Scratch, for the most entries m of a request's lists: cells (zeros) and ranks, a hash set for m items; met,
-        causes and scores, m elements; sums, m * SUMS.
-    Neighbors are numbered in order of appearance. `ranks` maps a cell to that number, and `met` maps it back.
+
+    The other arrays are scratch for one request, whose lists have at most m entries in all. Its neighbors are
+    numbered in order of appearance.
+
+    cells: A hash set for m items, zeros.
+    ranks: The number of the neighbor in each cell.
+    met: The cell of each neighbor, m elements.
+    sums, causes: Each neighbor's values for `out` and `out_causes`, m * SUMS and m elements.
+    scores: The relatedness of the neighbors that are new to the pool, m elements.
     """
     requests = counts.shape[0]
     capacity = (width - LIST_HEAD) // ENTRY
     size = keys.shape[0] // requests
     most = items.shape[0] // requests
-    last = weights.shape[0] // requests
+    history_length = weights.shape[0] // requests
 
     for r in range(requests):
         neighbors = np.int64(0)
-        recent = _ONE
-        lasting = np.float32(0.25)
+        recent_discount = _ONE
+        # write_neighbor_inputs() multiplies the largest share by 4, which undoes this initial factor.
+        lasting_discount = np.float32(0.25)
 
         # A hash set that is no larger than this request needs stays in the CPU's cache.
-        needed = np.int64(0)
+        list_entries = np.int64(0)
         used_cells = len(cells)
-        for k in range(2 * last):
-            row = (2 * load(places, r * last + k // 2) + k % 2) * width
-            needed += np.int64(load(words, row + LIST_USED)) if row >= 0 else 0
-        while used_cells > 4 * needed + 4:
+        for list_index in range(2 * history_length):
+            place = load(places, r * history_length + list_index // 2)
+            row_at = (2 * place + list_index % 2) * width
+            list_entries += np.int64(load(words, row_at + LIST_USED)) if row_at >= 0 else 0
+        while used_cells > 4 * list_entries + 4:
             used_cells //= 2
 
         # Sum each neighbor's shares over the "after" (side 0) and "before" lists of the k-th newest item.
-        for k in range(last):
+        for k in range(history_length):
             for side in range(2):
-                row = (2 * load(places, r * last + k) + side) * width
-                if row < 0:
+                row_at = (2 * load(places, r * history_length + k) + side) * width
+                if row_at < 0:
                     continue
                 # Two imaginary events keep a list of one event from claiming certainty.
-                total = load(floats, row + LIST_TOTAL) + np.float32(2) * load(
-                    floats, row + LIST_UNIT
-                )
-                scale = load(weights, r * last + k) / total
+                prior = np.float32(2) * load(floats, row_at + LIST_UNIT)
+                total = load(floats, row_at + LIST_TOTAL) + prior
+                scale = load(weights, r * history_length + k) / total
                 newest = _ONE if k == 0 else _ZERO
 
-                weights_at = row + LIST_HEAD
-                for j in range(np.int64(load(words, row + LIST_USED))):
+                # A list holds `capacity` weights, then the low words of the identities, and then their high words.
+                weights_at = row_at + LIST_HEAD
+                for j in range(np.int64(load(words, row_at + LIST_USED))):
                     item = np.int64(load(words, weights_at + 2 * capacity + j)) << 32
                     item |= np.int64(load(words, weights_at + capacity + j))
                     cell = find_cell(cells, 0, used_cells, item)
@@ -281,36 +293,39 @@ def add_neighbor_candidates(
                         neighbors += 1
 
                     neighbor = np.int64(load(ranks, cell))
-                    at = neighbor * SUMS + _EACH_SIDE * side
                     share = load(floats, weights_at + j) * scale
-                    store(sums, at, load(sums, at) + share * newest)
-                    store(sums, at + _RECENT_SUM, load(sums, at + _RECENT_SUM) + share * recent)
-                    store(sums, at + _LASTING_SUM, load(sums, at + _LASTING_SUM) + share * lasting)
-                    store(
-                        sums,
-                        at + _SECOND_NEWEST,
-                        load(sums, at + _SECOND_NEWEST) + (share if k == 1 else _ZERO),
-                    )
-                    store(
-                        sums,
-                        at + _ROOT_SUM,
-                        load(sums, at + _ROOT_SUM) + np.float32(math.sqrt(share * recent)),
-                    )
+                    recent = share * recent_discount
+                    lasting = share * lasting_discount
+                    second_newest = share if k == 1 else _ZERO
+                    root = np.float32(math.sqrt(recent))
 
+                    # Add to the five sums of this side.
+                    at = neighbor * SUMS + _EACH_SIDE * side
+                    store(sums, at, load(sums, at) + share * newest)
+                    store(sums, at + _RECENT_SUM, load(sums, at + _RECENT_SUM) + recent)
+                    store(sums, at + _LASTING_SUM, load(sums, at + _LASTING_SUM) + lasting)
+                    store(
+                        sums, at + _SECOND_NEWEST, load(sums, at + _SECOND_NEWEST) + second_newest
+                    )
+                    store(sums, at + _ROOT_SUM, load(sums, at + _ROOT_SUM) + root)
+
+                    # Update the two columns that both sides share.
                     at = neighbor * SUMS
                     store(sums, at + VOTES, load(sums, at + VOTES) + _ONE)
-                    if share * lasting > load(sums, at + LARGEST):
-                        store(sums, at + LARGEST, share * lasting)
+                    if lasting > load(sums, at + LARGEST):
+                        store(sums, at + LARGEST, lasting)
                         store(causes, neighbor, np.int32(k))
-            recent = recent * _RECENT
-            lasting = lasting * _LASTING
+            recent_discount = recent_discount * _RECENT
+            lasting_discount = lasting_discount * _LASTING
 
         # Find the lowest score that is accepted, and how many items with exactly that score still fit.
         # Excluded items and earlier candidates do not count toward the limit.
         new_items = np.int64(0)
         wanted = min(load(limits, r), most - load(counts, r))
         for i in range(neighbors):
-            if load(keys, find_cell(keys, r * size, size, load(cells, load(met, i)) - 1)) == 0:
+            item = load(cells, load(met, i)) - 1
+            is_new = load(keys, find_cell(keys, r * size, size, item)) == 0
+            if is_new:
                 store(scores, new_items, _relatedness(sums, i * SUMS))
                 new_items += 1
         threshold = _kth_largest(scores, new_items, wanted - 1) if 0 < wanted < new_items else _ZERO
@@ -322,19 +337,19 @@ def add_neighbor_candidates(
         for i in range(neighbors):
             item = load(cells, load(met, i)) - 1
             store(cells, load(met, i), np.int64(0))
-            at = np.int64(find_cell(keys, r * size, size, item))
+            pool_cell = np.int64(find_cell(keys, r * size, size, item))
             score = _relatedness(sums, i * SUMS)
-            if load(keys, at) == 0:
+            if load(keys, pool_cell) == 0:
                 if wanted <= 0 or score < threshold or (score == threshold and ties_wanted <= 0):
                     continue
                 ties_wanted -= score == threshold
-                store(keys, at, item + 1)
-                store(numbers, at, np.int32(load(counts, r)))
+                store(keys, pool_cell, item + 1)
+                store(numbers, pool_cell, np.int32(load(counts, r)))
                 store(items, r * most + load(counts, r), item)
                 store(counts, r, load(counts, r) + 1)
 
-            if load(numbers, at) >= 0:
-                number = r * most + load(numbers, at)
+            if load(numbers, pool_cell) >= 0:
+                number = r * most + load(numbers, pool_cell)
                 store(out_causes, number, load(causes, i))
                 for column in range(SUMS):
                     store(out, number * SUMS + column, load(sums, i * SUMS + column))
@@ -355,6 +370,8 @@ def write_neighbor_inputs(
 ) -> None:
     """Gather the results of add_neighbor_candidates() for n candidates, with the evidence of the newest item's list.
 
+    sums, causes: The `out` and `out_causes` of that kernel. lists, places: Its `floats` and `places`, as matrices.
+    cells, requests: Each candidate's index in the flattened pool, and its request.
     out: float32[SUMS, n]. The evidence, which is the total weight of that "after" list, replaces row LARGEST.
     strengths, ages: Receive 4 times the largest share, and the position in the history of the item that gave it.
     """

@@ -1,4 +1,7 @@
-"""Kernels for the inputs of a feed's click model. Arrays are flat, and `views` are rows of the @views table."""
+"""Kernels for the inputs of a feed's click model. Arrays are flat, and `views` are rows of the @views table.
+
+A row of @views has the layout of a history (see merges.py), with one entry for each item that the user was shown.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +32,16 @@ SMOOTHING = 0.5
 # The imaginary clicks that smooth the click rate of an attribute's value or of a context.
 _GROUP_SMOOTHING = 3.0
 # A row of @outcomes is two sets of counts in the layout of merges.add_counts(): views, and then clicks.
-# The columns of @outcomes with all views and all clicks, which follow four decayed counts, and its width.
-_VIEWS, _CLICKS, _WIDTH = COUNTS + 4, 2 * COUNTS + 9, 2 * COUNTS + 10
+# A set has a count for each of the five tables.HALF_LIVES_S. The last half-life is infinite, so the last column of a
+# set holds all views or all clicks.
+_SET_WIDTH = COUNTS + 5
+_WIDTH = 2 * _SET_WIDTH
+_VIEWS = _SET_WIDTH - 1
+_CLICKS = _WIDTH - 1
 # The standard deviation of an item's log odds has two parts. One is _DEVIATION over the root of its smoothed events.
 # The other falls with its views: if clicks are rare, an item that was hardly shown may have any rate up to _HIGH_RATE.
 _DEVIATION, _UNSEEN_DEVIATION, _HIGH_RATE, _FIRST_VIEWS = 0.5, 0.56, 0.25, 5
-_TWICE = np.float32(math.log(2))
+_LOG_2 = np.float32(math.log(2))
 # Further ignored views add little, and a linear term would extrapolate from them.
 MOST_IGNORED = 3.0
 # The columns of the click model's inputs that precede those of the sources.
@@ -137,6 +144,7 @@ def write_click_rates(
     """Describe n candidates by the rows places[i] of the @outcomes table. The last row is that of all items.
 
     mean: The clicks per view of all items.
+    events: The total weight of each candidate's events.
     strengths: Receives `support` for the promising items, or else 0.
     out: The inputs of HighCtrItems. Rates are logarithms of clicks over expected clicks.
         With H half-lives, it is float32[2 + 2 H, n]:
@@ -147,21 +155,25 @@ def write_click_rates(
         out[2 + H + h] = log(1 + expected), with expected = mean * views
     """
     n = places.shape[0]
-    lives = half_lives_s.shape[0]
-    set_width = COUNTS + lives
+    half_life_count = half_lives_s.shape[0]
+    set_width = COUNTS + half_life_count
     totals_at = rows.shape[0] - 2 * set_width
     now_s = max(load(rows, totals_at + LATEST), load(rows, totals_at + set_width + LATEST))
 
     for i in range(n):
         at = load(places, i) * 2 * set_width
-        for h in range(lives):
+        for h in range(half_life_count):
             expected = mean * _decayed_count(rows, at, h, load(half_lives_s, h), now_s)
             clicks = _decayed_count(rows, at + set_width, h, load(half_lives_s, h), now_s)
             ratio = (clicks + SMOOTHING) / (expected + SMOOTHING)
             store(out, (2 + h) * n + i, np.float32(0 if ratio == 1 else math.log(ratio)))
-            store(out, (2 + lives + h) * n + i, np.float32(math.log1p(expected) if expected else 0))
+            store(
+                out,
+                (2 + half_life_count + h) * n + i,
+                np.float32(math.log1p(expected) if expected else 0),
+            )
 
-        lasting_rate = load(out, (1 + lives) * n + i)
+        lasting_rate = load(out, (1 + half_life_count) * n + i)
         store(out, i, math.log(mean))
         # The fewer outside events an item has, the more its click rate tells.
         store(
@@ -170,7 +182,9 @@ def write_click_rates(
             lasting_rate * min((load(rows, at + _CLICKS) + 1) / (load(events, i) + 1), 1.0),
         )
         # An item is promising rather than popular if it has twice the clicks that it should, and these are few.
-        store(strengths, i, support * (lasting_rate > _TWICE and load(out, len(out) - n + i) < 1))
+        # The last row of `out` holds log(1 + expected) for the last half-life.
+        is_promising = lasting_rate > _LOG_2 and load(out, len(out) - n + i) < 1
+        store(strengths, i, support * is_promising)
 
 
 @kernel
@@ -180,6 +194,9 @@ def write_click_lifts(
     """Write clicks over expected clicks for each member of feed_sources.Groups. `rates` is scratch.
 
     The first n members have the rows of_items[places[i]] of @outcomes and get a lift of 1. The others have `rows`.
+
+    parents: The member with the same value and no context. A member without a context is its own parent. Parents
+        come first, so their smoothed click rates are in `rates` when they are needed.
     """
     for i in range(len(places)):
         at = load(places, i) * _WIDTH
@@ -213,14 +230,18 @@ def write_means(values: F64, pairs: I64, ends: I64, out: F64) -> None:
             while at < load(ends, row) and load(pairs, at) == i:
                 total += load(values, at)
                 at += 1
-            store(out, row * n + i, total / (at - first) if at > first + 1 else total)
+            members = at - first
+            store(out, row * n + i, total / members if members > 1 else total)
 
 
 @kernel
 def write_uncertainty(
     rows: F64, events: F64, mean: float, trial_views: float, deviations: F64, on_trial: Bool
 ) -> None:
-    """Write the standard deviations of candidates' log odds, and which are on trial, given their rows of @outcomes."""
+    """Write the standard deviations of candidates' log odds, and which are on trial, given their rows of @outcomes.
+
+    An item is on trial if it has fewer than `trial_views` views, no click and no other event.
+    """
     unseen_deviation = _UNSEEN_DEVIATION * max(math.log(_HIGH_RATE / mean), 0.0)
     for i in range(len(events)):
         views = load(rows, i * _WIDTH + _VIEWS)

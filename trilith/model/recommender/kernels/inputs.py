@@ -41,7 +41,7 @@ def decode_histories(
 
     entries: int64[3 * r * h]. It receives the identities (-1 if unused), the times and the counts.
     weights: float32[r * h], 0 if unused.
-    events: int64[2 * r]. It receives all events, and those without an entry.
+    events: int64[2 * r]. It receives each user's number of events, and then how many of them the h entries do not count.
     """
     r = words.shape[0] // width
     plane_size = weights.shape[0]
@@ -95,23 +95,23 @@ def write_popularity(
     means: float32[n]. It receives each candidate's mean share.
     """
     n = places.shape[0]
-    lives = out.shape[0] // max(n, 1) - 2
-    distinct = shares.shape[0] // max(lives, 1)
+    half_life_count = out.shape[0] // max(n, 1) - 2
+    row_count = shares.shape[0] // max(half_life_count, 1)
 
     for i in range(n):
         row = load(places, i)
         now = load(now_s, load(requests, i))
         total = np.float32(0)
-        for h in range(lives):
-            store(out, h * n + i, np.float32(load(shares, h * distinct + row)))
+        for h in range(half_life_count):
+            store(out, h * n + i, np.float32(load(shares, h * row_count + row)))
             total += load(out, h * n + i)
-        store(means, i, total / np.float32(lives))
+        store(means, i, total / np.float32(half_life_count))
 
         # FIRST holds the time plus 1.
-        first_s = load(rows, row * (COUNTS + lives) + FIRST) - 1
-        latest_s = max(load(rows, row * (COUNTS + lives) + LATEST), first_s)
-        store(out, lives * n + i, np.float32(max(now - first_s, 0.0)))
-        store(out, (lives + 1) * n + i, np.float32(max(now - latest_s, 0.0)))
+        first_s = load(rows, row * (COUNTS + half_life_count) + FIRST) - 1
+        latest_s = max(load(rows, row * (COUNTS + half_life_count) + LATEST), first_s)
+        store(out, half_life_count * n + i, np.float32(max(now - first_s, 0.0)))
+        store(out, (half_life_count + 1) * n + i, np.float32(max(now - latest_s, 0.0)))
 
 
 @with_signature(matrices="items times_s out")

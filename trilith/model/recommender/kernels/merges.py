@@ -67,7 +67,7 @@ def add_neighbors(
                 store(words, row_at + LIST_USED, np.uint32(used + 1))
             else:
                 # Positive floats are ordered like their bits, and a minimum of integers is vectorized.
-                # The low 16 bits carry the position.
+                # Each key is the weight's bits, followed by the position in the low 16 bits.
                 lightest = np.int64(1) << 62
                 for j in range(capacity):
                     lightest = min(lightest, np.int64(load(words, weights_at + j)) << 16 | j)
@@ -85,6 +85,7 @@ def add_neighbors(
         unit *= _ONE + weight / _MEMORY
         if unit > _LARGEST_UNIT:
             for j in range(np.int64(load(words, row_at + LIST_USED))):
+                # The floor keeps a weight from underflowing to 0.
                 store(
                     floats,
                     weights_at + j,
@@ -138,13 +139,15 @@ def add_entry(words: U32, at: Int, width: Int, entries: U32, entry: Int) -> None
     # Shift the entries between the two positions by one. A new item evicts the oldest of a full history.
     if freed == used and used < capacity:
         store(words, at + HISTORY_USED, np.uint32(used + 1))
-    for j in range(first + ENTRY * min(freed, capacity - 1) - 1, first + ENTRY * place - 1, -1):
+    place_at = first + ENTRY * place
+    overwritten_at = first + ENTRY * min(freed, capacity - 1)
+    for j in range(overwritten_at - 1, place_at - 1, -1):
         store(words, j + ENTRY, load(words, j))
 
-    store(words, first + ENTRY * place, time_s)
-    store(words, first + ENTRY * place + 1, np.uint32(item & 0xFFFFFFFF))
+    store(words, place_at, time_s)
+    store(words, place_at + 1, np.uint32(item & 0xFFFFFFFF))
     packed = item >> 32 | count << COUNT_SHIFT | code << WEIGHT_SHIFT
-    store(words, first + ENTRY * place + 2, np.uint32(packed))
+    store(words, place_at + 2, np.uint32(packed))
 
 
 @kernel
@@ -165,6 +168,7 @@ def add_counts(rows: F64, half_lives_s: F64, places: I64, entries: F64) -> None:
         at = load(places, i) * width
         time_s = load(entries, 2 * i)
         weight = load(entries, 2 * i + 1)
+        # FIRST holds the time plus 1, so that 0 means an unknown item.
         first = load(rows, at + FIRST)
         store(rows, at + FIRST, min(first, time_s + 1) if first else time_s + 1)
         if weight == 0:
@@ -187,7 +191,7 @@ def add_counts(rows: F64, half_lives_s: F64, places: I64, entries: F64) -> None:
 def keep_best(rows: F64, width: Int, places: I64, entries: F64, may_fall: Int) -> None:
     """Keep the items with the highest scores. Rows and entries are pairs of an identity plus 1 and a score.
 
-    may_fall: 1 if an item's score replaces its higher one, or else 0.
+    may_fall: 1 if an item's new score replaces its stored score even if it is lower, or else 0.
     """
     for i in range(places.shape[0]):
         at = load(places, i) * width

@@ -19,6 +19,7 @@ from trilith.ps.kernels.intrinsics import load, store
 
 # An event enters the "after" lists of this many earlier items, and its own "before" list gets this many.
 AFTER, BEFORE = 5, 20
+# The arrays `lists`, `others` and `weights` of find_pairs().
 _Out = tuple[I64, I64, F32]
 
 
@@ -64,7 +65,7 @@ def find_pairs(
     events: Their history entries, uint32[n * 3].
     earlier: Receives the history before each of the first events, as many as fit.
     lists, others, weights: Receive the pairs, and need 2 * n * (AFTER + BEFORE) elements. A list is twice its
-        item's identity, plus 1 for the items that came before it.
+        item's identity, plus 1 for the items that came before it. A pair adds the item in `others` to that list.
     """
     pairs = np.int64(0)
     out = (lists, others, weights)
@@ -79,6 +80,7 @@ def find_pairs(
         # time.
         distance = np.int64(0)
         later_items = np.int64(0)
+        # An event is a replay if the history already has its item at the same or a later time.
         is_new = True
         weight = load(event_weights, i)
         for j in range(np.int64(load(histories, history_at + HISTORY_USED))):
@@ -93,8 +95,10 @@ def find_pairs(
                 pairs = np.int64(_write_pair(out, pairs, other, item, distance, weight))
 
         # Pair a late event with the nearest later items.
-        # If a full history has only later items, their distance is unknown.
-        if is_new and HISTORY_HEAD + ENTRY * later_items < width:
+        # If a full history has only later items, their distance is unknown. Otherwise, the later items are the first
+        # entries, and entry j is later_items - j steps after the event.
+        are_distances_known = HISTORY_HEAD + ENTRY * later_items < width
+        if is_new and are_distances_known:
             for j in range(max(int(later_items) - BEFORE, 0), later_items):
                 other = identity_at(histories, history_at + HISTORY_HEAD + ENTRY * j)
                 pairs = np.int64(_write_pair(out, pairs, item, other, later_items - j, weight))
