@@ -38,7 +38,9 @@ def floor_training_samples(predictions: F32, batch: Batch, *, joined: bool) -> F
     samples[floor.LABEL] = batch.labels
     samples[floor.WEIGHT] = 1 if batch.weights is None else batch.weights
     samples[floor.JOINED] = joined
-    if batch.repeats is not None and not batch.repeats.all():  # later passes may release the floor
+    if batch.repeats is not None and not batch.repeats.all():
+        # Repeated examples get no weight among new ones. A batch of only repeats keeps its weights, so that later
+        # passes may release the floor.
         samples[floor.WEIGHT, batch.repeats] = 0
     return samples
 

@@ -61,6 +61,7 @@ class Normaliser(InputStage):
         self.names = layout.normalised
         self._width = layout.dense_width
         self._columns = np.array([layout.numbers.index(name) for name in self.names], np.int64)
+        # This is scratch for the kernel.
         self._level: F32 = np.empty(len(SCORES), np.float32)
         self._linear = layout.standardised
         # The bytes of the latest quantiles, with the result of _linear_knots() for them.
@@ -80,13 +81,18 @@ class Normaliser(InputStage):
         return self._last[1:]
 
     def _linear_knots(self, sketches: F32) -> tuple[F32, F32]:
-        """Give the standardized inputs knots on a straight line, so that interpolation yields z-score / _REACH."""
+        """Give the standardized inputs knots on a straight line, so that interpolation yields z-score / _REACH.
+
+        Return the knots in the layout of `sketches`, and a factor for each dense input: _REACH if it is linear, or 1.
+        """
         quantiles = sketches[:, 1:]  # column 0 is the count
         mean = quantiles @ _MASSES[:, None]
         deviation = np.sqrt((quantiles - mean) ** 2 @ _MASSES[:, None])
 
+        # There is one flag for each row of `sketches`. The name "" stands for the unused row 0.
         is_linear = np.isin(["", *self.names], self._linear)
-        is_linear &= np.diff(quantiles).max(axis=1) < _LARGEST_GAP * np.ptp(quantiles, axis=1)
+        is_spread_out = np.diff(quantiles).max(axis=1) < _LARGEST_GAP * np.ptp(quantiles, axis=1)
+        is_linear &= is_spread_out
 
         knots = sketches.copy()
         knots[is_linear, 1:] = (mean + deviation * _REACH * SCORES)[is_linear]
@@ -99,7 +105,8 @@ class Normaliser(InputStage):
 
         The first row is unused, so that the variable persists when features are added or removed.
         """
-        parts = ((("", 1), *((name, 1) for name in self.names)), None)
+        row_parts = (("", 1), *((name, 1) for name in self.names))
+        parts = (row_parts, None)
         shape = (1 + len(self.names), ROW_WIDTH)
         return {QUANTILES: DenseShape(shape, parts=parts, optimizer=QuantileSketch())}
 
@@ -129,6 +136,7 @@ class Normaliser(InputStage):
         if not self.names:
             return numbers
 
+        # Each dense input gets a row of ascending knots. Row 0 of `knots` is unused, and column 0 is the count.
         quantiles = np.zeros((self._width, len(SCORES)), np.float32)
         knots, _ = self._quantile_knots(dense[QUANTILES])
         quantiles[self._columns] = np.maximum.accumulate(knots[1:, 1:], axis=1)
@@ -140,9 +148,8 @@ class Normaliser(InputStage):
 
         # Each segment adds its rise, times the share of the segment that lies below the number.
         gaps = np.diff(quantiles)
-        shares = (numbers.expand_dims(2) - quantiles[:, :-1]).apply(
-            "Div", np.where(gaps > 0, gaps, 1)
-        )
+        above_starts = numbers.expand_dims(2) - quantiles[:, :-1]  # [n, inputs, segments]
+        shares = above_starts.apply("Div", np.where(gaps > 0, gaps, 1))
         scores = (shares.apply("Clip", 0.0, 1.0) * np.diff(levels)).sum(2) + levels[:, 0]
 
         scores = numbers.apply("Less", quantiles[:, 0]).apply("Where", least, scores)
@@ -221,6 +228,7 @@ def running_label_log_odds(batch: Batch) -> F32:
         return np.zeros(batch.size, np.float32)
     counts = np.stack([batch.labels, 1 - batch.labels]).astype(np.float64)
     counts *= 1 if batch.weights is None else batch.weights
-    positives, negatives = np.cumsum(counts, axis=1) - counts + 0.5
+    counts_before = np.cumsum(counts, axis=1) - counts
+    positives, negatives = counts_before + 0.5
     log_odds: F32 = np.log(positives / negatives).astype(np.float32)
     return log_odds

@@ -38,6 +38,7 @@ _PRIOR = 20.0
 _LEAST_VARIANCE = 0.25
 # The largest change of the offset or the slope per batch.
 _LARGEST_MOVE = 1.0
+# These bound the slope minus 1, so logits are scaled by between 0.2 and 5.
 _LEAST_SLOPE = -0.8
 _LARGEST_SLOPE = 4.0
 # A correct calibration loses this many nats to its input in at most one of a million batches (Markov's inequality).
@@ -84,7 +85,10 @@ class PlattScaling:
         return segments
 
     def coefficients(self, state: F32) -> tuple[F32, F32]:
-        """Return the factor and the offset that calibrate each segment's logits."""
+        """Return the factor and the offset that calibrate each segment's logits.
+
+        They expand logit + offset + stored slope * (logit - mean).
+        """
         slopes = np.clip(state[:, _SLOPE], _LEAST_SLOPE, _LARGEST_SLOPE)
         return 1 + slopes, state[:, _OFFSET] - slopes * state[:, _MEAN]
 
@@ -130,6 +134,7 @@ class PlattScaling:
         residuals = weights * (batch.labels - 0.5 - 0.5 * np.tanh(0.5 * calibrated))
         curvatures = weights / (2 + 2 * np.cosh(calibrated.clip(-LARGEST_LOGIT, LARGEST_LOGIT)))
         all_evidence = sum_by_segment(curvatures)
+        # Only the segments with examples in this batch are updated. `evidence`, `means` and `shares` cover just those.
         active = np.flatnonzero(all_evidence > 0)
         evidence = all_evidence[active]
         update[active, _EVIDENCE] = evidence
@@ -163,8 +168,8 @@ class PlattScaling:
         # This is the log loss that calibration adds. Heavy weights count only by their effective sample size.
         added_losses = np.logaddexp(0, calibrated) - np.logaddexp(0, logits)
         added_losses -= batch.labels * (calibrated - logits)
-        unit = max(float(weights @ weights / (weights.sum() or 1)), 1.0)
-        is_losing = sum_by_segment(weights * added_losses) > unit * _LARGEST_LOSS
+        typical_weight = max(float(weights @ weights / (weights.sum() or 1)), 1.0)
+        is_losing = sum_by_segment(weights * added_losses) > typical_weight * _LARGEST_LOSS
 
         # A target of 0 with as much evidence as the segment has so far halves its correction.
         update[is_losing, _EVIDENCE] += state[is_losing, _EVIDENCE] + _PRIOR
@@ -181,6 +186,7 @@ class CalibrationStage(OutputStage):
     def __init__(self, spec: PipelineSpec) -> None:
         super().__init__(spec)
         self._scaling: PlattScaling = spec.options[SCALING]
+        # The latest state, with its coefficients.
         self._last: tuple[F32, tuple[F32, F32]] | None = None
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:

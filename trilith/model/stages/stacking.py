@@ -51,7 +51,7 @@ STACKING = "stacking"
 # The cost of the regression grows with the square of its terms. Further statistics have only stumps.
 _MOST_LINEAR = 384
 # The number of stumps per linear term, and its bounds.
-_PER_TERM = 4 / 3
+_STUMPS_PER_TERM = 4 / 3
 _FEWEST_STUMPS = 32
 _MOST_STUMPS = 128
 # Fitting this many examples per second of event time takes a few percent of a core.
@@ -96,6 +96,7 @@ class Stacking:
         )
 
     def _is_model_input(self, statistic: Statistic) -> bool:
+        """Return whether the model beneath the regression reads a statistic too."""
         assert self.statistics is not None  # noqa: S101  # it has this statistic
         if self.required:
             return statistic.name in self.required
@@ -114,17 +115,17 @@ class Stacking:
     @cached_property
     def inner_model_layout(self) -> FeatureLayout:
         """The layout of the model beneath the regression."""
-        hidden = {
+        removed = {
             statistic.name
             for statistic in self._input_statistics
             if not self._is_model_input(statistic)
         }
-        counted = self.layout.counted - len(hidden)
-        hidden.update(self._pair_count_names)
+        counted = self.layout.counted - len(removed)
+        removed.update(self._pair_count_names)
         return replace(
             self.layout,
-            numbers=tuple(name for name in self.layout.numbers if name not in hidden),
-            normalised=tuple(name for name in self.layout.normalised if name not in hidden),
+            numbers=tuple(name for name in self.layout.numbers if name not in removed),
+            normalised=tuple(name for name in self.layout.normalised if name not in removed),
             counted=counted,
             paired=0,
         )
@@ -170,6 +171,7 @@ class StackingStage(OutputStage):
     name = STACKING
     prefers_batch_logits = True
     _link: Link = "logit"
+    # The names of the job's own numbers that get linear terms too. Only NumericStackingStage has any.
     _slopes: tuple[str, ...] = ()
 
     @classmethod
@@ -181,6 +183,7 @@ class StackingStage(OutputStage):
         self._stacking: Stacking = spec.options[STACKING]
         spans = self.layout.dense_slices.items()
         vectors = self.layout.vectors
+        # The regression's inputs are these columns of the dense inputs: all except those of vectors.
         self._columns = np.array([span.start for name, span in spans if name not in vectors])
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
@@ -189,10 +192,11 @@ class StackingStage(OutputStage):
         linear = tuple(np.flatnonzero(is_linear).tolist())
         slopes = tuple(np.flatnonzero(np.isin(names, self._slopes)).tolist())
 
-        stumps = min(max(int(_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
+        stumps = min(max(int(_STUMPS_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
         optimizer = StackedRegression(
             len(names), linear, stumps, self._link, slopes, is_eager=bool(self.layout.paired)
         )
+        # The variable's rows are the intercept and the core's logit (terms.INPUTS rows), the inputs, and the stumps.
         parts = (("", terms.INPUTS), *((name, 1) for name in names), ("stumps\t", optimizer.stumps))
         return {
             self.variable: DenseShape(optimizer.shape, parts=(parts, None), optimizer=optimizer)
@@ -220,6 +224,7 @@ class StackingStage(OutputStage):
             loss = LinkLoss(
                 self._link, labels, np.ones_like(labels) if weights is None else weights
             )
+            # The key identifies the batch, so the same batch always gives the same sample.
             key = np.array([batch.event_ts_us[0], *(span.end for span in batch.spans)], np.int64)
             rows, counts = sample_by_error(loss, bound_logits(logits), share, key.tobytes())
             if not len(rows):  # all weights are 0
@@ -271,6 +276,7 @@ class StackingStage(OutputStage):
         )
 
         inputs = given.numbers.apply("Gather", self._columns, axis=1)
+        # A stump refers to its input by the row in the variable, which is the column of `inputs` plus terms.INPUTS.
         stump_columns = np.maximum(stump_rows[:, terms.INPUT].astype(np.int64) - terms.INPUTS, 0)
         stump_inputs = inputs.apply("Gather", stump_columns, axis=1)
         clipped = inputs.apply("Clip", -terms.LARGEST_INPUT, terms.LARGEST_INPUT)
@@ -344,7 +350,8 @@ class NumericStackingStage(StackingStage):
         labels = self._loss.normalize_labels(batch.labels, label_stats)
         scores[logits == 0] = 0  # before its first label, a model predicts 0 and not the mean
 
-        # A sample's logit is bounded. Keep its error, which a model that extrapolates well does not have.
+        # The regression clips a score to LARGEST_LOGIT. With the identity link, the label moves by the same amount, so
+        # that clipping adds no error to a model that extrapolates well.
         excess = scores - scores.clip(-terms.LARGEST_LOGIT, terms.LARGEST_LOGIT)
         if self._link == "identity":
             labels -= excess

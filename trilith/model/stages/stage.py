@@ -153,9 +153,9 @@ class LabelStage(OutputStage):
         labeled = replace(batch, labels=batch.labels[:, self._label_index])
         if len(rows) < batch.size:
             labeled = select_rows(labeled, rows)
-        return (
-            self._stage.update(logits[rows, self._label_index], labeled, dense) if len(rows) else {}
-        )
+        if not len(rows):
+            return {}
+        return self._stage.update(logits[rows, self._label_index], labeled, dense)
 
     def to_onnx(self, logits: Value, given: GraphInputs) -> Value:
         columns = [logits.columns(at, at + 1) for at in range(self._width)]
