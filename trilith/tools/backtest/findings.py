@@ -70,6 +70,7 @@ class BacktestFindings:
 def summarize_backtest(result: Backtest, notes: Sequence[str] = ()) -> BacktestFindings:
     """Compare each method with online training, and decide. `notes` are added to the result's own."""
     online = result.methods[0]
+    # LEVEL holds jointly for all comparisons, and `level` for each one.
     level = 1.0 - (1.0 - LEVEL) / (len(result.methods) - 1)  # the Bonferroni correction
     methods = tuple(
         MethodFinding(
@@ -106,13 +107,16 @@ def summarize_backtest(result: Backtest, notes: Sequence[str] = ()) -> BacktestF
 
 
 def _decide_verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, str]:
-    """Compare online training with the best other model, if any model beats the base rate."""
+    """Compare online training with the best other model, if any model beats the base rate.
+
+    loss: The name of the loss. level: The confidence level of each comparison.
+    """
     [base] = (method for method in result.methods if method.name == BaseRate.name)
     online, *others = (method for method in result.methods if method is not base)
     rival = min(others, key=lambda method: mean_loss(method.blocks))
     best = min(online, rival, key=lambda method: mean_loss(method.blocks))
     gain_over_base_rate = loss_difference(base.blocks, best.blocks, level=level)
-    gap = loss_difference(rival.blocks, online.blocks, level=level)
+    gap = loss_difference(rival.blocks, online.blocks, level=level)  # positive if online wins
 
     # AUC has no interval if all positives or all negatives are in one block of the log.
     auc = metric_differences(rival.blocks, online.blocks, level=level).auc
@@ -132,8 +136,10 @@ def _decide_verdict(result: Backtest, loss: str, level: float) -> tuple[Answer, 
             f"best alternative, {name}"
         )
 
-    higher = max(mean_loss(online.blocks), mean_loss(rival.blocks))
-    lower = f"{100 * abs(gap.value) / higher:.2f} % ± {100 * gap.margin / higher:.2f} % lower"
+    higher_loss = max(mean_loss(online.blocks), mean_loss(rival.blocks))
+    gap_percent = 100 * abs(gap.value) / higher_loss
+    margin_percent = 100 * gap.margin / higher_loss
+    lower = f"{gap_percent:.2f} % ± {margin_percent:.2f} % lower"
     if gap.value > 0:
         return (
             "yes",

@@ -95,7 +95,10 @@ class WarmStart:
         self._model = plan.make_model()
         self._lookups = LookupBuilder(plan.examples.features.layout.tables)
         self._random = np.random.default_rng(plan.train.seed)
-        self._known_count = self._offset = 0
+        # The model has trained on this many of the known examples. Each call of retrain() only appends to them.
+        self._known_count = 0
+        # The next offset in the stream that _iter_batches() makes up.
+        self._offset = 0
         self._reset_model()
 
     def retrain(self, known: I64) -> None:
@@ -136,7 +139,8 @@ class WarmStart:
     def _iter_batches(self, rows: I64) -> Iterator[PreparedBatch]:
         """Yield the examples as the next batches of a stream."""
         size = self._plan.train.batch_size
-        for chunk in iter_chunks(rows, size * max(1, ROWS_AT_ONCE // size)):
+        batches_at_once = max(1, ROWS_AT_ONCE // size)
+        for chunk in iter_chunks(rows, size * batches_at_once):
             batch = select_rows(self._log.examples, chunk)
             begin = self._offset
             self._offset = self._offset + batch.size

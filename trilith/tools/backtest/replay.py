@@ -33,7 +33,8 @@ class ReplayedLog:
     """The examples of a replay, in the order of training. Large arrays are mapped from files.
 
     known_us: The time at which each label arrived. online: Each prediction, as it was served.
-    behind_us: How much older each example is than the latest before it in its partition, in any order.
+    behind_us: How much older each example is than the latest before it in its partition. Unlike the other arrays, it
+        is sorted by partition and offset.
     labels, online: Those of the job's first label. weights: The weights for metrics, or None if all are 1.
     rejected: The number of invalid records.
     cpu_s: The CPU time to compute statistics, predict and train.
@@ -90,6 +91,7 @@ class _ExampleSpill:
         # For each file, an empty array with its type and row shape, and its number of rows.
         self._empty: dict[str, Any] = {}
         self._rows: dict[str, int] = {}
+        # The latest batch that was written, which gives the names of the features and the sampling.
         self._last: Batch | None = None
         self._cpu_s = self._writing_s = 0.0
 
@@ -103,11 +105,11 @@ class _ExampleSpill:
         known_us = batch.event_ts_us
         if KNOWN in records.columns.schema.names:
             known_us = np.maximum(known_us, delay_column(records.columns, KNOWN))
-        numbers = [
+        partition_numbers = [
             self._partitions.setdefault(name, len(self._partitions)) for name in records.partitions
         ]
         origins, offsets = records.sources()
-        positions = np.column_stack([np.array(numbers)[origins], offsets])
+        positions = np.column_stack([np.array(partition_numbers)[origins], offsets])
         self._waiting.append((replace(batch, served=predictions), known_us, positions))
 
         self._examples += batch.size

@@ -118,7 +118,7 @@ def run_backtest(
     lightgbm: The LightGBM module, or None to leave that method out.
     Raises ScheduleError, and the errors of training.
     """
-    step = ""
+    step = ""  # the progress text, which the loop below sets and the callback shows
     of_numbers = plan.train.metrics.of_numbers
 
     def check_stop_and_report() -> None:
@@ -183,7 +183,8 @@ def _score_methods(
     scores = [online]
     scored_periods = len(done.periods)
     for method, by_period in zip(methods, zip(*results, strict=True), strict=True):
-        # An incremental method also trains on the periods that are not scored.
+        # An incremental method also trains on the periods that are not scored, so its training time covers all
+        # periods before the last scored one.
         trained_periods = done.periods[-1].number if method.is_incremental else scored_periods
         cpu_s = sum(
             result.training_s / trained_periods + result.predicting_s / scored_periods

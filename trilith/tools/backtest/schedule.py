@@ -81,6 +81,8 @@ def build_schedule(
     lengths_s = DEFAULT_PERIODS_S if every_s is None else (every_s,)
     for length_s in lengths_s:
         length_us = round(length_s * _US)
+        # Only periods with events are listed. `numbers` counts lengths since the first event, and `starts` has the
+        # index in `events` of the first event of each period.
         numbers, starts = np.unique((events - events[0]) // length_us, return_index=True)
         begins_us = events[0] + numbers * length_us
         # A label that arrives exactly at the start of a period is too late for it.
@@ -102,14 +104,14 @@ def build_schedule(
     ends = np.append(starts[1:], len(events))
     periods = tuple(
         RetrainingPeriod(
-            int(begins_us[period]),
-            by_arrival[: known_counts[period]],
-            by_event[starts[period] : ends[period]],
-            period,
+            begin_us=int(begins_us[period]),
+            known=by_arrival[: known_counts[period]],
+            scored=by_event[starts[period] : ends[period]],
+            number=period,
         )
         for period in _stratified_sample(usable, max_periods)
     )
-    return Schedule(length_s, periods, len(numbers), len(usable), unordered)
+    return Schedule(length_s, periods, total=len(numbers), usable=len(usable), unordered=unordered)
 
 
 def _stratified_sample(values: I64, most: int) -> list[int]:

@@ -42,8 +42,9 @@ _MOST_TREES = 300
 _PATIENCE = 10
 # This share of the latest labels chooses the number of trees.
 _HELD_OUT = 0.2
-# The most frequent IDs of a feature are categories. Those of a list each get a column with their count.
+# A feature with one ID per example is one column, in which this many of its most frequent IDs are categories.
 _CATEGORIES = 200
+# Of a list feature, this many of the most frequent IDs each get a column with their count.
 _LIST_COLUMNS = 16
 
 
@@ -91,6 +92,7 @@ class BoostedTrees:
             "min_data_in_leaf": min(_LEAF_EXAMPLES, max(1, len(rows) // 20)),
             "feature_fraction": min(1.0, max(0.5, _TREE_COLUMNS / inputs.shape[1])),
         }
+        # Features without offsets have one ID per example. _features() puts their columns first.
         category_columns = sum(column.offsets is None for column in log.examples.columns.values())
         data = lightgbm.Dataset(
             inputs,

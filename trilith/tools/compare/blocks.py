@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 # A stream of any length is cut into between BLOCKS / 2 and BLOCKS blocks.
 BLOCKS = 64
+# The number of bins in a histogram of scores.
 _BINS = 1_024
 _EVEN = np.arange(0, BLOCKS, 2)
 
@@ -32,6 +33,7 @@ class LossBlocks:
     """A model's weighted sums for n consecutive blocks of records, as float64[n] arrays.
 
     records: Records per block. The last block may be shorter.
+    positives: The weight of the positive examples, or the sum of numeric labels.
     losses: Log loss, or squared error for numeric labels.
     histograms: int64[n, 2, bins] by label and score, or None for numeric labels.
     until_us: int64[n], the largest event time so far.
@@ -65,6 +67,8 @@ class LossBlocks:
         def sum_adjacent_pairs(values: Any) -> Any:
             return np.add.reduceat(values, np.arange(0, len(values), 2)) if len(values) else values
 
+        # If the number of blocks is odd, the last one stands alone.
+        last_of_each_pair = np.minimum(np.arange(1, len(self) + 1, 2), len(self) - 1)
         return LossBlocks(
             records=2 * self.records,
             weights=sum_adjacent_pairs(self.weights),
@@ -72,7 +76,7 @@ class LossBlocks:
             losses=sum_adjacent_pairs(self.losses),
             predictions=sum_adjacent_pairs(self.predictions),
             histograms=None if self.histograms is None else sum_adjacent_pairs(self.histograms),
-            until_us=self.until_us[np.minimum(np.arange(1, len(self) + 1, 2), len(self) - 1)],
+            until_us=self.until_us[last_of_each_pair],
         )
 
 
@@ -102,7 +106,7 @@ class BlockSums:
     def __init__(self, *, of_numbers: bool, on_full: Callable[[LossBlocks], None]) -> None:
         self._of_numbers = of_numbers
         self._on_full = on_full
-        self._records = 1
+        self._records = 1  # per block
         self._sums: Any = NumberSums(BLOCKS) if of_numbers else ScoreSums(BLOCKS, _BINS)
         self._until_us: I64 = np.zeros(BLOCKS, np.int64)
 

@@ -114,9 +114,9 @@ def compare_trials(
         ]
     trials.sort(key=lambda trial: trial.number)
 
-    def report_progress(trials: Mapping[int, TrialProgress]) -> None:
+    def report_progress(progress: Mapping[int, TrialProgress]) -> None:
         if on_progress is not None:
-            on_progress([trials[number] for number in sorted(trials)])
+            on_progress([progress[number] for number in sorted(progress)])
 
     pruner = TrialPruner(len(trials), keep_all=keep_all)
     run = run_trials_locally if processes is None else processes.run_trials
@@ -147,6 +147,7 @@ def _group_by_stream(plans: Sequence[Plan]) -> list[list[int]]:
 
 
 def _stream_key(plan: Plan) -> tuple[object, ...]:
+    """Return the training settings on which trials must agree to share their batches."""
     train = plan.train
     return (
         train.batch_size,

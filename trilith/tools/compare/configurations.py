@@ -41,6 +41,7 @@ _VARIED = (
     "pairs",
     "train",
 )
+# The sections and key paths that define the examples, and so must be equal in all trials.
 _OF_THE_STREAM = (
     "source",
     "event_time",
@@ -52,6 +53,7 @@ _OF_THE_STREAM = (
     ("train", "passes"),
     ("train", "max_examples"),
 )
+# Matches one part of a key: a word between dots, or a name in brackets.
 _PART = re.compile(r"([^.\[\]]+)|\[([^\[\]]+)\]")
 
 
@@ -80,6 +82,7 @@ def parse_variation(text: str, example: str = "model.dim=4,8") -> Variation:
     if not equals or not values.strip():
         raise _vary_option_error(key, f"has no values; list them as in {example}")
     listed = parse_document(f"values: [{values}]", f"--vary {key}", Path.cwd(), os.environ)
+    # Repeated values are dropped by their JSON text, because lists and mappings are not hashable.
     distinct_json = tuple(dict.fromkeys(map(json.dumps, listed.root["values"])))
     return Variation(key, path, tuple(json.loads(value) for value in distinct_json))
 
@@ -90,7 +93,8 @@ def parse_key_path(key: str) -> KeyPath:
     Raises JobFileError if the key is malformed, changes the stream, or does not affect the model.
     """
     path = tuple(word or item for word, item in _PART.findall(key))
-    if not path or _PART.sub("", key).strip("."):
+    stray_characters = _PART.sub("", key).strip(".")
+    if not path or stray_characters:
         raise _vary_option_error(
             key, "is not a valid key; write it as in model.dim or features[user].ttl"
         )
@@ -136,17 +140,17 @@ def trial_configs(
     configs: list[TrialConfig] = []
     first: LoadedJob | None = None
     warned: set[str] = set()
-    for trial in variants:
-        job, warnings = make_comparable(_load_variant(trial), "compare or tune")
+    for variant in variants:
+        job, warnings = make_comparable(_load_variant(variant), "compare or tune")
         first = first or job
         for line in sorted({*warnings} - warned):
-            logger.warning("%s: %s", trial.file, line)
+            logger.warning("%s: %s", variant.file, line)
         warned.update(warnings)
 
         _check_same_stream(first, job)
-        plan = _plan_reusing_source(job, [setting.plan for setting in configs])
+        plan = _plan_reusing_source(job, [config.plan for config in configs])
         plan = with_cli_overrides(plan, max_examples=max_examples, keep_going=keep_going)
-        configs.append(TrialConfig(trial.name, plan))
+        configs.append(TrialConfig(variant.name, plan))
     return configs
 
 
@@ -163,14 +167,16 @@ def _plan_reusing_source(job: LoadedJob, known: Sequence[Plan]) -> Plan:
     return resolve_plan(job)
 
 
-def _load_variant(trial: JobVariant) -> LoadedJob:
+def _load_variant(variant: JobVariant) -> LoadedJob:
     try:
-        return load_job(trial.file, changes=trial.changes)
+        return load_job(variant.file, changes=variant.changes)
     except JobFileError as error:
-        kinds = [path[:-1] for path in trial.changes if path[1:] and path[-1] == "kind"]
-        if not kinds:
+        sections_with_varied_kind = [
+            path[:-1] for path in variant.changes if len(path) > 1 and path[-1] == "kind"
+        ]
+        if not sections_with_varied_kind:
             raise
-        section = ".".join(map(str, kinds[0]))
+        section = ".".join(map(str, sections_with_varied_kind[0]))
         advice = (
             "these kinds take different keys, so vary the whole section: --vary "
             f"'{section}={{kind: …}},{{kind: …}}'"

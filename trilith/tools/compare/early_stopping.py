@@ -57,11 +57,14 @@ class EarlyStopping:
             difference = loss_difference(blocks, latest[best], level=level)
             if difference is not None and difference.is_significant and difference.value > 0:
                 self._gaps[number] = difference.value
-        return [
-            number
-            for number, gap in self._gaps.items()
-            if number in previous_gaps and gap >= _DOUBLINGS * (previous_gaps[number] - gap)
-        ]
+
+        losers = []
+        for number, gap in self._gaps.items():
+            if number in previous_gaps:
+                gain_per_doubling = previous_gaps[number] - gap
+                if gap >= _DOUBLINGS * gain_per_doubling:
+                    losers.append(number)
+        return losers
 
 
 class TrialMonitor(Protocol):
@@ -79,6 +82,7 @@ class TrialMonitor(Protocol):
 class TrialPruner:
     """A TrialMonitor that stops the worse job configurations (trials) early, unless `keep_all` is set.
 
+    settings: The number of trials.
     on_stop: Called with the number of a trial to stop. Set it before training starts.
     stopped: For each stopped trial, the loss sums of all trials that were running when it was stopped.
     """

@@ -49,8 +49,7 @@ class TrialFinding:
     loss: The mean of the loss that Findings.loss_name names.
     processor_s: CPU seconds per example to predict, train and validate.
     stopped: Whether the trial was stopped early, after `examples` examples.
-
-    `latest` is the loss minus the best trial's, over the second half of the compared records.
+    latest: The loss minus the best trial's, over the second half of the compared records.
     """
 
     name: str
@@ -101,6 +100,8 @@ def rank_trials(results: Sequence[TrialResult]) -> Findings | None:
     eligible = finished or list(trained)
     if not eligible:
         return None
+
+    # The best trial has the lowest loss over the records that all eligible trials trained on.
     common = dict(zip(eligible, align_blocks([results[n].blocks for n in eligible]), strict=True))
     best = min(eligible, key=lambda number: (mean_loss(common[number]), number))
     level = 1.0 - (1.0 - LEVEL) / max(1, len(results) - 1)
@@ -117,6 +118,7 @@ def rank_trials(results: Sequence[TrialResult]) -> Findings | None:
             blocks, best_blocks = align_blocks([trial.blocks, common[best]])
             pair = blocks, best_blocks
         findings.append(_build_finding(number, trial, pair, level))
+    # The best trial comes first, then the others by loss, and then those that were stopped.
     findings.sort(key=lambda trial: (trial.stopped, trial.number != best, trial.loss))
 
     of_numbers = results[best].blocks.histograms is None
@@ -176,10 +178,11 @@ def _decide_verdict(trials: Sequence[TrialFinding], loss: str) -> str:
     best, *others = trials
     if not others:
         return f"Only {best.name} has trained on any examples."
-    if all(
+    has_no_intervals = all(
         trial.against_best.loss is None or trial.against_best.loss.margin is None
         for trial in others
-    ):
+    )
+    if has_no_intervals:
         return f"{best.name} has the lowest {loss}, but the stream is too short to test for significance."
 
     tied = [
@@ -193,6 +196,7 @@ def _decide_verdict(trials: Sequence[TrialFinding], loss: str) -> str:
         text = f"{best.name} is the best: all others have a significantly higher {loss}."
     else:
         text = f"{best.name} has the lowest {loss}. Not significantly worse: {_join_names(tied)}"
+        # A trial's cost is the product of its CPU time and its memory.
         cheapest = min(
             [best, *tied], key=lambda trial: trial.processor_s * max(trial.allocated_bytes, 1)
         )

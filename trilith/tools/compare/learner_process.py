@@ -82,21 +82,26 @@ def _compile_kernels(channel: ProcessChannel, message: Compile | Exception) -> E
         return to_picklable_error(error)
 
     names = thread_names()
-    unsafe_threads = set(names.values()) - _SAFE - {names.get(os.getpid(), "")}
+    main_thread_name = names.get(os.getpid(), "")  # the main thread's ID is the process ID
+    unsafe_threads = set(names.values()) - _SAFE - {main_thread_name}
     return not unsafe_threads and threading.active_count() == 1
 
 
 def _train_until_closed(channel: ProcessChannel) -> None:
     """Train on the batches that arrive, until the parent closes the channel."""
     with suppress(EOFError):
-        runner = _TrialRunner(channel, channel.receive()[0])
+        task: Learn = channel.receive()[0]
+        runner = _TrialRunner(channel, task)
         runner.start()
         while True:
             runner.handle_message(channel.receive()[0])
 
 
 class _TrialRunner:
-    """Runs this process's trials and reports their progress to the `trilith compare` command."""
+    """Runs this process's trials and reports their progress to the `trilith compare` command.
+
+    The main thread calls handle_message(), and other threads train. This class is the trials' TrialMonitor.
+    """
 
     def __init__(self, channel: ProcessChannel, task: Learn) -> None:
         self._channel = channel
@@ -151,7 +156,7 @@ class _TrialRunner:
             monitor=self,
             clock=clock,
             hashed=self._task.hashed,
-            on_progress=lambda trials: self._channel.send(ProgressReport(trials)),
+            on_progress=lambda progress: self._channel.send(ProgressReport(progress)),
         )
 
         for number, result in outcomes.items():
@@ -161,6 +166,8 @@ class _TrialRunner:
 
 
 class _ReceivedStream:
+    """A queue of one stream's messages. The main thread calls put(), and the trials' shared reader calls read()."""
+
     def __init__(self, channel: ProcessChannel, number: int) -> None:
         self._channel = channel
         self._number = number

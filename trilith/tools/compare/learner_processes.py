@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.tools.compare.shared_batches import SharedTrialStream
     from trilith.tools.compare.trials import Trial, TrialOutcome
 
-# The maximum number of unacknowledged Batches messages per process.
+# The maximum number of unacknowledged Batches messages for each stream of a process.
 _MOST_WAITING = 16
 _POLL_S = 0.05
 _REPORTED_EVERY_S = 0.5
@@ -97,13 +97,9 @@ class LearnerProcesses:
                     and clock.monotonic_s() - reported_s >= _REPORTED_EVERY_S
                 ):
                     reported_s = clock.monotonic_s()
-                    on_progress(
-                        {
-                            number: trial
-                            for process in self._processes
-                            for number, trial in process.progress.items()
-                        }
-                    )
+                    on_progress(self._progress_by_trial())
+
+            # A process may have failed since the last check.
             for process in self._processes:
                 process.check()
         finally:
@@ -118,6 +114,13 @@ class LearnerProcesses:
         return {
             trial.number: replace(outcomes[trial.number], reading_s=sent[trial.stream].cpu_time_s)
             for trial in trials
+        }
+
+    def _progress_by_trial(self) -> dict[int, TrialProgress]:
+        return {
+            number: progress
+            for process in self._processes
+            for number, progress in process.progress.items()
         }
 
     def _assign_trials(
@@ -159,13 +162,18 @@ class LearnerProcesses:
         return sent
 
     def _stop_trials(self, number: int | None) -> None:
+        """Stop one trial, or all trials if `number` is None."""
         for process in self._processes:
             if number is None or number in process.progress:
                 process.send(Halt(number))
 
 
 class _LearnerProcess:
-    """One training process, with its trials' latest progress (`progress`) and final results (`outcomes`)."""
+    """One training process, with its trials' latest progress (`progress`) and final results (`outcomes`).
+
+    The receiving thread writes `progress`, `outcomes`, `_error` and `has_ended`, and other threads read them without a
+    lock. It sets `has_ended` last, so the results are complete once that is true. `progress` keeps its keys.
+    """
 
     def __init__(
         self,
@@ -209,6 +217,7 @@ class _LearnerProcess:
             return False
 
     def check(self) -> None:
+        """Raise the error that ended the process's trials, if any."""
         if self._error is not None:
             raise self._error
 

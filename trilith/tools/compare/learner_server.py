@@ -29,6 +29,7 @@ class LearnerServer:
 
     def __init__(self, processes: int | None = None) -> None:
         self.processes = processes
+        # This turns False once a warm-up has left a server unable to fork. See compile().
         self._warms_up = True
         self._start()
 
@@ -84,6 +85,7 @@ class LearnerServer:
             return self._request(None, [theirs.fileno()]), channel
 
     def _request(self, message: object, files: list[int] | None = None) -> Any:
+        """Return the server's reply to a message. With a socket in `files`, the server forks and returns the PID."""
         try:
             self._channel.send(message, files or ())
             while isinstance(reply := self._channel.receive()[0], str):

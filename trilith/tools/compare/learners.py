@@ -111,7 +111,11 @@ def run_trials(
 
 
 class _Learner:
-    """Trains one trial in a thread of its own, and sums its losses by block."""
+    """Trains one trial in a thread of its own, and sums its losses by block.
+
+    The worker's thread records predictions during the run, and the trial's thread flushes the rest after it. poll() may
+    run meanwhile. Call result() only after the trial's thread has ended.
+    """
 
     def __init__(
         self,
@@ -137,7 +141,8 @@ class _Learner:
 
         # The arguments of BlockSums.add() for each buffered batch.
         self._uncounted: list[tuple[I64, F32, F32, I64, F32 | None]] = []
-        self._examples = self._waiting = 0
+        self._uncounted_examples = 0
+        self._examples = 0
         self._training_s = 0.0
         self._error: Exception | None = None
         self._progress: RunProgress | None = None
@@ -204,6 +209,7 @@ class _Learner:
         """Record a batch's predictions. Runs in the worker's thread."""
         self._examples += batch.size
         self._training_s = thread_cpu_s()
+        # Only the first pass is scored, because the model has already trained on the examples of later passes.
         if batch.labels is None or not batch.size or pass_number(records.partitions[0]) > 0:
             return
 
@@ -213,20 +219,20 @@ class _Learner:
             labels = labels[:, 0]
             predictions = predictions[:, 0]
         if self._trial.plan.train.metrics.is_ranked:
-            # The blocks sum squared errors, which these values turn into the ranking errors.
+            # The blocks sum (prediction - label)^2. With the root of an error and a label of 0, that is the error.
             errors = ranking_errors(predictions, labels, records.slate_starts)
             predictions = np.sqrt(errors, dtype=np.float32)
             labels = np.zeros_like(labels)
 
         self._uncounted.append((records.places, predictions, labels, batch.event_ts_us, weights))
-        self._waiting += batch.size
-        if self._waiting >= _COUNTED_TOGETHER:
+        self._uncounted_examples += batch.size
+        if self._uncounted_examples >= _COUNTED_TOGETHER:
             self._flush_predictions()
 
     def _flush_predictions(self) -> None:
         waiting = self._uncounted
         self._uncounted = []
-        self._waiting = 0
+        self._uncounted_examples = 0
         if waiting:
             places, predictions, labels, event_ts_us, weights = zip(*waiting, strict=True)
             self._sums.add(

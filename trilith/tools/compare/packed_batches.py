@@ -35,6 +35,7 @@ class PackedBatch(NamedTuple):
     """A prepared batch with its feature IDs, records and lookups packed separately.
 
     fids: The IDs of all features, concatenated. offsets: For the features that have offsets.
+    features: The order of the features in `fids`. One without offsets has one ID for each example.
     records: An Arrow IPC stream of the columns that the metrics need, if any.
     """
 
@@ -102,6 +103,7 @@ def unpack_batch(packed: PackedBatch) -> PreparedBatch:
     for name in packed.features:
         offsets = packed.offsets.get(name)
         end = begin + (batch.size if offsets is None else int(offsets[-1]))
+        # A feature with weights has stayed in the batch, although its IDs are in `fids` too.
         columns[name] = batch.columns.get(name) or FidColumn(packed.fids[begin:end], offsets)
         begin = end
 

@@ -168,8 +168,9 @@ def _loss_over_time_plot(contenders: Sequence[TrialResult], findings: Findings) 
     """Plot the runners-up against the best trial over time, unless the stream is too short."""
     shown = [trial for trial in findings.contenders if not trial.stopped][: _LINES + 1]
     blocks = align_blocks([contenders[trial.number].blocks for trial in shown])
-    n = len(blocks[0]) // _BLOCKS_A_POINT * _BLOCKS_A_POINT
-    if len(shown) < 2 or n < 3 * _BLOCKS_A_POINT:
+    points = len(blocks[0]) // _BLOCKS_A_POINT
+    n = points * _BLOCKS_A_POINT  # the blocks that fill whole points
+    if len(shown) < 2 or points < 3:
         return []
 
     # Each trial's mean loss at each point. The best trial is first.
@@ -180,7 +181,7 @@ def _loss_over_time_plot(contenders: Sequence[TrialResult], findings: Findings) 
     ]
 
     # Plot by records rather than time, because a stream may have most records in its first weeks.
-    xs = np.arange(1, n // _BLOCKS_A_POINT + 1) * float(_BLOCKS_A_POINT * blocks[0].records)
+    xs = np.arange(1, points + 1) * float(_BLOCKS_A_POINT * blocks[0].records)
     series = tuple(
         Series(trial.name, xs.tolist(), (trial_losses - losses[0]).tolist(), color)
         for color, (trial, trial_losses) in enumerate(zip(shown[1:], losses[1:], strict=True))

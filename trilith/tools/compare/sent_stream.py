@@ -44,6 +44,7 @@ class SentStream:
         self._stream = stream
         self._clock = clock
         self._open_lock = threading.Lock()
+        # The request of the first process that opens the stream. It decides where the one read starts.
         self._opened: Opened | None = None
         batch_size = stream.plan.train.batch_size
         self._batches_at_once = batches_per_read(batch_size)

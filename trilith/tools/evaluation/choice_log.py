@@ -129,15 +129,19 @@ def read_choices(path: str, columns: ChoiceColumns) -> tuple[LoggedChoices, Cove
     """
     rows = _read_rows(path, columns)
     values = rows.numbers
+    # A column of this name marks corrections only in a log that also has the joiner's request column.
     is_follow_up = (values[CORRECTS] == 1) & (REQUEST in rows.names)
     rewards = values[columns.reward]
     if rows.is_final.any():
         # A deferred label has no record if nothing happened, so it is 0 once its window has ended.
-        has_ended = rows.has_reward & (values[TIME] <= values[TIME][rows.is_final].max())
+        # The windows of all rows up to the time of the latest final label count as ended.
+        latest_final_time = values[TIME][rows.is_final].max()
+        has_ended = rows.has_reward & (values[TIME] <= latest_final_time)
         rewards = np.where(has_ended & np.isnan(rewards), 0, rewards)
         is_follow_up |= rows.is_final
 
     notes = []
+    # Rewards in another binary encoding become 0 and 1, if that loses none of them.
     binary, encoding = binary_labels(pa.array(rewards))
     decodes_all = (np.isnan(binary) == np.isnan(rewards)).all()
     if encoding not in (None, USUAL_ENCODING) and decodes_all:
@@ -173,7 +177,8 @@ def _read_rows(path: str, columns: ChoiceColumns) -> _LogRows:
         names.update(records.schema.names)
         is_final.append(final_label_mask(records, columns.reward))
         has_reward.append(np.full(records.num_rows, columns.reward in records.schema.names))
-        join_keys.append(compute_join_keys(records)[0][:, 0])
+        keys, _ = compute_join_keys(records)
+        join_keys.append(keys[:, 0])  # this half depends on the request ID and the item
         for name, parts in numbers.items():
             parts.append(_read_numbers(records, name, is_reward=name == columns.reward))
         if columns.request is not None:
@@ -232,7 +237,9 @@ def _apply_reward_corrections(rewards: F64, keys: U64, is_follow_up: Bool) -> F6
     if not len(follow_ups):
         return rewards
     follow_ups = follow_ups[np.argsort(keys[follow_ups])]
-    match = follow_ups[np.minimum(np.searchsorted(keys[follow_ups], keys), len(follow_ups) - 1)]
+    # The search gives each row the follow-up with its key, or an unrelated one, which the comparison rejects.
+    sorted_places = np.searchsorted(keys[follow_ups], keys)
+    match = follow_ups[np.minimum(sorted_places, len(follow_ups) - 1)]
     return np.where(keys[match] == keys, rewards[match], rewards)
 
 
@@ -241,6 +248,7 @@ def _build_choices(
 ) -> tuple[LoggedChoices, Coverage]:
     """Sort the rows by request and position, and keep the requests whose rows are all usable.
 
+    values: The numeric columns by name. request: The number of each row's request, or -1.
     planned: Each item's position in the server's slate if the client reported what it showed, or else NaN.
     """
     n = len(request)
@@ -264,7 +272,8 @@ def _build_choices(
     request_of_row = np.cumsum(is_first) - 1
     rank = np.arange(n) - starts[request_of_row]
     if columns.place is not None and columns.request is not None and usable.any():
-        usable &= place - place[usable].min() == rank
+        first_place = place[usable].min()  # a log may count positions from 0 or from 1
+        usable &= place - first_place == rank
 
     # A propensity is conditional on the items above it, so it holds only in a prefix of the server's slate.
     is_reported = ~np.isnan(planned)
@@ -274,7 +283,8 @@ def _build_choices(
     changed = len(np.unique(request_of_row[is_changed]))
 
     # Keep all positions of a request or none, because a weight is a product over positions.
-    is_request_kept = np.bincount(request_of_row, ~usable, len(starts)) == 0
+    unusable_rows = np.bincount(request_of_row, weights=~usable, minlength=len(starts))
+    is_request_kept = unusable_rows == 0
     kept = is_request_kept[request_of_row]
     if is_request_kept.sum() < 2:
         why = f"clients changed the slate of {changed:,} requests, whose propensities are therefore unknown"
@@ -295,8 +305,9 @@ def _build_choices(
         return None if name is None else values[name][kept]
 
     target = columns.target
+    number_among_kept = np.cumsum(is_request_kept) - 1
     log = LoggedChoices(
-        requests=(np.cumsum(is_request_kept) - 1)[request_of_row[kept]],
+        requests=number_among_kept[request_of_row[kept]],
         rewards=values[columns.reward][kept],
         propensities=propensity[kept],
         targets=np.full(int(kept.sum()), target)
