@@ -1,4 +1,7 @@
-"""Build a job's shard specifications: tables, slots and dense variables."""
+"""Build a job's shard specifications: tables, slots and dense variables.
+
+A slot is a namespace of feature IDs. `learned` is the stored model that the job continues, or None if there is none.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +52,9 @@ if TYPE_CHECKING:
 # A uniform draw from (-x, x) has the standard deviation x / sqrt(3).
 _LIMIT_OF_DEVIATION = math.sqrt(3.0)
 _NO_SETTINGS = TableSection()
-# 16 GiB, plus the same again for each float of optimizer state.
+# This many floats take 16 GiB, and the same again for each float of optimizer state per weight.
 _MOST_DENSE_FLOATS = 1 << 32
-# 16 GiB. Training needs several times as much.
+# This many floats take 16 GiB, and training needs several times as much.
 _MOST_BATCH_FLOATS = 1 << 32
 
 
@@ -149,8 +152,8 @@ def _dense_specs(
     if any(isinstance(table.optimizer, Kalman) for table in tables):
         # GAINS has one row ("") that belongs to no feature, and then one for each feature. A feature's two columns hold
         # its gain minus one, and the mean square of that gain's updates.
-        names = (("", 1), *((field.name, 1) for field in features.layout.fields))
-        dense.append(DenseSpec(GAINS, (len(names), 2), Sgd(), parts=(names, None)))
+        row_parts = (("", 1), *((field.name, 1) for field in features.layout.fields))
+        dense.append(DenseSpec(GAINS, (len(row_parts), 2), Sgd(), parts=(row_parts, None)))
 
     # A stored variable stays even if the job no longer has the setting that needed it.
     optional = {HISTOGRAM: job.settings.weight, WARM_UP: job.settings.dense.warm_up_steps}
@@ -175,6 +178,7 @@ def _check_sizes(
             "possible: lower hidden, rank or dim",
         )
 
+    # Estimate the floats per example as one row for each feature, plus the outputs of each weight matrix.
     embedding_floats = sum(len(features.tables[table.name]) * table.width for table in tables)
     layer_floats = sum(variable.shape[-1] for variable in dense if len(variable.shape) > 1)
     floats = batch_size * (embedding_floats + layer_floats)
@@ -187,6 +191,7 @@ def _check_sizes(
 
 
 def _check_tables(job: LoadedJob, features: FeatureSpec) -> None:
+    """Reject a feature in an unknown table, and a table that has a reserved name or no feature."""
     known = {*job.settings.tables, "default"}
     for place, section in enumerate(job.settings.features):
         if isinstance(section, FidFeatureSection) and section.table not in known:
@@ -220,9 +225,9 @@ def _with_reserved_slots(
 
     used_slots = {policy.slot for policy in table.slots}
     stored = learned.description.tables.get(table.name)
-    settings = {} if stored is None else stored.slots
+    stored_slots = {} if stored is None else stored.slots
     reserved_policies = {
-        feature.slot: SlotPolicy(feature.slot, parse_slot_ttl(settings.get(feature.slot, "")))
+        feature.slot: SlotPolicy(feature.slot, parse_slot_ttl(stored_slots.get(feature.slot, "")))
         for feature in reserved
         if feature.table == table.name
         and feature.slot is not None
@@ -234,6 +239,7 @@ def _with_reserved_slots(
 def _table_spec(
     defaults: Defaults, features: FeatureSpec, name: str, model: Model, shards: int
 ) -> TableSpec:
+    """Return the specification of an embedding table on one of `shards` shards. Raises JobFileError."""
     job = defaults.job
     section = job.settings.tables.get(name, _NO_SETTINGS)
     path: KeyPath = ("tables", name)
@@ -247,6 +253,8 @@ def _table_spec(
 
     optimizer = defaults.row_optimizer(name, features.layout)
     if not isinstance(optimizer, Kalman):
+        # Only some jobs need Kalman. require_compatible() raises if the job's keys match a rule for the stated fact,
+        # and `at` only chooses the key at which it reports the error.
         needs_kalman = defaults.loss.of_numbers or not job.settings.model.is_linear
         key = "optimizer" if needs_kalman else "initializer"
         require_compatible(job.document, "optimizer other than Kalman", at=(*path, key))
@@ -259,6 +267,9 @@ def _table_spec(
 
     slots = _slot_policies(job, features, name)
     capacity = section.capacity_rows
+    # The job's capacity covers all shards, so each shard gets an equal part, rounded up.
+    capacity_per_shard = None if capacity is None else -(-capacity // shards)
+
     optional: dict[str, Any] = {}
     if section.remembered_fids is not None:
         optional["remembered_fids"] = section.remembered_fids
@@ -271,7 +282,7 @@ def _table_spec(
             rule=optimizer,
             initializer=initializer,
             slots=slots,
-            capacity_rows=None if capacity is None else -(-capacity // shards),
+            capacity_rows=capacity_per_shard,
             on_full=section.on_full,
             served_as=section.served_as,
             serves_evidence=job.settings.serve.uncertainty,
@@ -298,7 +309,7 @@ def _initializer(
 def _slot_policies(job: LoadedJob, features: FeatureSpec, table: str) -> tuple[SlotPolicy, ...]:
     """Return the policy of each slot of a table. If features share a slot, the one that sets a policy decides."""
     slot_of = {field.name: field.slot for field in features.layout.fields if field.table == table}
-    policies: dict[int, SlotPolicy] = {}
+    custom_policies: dict[int, SlotPolicy] = {}
     default_policies: dict[int, SlotPolicy] = {}
     for place, section in enumerate(job.settings.features):
         if not isinstance(section, FidFeatureSection) or section.name not in slot_of:
@@ -312,14 +323,16 @@ def _slot_policies(job: LoadedJob, features: FeatureSpec, table: str) -> tuple[S
         default_policies.setdefault(policy.slot, SlotPolicy(policy.slot))
         if policy == default_policies[policy.slot]:
             continue
-        if policies.setdefault(policy.slot, policy) != policy:
+
+        first_custom_policy = custom_policies.setdefault(policy.slot, policy)
+        if first_custom_policy != policy:
             job.reject(
                 path,
                 f"this feature shares slot {policy.slot} with another feature that has another ttl, "
                 "admission or learning_rate; set these in one of them only, or give it a slot of its "
                 "own",
             )
-    return tuple({**default_policies, **policies}.values())
+    return tuple({**default_policies, **custom_policies}.values())
 
 
 def _check_feature(job: LoadedJob, section: FidFeatureSection, path: KeyPath) -> None:
@@ -338,7 +351,8 @@ def _check_learning_rate(
     job: LoadedJob, section: FidFeatureSection, table: str, path: KeyPath
 ) -> None:
     on_full = job.settings.tables.get(table, _NO_SETTINGS).on_full, job.settings.train.on_full
-    if section.learning_rate == 0 and (section.ttl or "evict" in on_full):
+    may_lose_rows = section.ttl or "evict" in on_full
+    if section.learning_rate == 0 and may_lose_rows:
         problem = "frozen embeddings cannot be relearned; leave out ttl and on_full: evict"
         job.reject((*path, "learning_rate"), problem)
     if 0 < (section.learning_rate or 0) < 1e-9:

@@ -1,4 +1,8 @@
-"""Infer the role of each ID feature in a slate: item, shared context, or user."""
+"""Infer the role of each ID feature in a slate: item, shared context, or user.
+
+In SlateRoles, `items` vary within a slate, `shared` are constant in it, and `who` is the shared feature that
+identifies the user.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec, FidFeature
 
 # A feature describes items if more than this share of adjacent IDs within slates differ.
-_DIFFER = 0.05
+_MOST_SHARED_CHANGES = 0.05
 
 
 def slate_item_feature(
@@ -90,7 +94,8 @@ def _observed_roles(
 ) -> SlateRoles | None:
     """Infer which features vary within a slate, from `explode` or the first records. Return None if unknown.
 
-    The varying feature with the most distinct IDs is taken as the item ID, and is listed first.
+    The varying feature with the most distinct IDs is taken as the item ID, and is listed first. The shared feature with
+    the most distinct IDs is taken as the user. With `explode`, the first feature of each role is taken instead.
     """
     explode = job.settings.explode
     if explode is not None:
@@ -114,30 +119,30 @@ def _observed_roles(
     # The records of a slate need not be adjacent.
     keys = slate_keys(records, [slate_column], features.missing)
     order = np.argsort(keys, kind="stable")
-    groups = keys[order]
-    is_same_slate = groups[1:] == groups[:-1]
+    sorted_keys = keys[order]
+    is_same_slate = sorted_keys[1:] == sorted_keys[:-1]
     adjacent_pairs = np.count_nonzero(is_same_slate)
 
     # These map each feature to its number of distinct IDs.
-    item_ids: dict[str, int] = {}
-    shared_ids: dict[str, int] = {}
+    item_id_counts: dict[str, int] = {}
+    shared_id_counts: dict[str, int] = {}
     for feature in with_columns:
         values = to_identifiers(records.column(feature.columns[0]))[0]
         ids = column_fids(np.uint64(0), values, features.missing)[order]
         distinct = len(np.unique(ids[ids != MISSING_IDENTITY]))
         changes = np.count_nonzero(is_same_slate & (ids[1:] != ids[:-1]))
-        if changes > _DIFFER * adjacent_pairs:
-            item_ids[feature.name] = distinct
+        if changes > _MOST_SHARED_CHANGES * adjacent_pairs:
+            item_id_counts[feature.name] = distinct
         else:
-            shared_ids[feature.name] = distinct
+            shared_id_counts[feature.name] = distinct
 
     # Slates with one candidate do not show which features vary.
-    if not item_ids and (configured := _configured_roles(job, id_features)):
+    if not item_id_counts and (configured := _configured_roles(job, id_features)):
         return configured
 
-    user = max(shared_ids, key=shared_ids.__getitem__, default=None)
-    items = sorted(item_ids, key=lambda name: -item_ids[name])
-    return SlateRoles(tuple(items), tuple(shared_ids), user)
+    user = max(shared_id_counts, key=shared_id_counts.__getitem__, default=None)
+    items = sorted(item_id_counts, key=lambda name: -item_id_counts[name])
+    return SlateRoles(tuple(items), tuple(shared_id_counts), user)
 
 
 def _configured_roles(job: LoadedJob, id_features: Sequence[FidFeature]) -> SlateRoles | None:
@@ -149,6 +154,7 @@ def _configured_roles(job: LoadedJob, id_features: Sequence[FidFeature]) -> Slat
 
 
 def _roles_from_items(items: tuple[str, ...], id_features: Iterable[FidFeature]) -> SlateRoles:
+    """Return roles in which all other features that read a column are shared, and the first of them is the user."""
     shared = tuple(
         feature.name for feature in id_features if feature.columns and feature.name not in items
     )
@@ -156,5 +162,6 @@ def _roles_from_items(items: tuple[str, ...], id_features: Iterable[FidFeature])
 
 
 def _feature_columns(feature: FidFeature, features: FeatureSpec) -> set[str]:
+    """Return the columns that a feature reads itself or through its members, such as the parts of a cross."""
     members = (member for member in features.fid_features if member.name in feature.member_names)
     return {*feature.columns, *(name for member in members for name in member.columns)}

@@ -28,7 +28,12 @@ _LEAST_RECORDS = 16
 
 
 def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
-    """Return the slates of a job's model. Stored statistics depend on them, so only the model's keys change them."""
+    """Return the slates of a job's model. Raises JobFileError.
+
+    Stored statistics depend on the slates, so only a key of the model can change them. The decision comes from the
+    first of these that applies: the task, the key `slates`, the checkpoint, and the job's other keys, which the first
+    records must confirm.
+    """
     settings = inputs.job.settings
     configured = configured_slates(inputs.job)
     preset = task_of(inputs.job).presets.slates
@@ -44,12 +49,13 @@ def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Sla
         return configured
 
     if trained is not None:
-        # If both have slates, the job's current column applies. Otherwise the trained decision stays, unless a key that
-        # declares slates was added or removed. A loaded model, or one whose slates were too small, keeps it even then.
         if configured.value and trained.value:
-            return configured
-        is_declared = _model_declares_slates(configured) or _model_declares_slates(trained)
-        if inputs.is_loaded or trained == _SINGLE_ROWS or not is_declared:
+            return configured  # the job's current column applies
+
+        # At most one of the two has slates. If a key of the model declares them, that key was added or removed.
+        has_changed_key = _model_declares_slates(configured) or _model_declares_slates(trained)
+        were_too_small = trained == _SINGLE_ROWS
+        if inputs.is_loaded or were_too_small or not has_changed_key:
             return trained
 
     if inputs.version <= LEGACY_VERSION:
@@ -80,7 +86,8 @@ def _confirm_slates(
     records = None if sample is None else sample.first_records([slates.column])
     if records is not None and len(records) >= _LEAST_RECORDS:
         keys = slate_keys(records, slates.keys, missing)
-        if is_in_slate(keys).any():
+        has_slate_ids = is_in_slate(keys).any()
+        if has_slate_ids:
             are_large_enough = len(keys) >= LEAST_MEAN_SIZE * len(np.unique(keys))
             return configured if are_large_enough else _SINGLE_ROWS
 
@@ -119,8 +126,9 @@ def has_ranking_metrics(job: LoadedJob) -> bool:
     """Return whether a job measures the order within its slates."""
     join = job.settings.join
     # The other policies write a slate before its clicks are known.
-    is_whole = join is not None and join.policy in ("wait", "drop")
-    return _model_declares_slates(configured_slates(job)) or (is_whole and _ranks_candidates(job))
+    writes_final_labels = join is not None and join.policy in ("wait", "drop")
+    is_declared = _model_declares_slates(configured_slates(job))
+    return is_declared or (writes_final_labels and _ranks_candidates(job))
 
 
 def _ranks_candidates(job: LoadedJob) -> bool:
@@ -132,6 +140,7 @@ def _ranks_candidates(job: LoadedJob) -> bool:
     if task_of(job).candidate or (logged and logged.top):
         return True
 
+    # A feature that reads the logged item or its position implies several candidates.
     item = ITEM if logged is None else logged.item
     return any({item, POSITION} & {*section.to_feature().columns} for section in settings.features)
 

@@ -37,6 +37,7 @@ def with_enrichers(job: LoadedJob, features: FeatureSpec) -> FeatureSpec:
     if not enrichers:
         return features
 
+    # A job is tallied if its joiner writes count-only records.
     is_tallied = counter_record_columns(job) is not None
     return replace(features, enrichers=(*enrichers, *features.enrichers), is_tallied=is_tallied)
 
@@ -51,6 +52,7 @@ def with_state_tables(
 
     If a checkpoint has state that the job no longer needs, that state is set to expire.
     """
+    # These are the checkpoint's state tables, except those that the job resets and those of original ID strings.
     stored = {}
     if learned is not None:
         from trilith.ps.store.changes.migration import migrate_table
@@ -76,6 +78,7 @@ def with_state_tables(
 
         stateful += retrieval_logs(features)
 
+    # Add a table for each stateful component. The table of the statistics was added above.
     for enricher in stateful:
         if isinstance(enricher, PairCounts):
             tables.append(enricher.table_spec(ttl_s, len(shards)))
@@ -89,6 +92,7 @@ def with_state_tables(
                 slot_ttls = {**dict.fromkeys(stored_table.slots, _UNUSED_TTL_S), **slot_ttls}
             tables.append(state_table_spec(enricher.table, width, enricher.rule, slot_ttls))
 
+    # Keep each stored table that the job no longer uses, so that its rows expire.
     for name, stored_table in stored.items():
         if all(table.name != name for table in tables):
             slot_ttls = dict.fromkeys(stored_table.slots, _UNUSED_TTL_S)
@@ -105,13 +109,14 @@ def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:
     serve.impressions, and cannot be used with statistics.mean.
     """
     settings = job.settings
-    has_rules = task_of(job).selection is not None
+    has_selection_rules = task_of(job).selection is not None
     if settings.join is None or settings.serve.impressions is None:
         return None
     if settings.statistics is None:
-        if not (
-            has_rules or any(section.to_feature().is_stateful for section in settings.features)
-        ):
+        has_state = has_selection_rules or any(
+            section.to_feature().is_stateful for section in settings.features
+        )
+        if not has_state:
             return None
     elif settings.statistics != "auto" and settings.statistics.mean:
         return None
@@ -121,7 +126,7 @@ def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:
         names.update(settings.guard.columns)
     if settings.slate_column:
         names.add(settings.slate_column)
-    if has_rules:
+    if has_selection_rules:
         names.add(POSITION)
     return frozenset(column for name in names for column in _with_parents(name))
 

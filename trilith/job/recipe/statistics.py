@@ -4,6 +4,9 @@ A statistic is one model input. It is a measure (such as a count or rate) of an 
 window, for a key (the IDs of one or two features). Its context says how it is compared within a slate. The context ""
 is the plain value, and the outcome "" and the window 0 mean that the measure has none. Windows are sorted, so
 `windows_s[-1]` is the longest.
+
+For example, the click rate of an item over one day has the measure "rate", the outcome "click" and the key (item,).
+`statistic.of` is a statistic's key, and `key.of` names the features of that key.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ def with_statistics(
         return features, Decision(None)
 
     section = StatisticsSection() if wanted == "auto" else wanted
+    # Only a feature with one ID per example, which needs no pooling, can be part of a key.
     id_features = {
         feature.name: feature
         for feature, field in zip(features.fid_features, features.layout.fields, strict=True)
@@ -69,7 +73,7 @@ def with_statistics(
     _check_names(job, section.of or (), id_features, (*_PATH, "of"))
     labels = task_of(job).counted_labels()
     windows_s = _resolve_windows(job, section)
-    measured = _counted_outcomes(job, section.count, labels)
+    outcomes = _counted_outcomes(job, section.count, labels)
 
     if section.of is not None:
         counted, inputs = _statistics_for_features(
@@ -83,14 +87,16 @@ def with_statistics(
             recipe_inputs, roles, labels, windows_s, has_slates=slates is not None
         )
 
+    # Keep the statistics of the outcomes that the job counts, and the slate's size. A measure without an outcome
+    # belongs to the views.
     inputs = tuple(
         statistic
         for statistic in selection.inputs
-        if statistic.context == "size" or (statistic.outcome or VIEW) in measured
+        if statistic.context == "size" or (statistic.outcome or VIEW) in outcomes
     )
     inputs = (*inputs, *_mean_statistics(section.mean, inputs, windows_s))
-    used = {statistic.of for statistic in inputs}
-    counted = tuple(key for key in selection.counted if key in used)
+    used_keys = {statistic.of for statistic in inputs}
+    counted = tuple(key for key in selection.counted if key in used_keys)
 
     statistics = Statistics(counted, inputs, labels, windows_s, section.mean)
     with job.located_at(*_PATH):
@@ -180,8 +186,10 @@ def _reduced_statistics_reason(recipe_inputs: RecipeInputs, full: int) -> str | 
     has_current_rules = recipe_inputs.version > LEGACY_VERSION
     model = recipe_inputs.job.settings.model
     if (base := recipe_inputs.base) is not None:
-        of_base = base.statistics.value
-        is_full = (has_current_rules or base.stacking.value) and of_base and not of_base.is_reduced
+        # The job shares the statistics of its base model. Under the legacy rules, the full set also needs stacking.
+        base_set = base.statistics.value
+        allows_full_set = has_current_rules or base.stacking.value
+        is_full = allows_full_set and base_set and not base_set.is_reduced
         return None if is_full else "the base model has no more"
 
     if not model.has_layers:
@@ -197,12 +205,13 @@ def _mean_statistics(
     columns: Sequence[str], inputs: Sequence[Statistic], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
     """Yield the running-mean features of `columns` for each single ID feature that has statistics."""
-    contexts: dict[CounterKey, dict[Context, None]] = {}
+    # Each inner dict is an ordered set of the contexts in which a key has statistics.
+    contexts_by_key: dict[CounterKey, dict[Context, None]] = {}
     for statistic in inputs:
         if len(statistic.of.of) == 1:
-            contexts.setdefault(statistic.of, {})[statistic.context] = None
-    for of, seen in contexts.items():
-        yield from _expand_statistics(of, "mean", columns, windows_s, tuple(seen))
+            contexts_by_key.setdefault(statistic.of, {})[statistic.context] = None
+    for key, contexts in contexts_by_key.items():
+        yield from _expand_statistics(key, "mean", columns, windows_s, tuple(contexts))
 
 
 def _counted_outcomes(
@@ -227,6 +236,7 @@ def _expand_statistics(
     windows_s: Sequence[int] = (0,),
     contexts: Sequence[Context] = ("",),
 ) -> Iterator[Statistic]:
+    """Yield one statistic of the key `of` for each combination of outcome, window and context."""
     for outcome in outcomes:
         for window_s in windows_s:
             for context in contexts:
@@ -236,6 +246,7 @@ def _expand_statistics(
 def _full_statistics(
     of: CounterKey, labels: Sequence[str], windows_s: Sequence[int], contexts: Sequence[Context]
 ) -> Iterator[Statistic]:
+    """Yield the full set of statistics of one key."""
     yield from _expand_statistics(of, "count", (VIEW, *labels), windows_s, contexts)
     yield from _expand_statistics(of, "rate", labels, windows_s, contexts)
     yield from _expand_statistics(of, "age", ("",), (0,), contexts)
@@ -245,6 +256,7 @@ def _full_statistics(
 def _statistics_for_features(
     names: Sequence[str], labels: Sequence[str], windows_s: Sequence[int], *, has_slates: bool
 ) -> tuple[tuple[CounterKey, ...], tuple[Statistic, ...]]:
+    """Return one key for each named feature, and the full set of statistics of these keys."""
     contexts = _IN_SLATES if has_slates else ("",)
     counted = tuple(CounterKey((name,)) for name in names)
     inputs = [
@@ -256,13 +268,15 @@ def _statistics_for_features(
 
 
 def _slate_size_statistics(*, has_slates: bool) -> Iterator[Statistic]:
+    """Yield the number of items in the slate, if the job has slates."""
     if has_slates:
-        yield Statistic(CounterKey(()), "count", VIEW, 0, "size")
+        yield Statistic(CounterKey(()), "count", VIEW, window_s=0, context="size")
 
 
 def _reduced_statistics(
     counted: Sequence[CounterKey], labels: Sequence[str], windows_s: Sequence[int]
 ) -> Iterator[Statistic]:
+    """Yield each key's views in the longest window, and its label rates in the two longest."""
     for of in counted:
         yield from _expand_statistics(of, "count", (VIEW,), windows_s[-1:])
         yield from _expand_statistics(of, "rate", labels, windows_s[-2:])
@@ -295,6 +309,7 @@ def _slate_statistics(
         inputs += _expand_statistics(user, "count", (VIEW,), second_longest)
         inputs += _expand_statistics(user, "since", (VIEW, *labels))
         if roles.items:
+            # This key pairs the last item on which the user acted with the item that is shown.
             transition = CounterKey((roles.who, roles.items[0]), after=True)
             inputs += _expand_statistics(
                 transition, "count", labels[:1], second_longest, _IN_SLATES

@@ -1,4 +1,9 @@
-"""Decide how a job trains: per example or per batch, with which batch sizes, and in which precision."""
+"""Decide how a job trains: per example or per batch, with which batch sizes, and in which precision.
+
+The grain says whether the model updates per "example" or per "batch". With "auto", the deployment decides.
+BatchSizeGrowth(after, most_doublings) first doubles a batch size after 2**after records, and again each time that the
+number of records doubles.
+"""
 
 from __future__ import annotations
 
@@ -50,15 +55,17 @@ _LAYER_EXAMPLES_LOG2 = 12
 _WIDE_IDS = 128
 # The batches of a wide DeepFM grow from 32 to 256 examples. They start small, because a new model changes quickly.
 _WIDE_EXAMPLES = 32
-_OF_WIDE = BatchSizeGrowth(after=10, most_doublings=3)
-_LARGEST_WIDE_BATCH = _WIDE_EXAMPLES << _OF_WIDE.most_doublings
-_WIDE = Decision["Grain"]("batch", "the default for a DeepFM with this many IDs", "train.grain")
+_WIDE_GROWTH = BatchSizeGrowth(after=10, most_doublings=3)
+_LARGEST_WIDE_BATCH = _WIDE_EXAMPLES << _WIDE_GROWTH.most_doublings
+_WIDE_GRAIN = Decision["Grain"](
+    "batch", "the default for a DeepFM with this many IDs", "train.grain"
+)
 # A model that is updated per example doubles its batch size twice, from 2**16 examples on. That gives most of the gain in
 # speed. Larger batches would take more memory while they are prefetched (docs/design/tables.md#row-cache).
-_OF_EXAMPLES = BatchSizeGrowth(after=16, most_doublings=2)
+_PER_EXAMPLE_GROWTH = BatchSizeGrowth(after=16, most_doublings=2)
 # The growth of batches for a model with pair counts (label counts per pair of features). The regression on those counts
 # is updated only once per batch, so a new model needs frequent batches. Growth starts after 2**20 examples.
-_OF_PAIRS = BatchSizeGrowth(after=20, most_doublings=2)
+_PAIR_COUNTS_GROWTH = BatchSizeGrowth(after=20, most_doublings=2)
 _LOCAL_ONLY = "per-example updates need one local shard"
 
 
@@ -93,6 +100,7 @@ def decide_training_mode(
         usual = _usual_batches(inputs, recipe, features, tables, grain, per_example=per_example)
         sizes = _adapt_batches(usual, job, recipe, features, model)
 
+    # A key with `after` counts transitions, from the item on which a user last acted to the item that is shown.
     counted = () if features.statistics is None else features.statistics.counted
     return TrainingMode(
         updates=updates,
@@ -121,21 +129,23 @@ def _usual_batches(
     reason = "the default for this model"
     if growth or task_of(job).heads():
         return BatchSizes(first, growth, reason)
-    if grain == _WIDE:
-        return BatchSizes(_WIDE_EXAMPLES, _OF_WIDE, reason)
+    if grain == _WIDE_GRAIN:
+        return BatchSizes(_WIDE_EXAMPLES, _WIDE_GROWTH, reason)
 
     # Large batches do little harm if embeddings are updated after every example. With a label delay, however,
     # the whole batch is predicted before any of those updates.
-    is_fresh = grain.value == "example" and resolve_delay(job) is None
+    has_fresh_embeddings = grain.value == "example" and resolve_delay(job) is None
     if settings.model.has_layers:
-        is_grouped = recipe.slates.value and features.slate_columns
-        if is_fresh or (settings.statistics and is_grouped):
+        has_slates = recipe.slates.value and features.slate_columns
+        if has_fresh_embeddings or (settings.statistics and has_slates):
             values = features.layout.values_per_example
-            growth = _layer_growth(first, values, is_fast=recipe.fast_layers and is_fresh)
+            growth = _layer_growth(
+                first, values, is_fast=recipe.fast_layers and has_fresh_embeddings
+            )
     elif per_example and _is_batch_size_invariant(inputs, features, tables):
-        growth = _OF_EXAMPLES
-    elif is_fresh and features.pair_counts is not None:
-        growth = _OF_PAIRS
+        growth = _PER_EXAMPLE_GROWTH
+    elif has_fresh_embeddings and features.pair_counts is not None:
+        growth = _PAIR_COUNTS_GROWTH
     return BatchSizes(first, growth, reason)
 
 
@@ -147,7 +157,7 @@ def _adapt_batches(
         sizes = scale_batches(sizes, model, features.layout.values_per_example)
 
     if features.stride:
-        # The size counts records, and a retrieval loss leaves most of them out.
+        # Only a model with a retrieval loss has a stride. The size counts records, and that loss leaves most of them out.
         negatives_per_record = features.drawn[0] if features.drawn else 0
         records = sizes.size * features.stride * (1 + negatives_per_record)
         sizes = BatchSizes(records, None, sizes.reason)
@@ -177,12 +187,22 @@ def _decide_precision(job: LoadedJob, *, is_local: bool) -> Decision[str]:
 
 
 def _layer_growth(first: int, values: int, *, is_fast: bool) -> BatchSizeGrowth:
-    """Return how the batches of a model with layers grow. `values` is the number of IDs and numbers per example."""
-    log2 = first.bit_length() - 1
+    """Return how the batches of a model with layers grow.
+
+    first: The initial batch size.
+    values: The number of IDs and numbers per example. A batch grows only while its values fit into VALUES_AT_ONCE.
+    is_fast: Whether a batch that has grown, but is still below _PUSH_EXAMPLES, doubles once more if it fits.
+    """
+    # x.bit_length() - 1 is log2(x), rounded down.
+    first_log2 = first.bit_length() - 1
     fitting_log2 = (VALUES_AT_ONCE // values).bit_length() - 1
-    most_log2 = max(log2, min(_LAYER_EXAMPLES_LOG2, fitting_log2))
+    most_log2 = max(first_log2, min(_LAYER_EXAMPLES_LOG2, fitting_log2))
     doubled_below = min(_PUSH_EXAMPLES, 1 << most_log2) if is_fast else 0
-    return BatchSizeGrowth(log2 + _LAYER_BATCHES_LOG2, most_log2 - log2, doubled_below)
+    return BatchSizeGrowth(
+        after=first_log2 + _LAYER_BATCHES_LOG2,
+        most_doublings=most_log2 - first_log2,
+        doubled_below=doubled_below,
+    )
 
 
 def _decide_grain(
@@ -220,7 +240,7 @@ def _decide_grain(
     # small batches would save no time, because each batch must read and update the statistics.
     has_small_batches = (settings.train.batch_size or 0) <= _LARGEST_WIDE_BATCH
     if is_wide and has_small_batches and settings.statistics is None:
-        return _WIDE
+        return _WIDE_GRAIN
 
     if inputs.version == LEGACY_VERSION:
         return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")
@@ -245,15 +265,17 @@ def initial_batch_size(job: LoadedJob, recipe: ModelRecipe) -> int:
         is_plain = recipe.slates.value is None and defaults.loss.name == LOGISTIC.name
         return _PUSH_EXAMPLES if is_plain and model.by_example else _COUNTED_EXAMPLES
 
-    in_steps = has_traits(job.document, "train.grain: batch, dense step settings")
-    return _STEP_EXAMPLES if model.has_layers or (in_steps and model.by_example) else _PUSH_EXAMPLES
+    # `by_example` means that the model supports per-example updates. These keys make it take one step per batch instead.
+    asks_for_steps = has_traits(job.document, "train.grain: batch, dense step settings")
+    takes_steps = model.has_layers or (asks_for_steps and model.by_example)
+    return _STEP_EXAMPLES if takes_steps else _PUSH_EXAMPLES
 
 
 def batch_size_schedule(train: TrainingSettings, shards: int) -> Callable[[int], int]:
     """Return the function that gives the batch size after a number of records."""
-    # _OF_EXAMPLES suits only per-example updates. With the grain "auto", a job that was rescaled to several shards
+    # _PER_EXAMPLE_GROWTH suits only per-example updates. With the grain "auto", a job that was rescaled to several shards
     # updates per batch instead, so its batches must not grow.
-    was_rescaled = train.growth == _OF_EXAMPLES and shards > 1 and train.grain == "auto"
+    was_rescaled = train.growth == _PER_EXAMPLE_GROWTH and shards > 1 and train.grain == "auto"
     if train.growth is None or was_rescaled:
         return lambda _: train.batch_size
     return partial(train.growth.size_at, train.batch_size)

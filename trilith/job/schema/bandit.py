@@ -1,4 +1,8 @@
-"""Validate a job's `bandit` section, and expand it into a model and its crosses and heads."""
+"""Validate a job's `bandit` section, and expand it into a model and its crosses and heads.
+
+A cross combines a context feature with the item or one of its attributes. A head is a second feature for the item or
+an attribute, whose rows are in the table HEADS. trilith.model.bandit.features.Role describes the roles of features.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
         has_fake_negatives=getattr(settings.label, "loss", None) == FakeNegativeWeighted.name,
     )
 
+    # Unless the job sets `top`, servers log only the best candidate.
     logged = settings.serve.impressions
     changes: dict[str, Any] = {
         "model": model,
@@ -71,17 +76,19 @@ def with_bandit(settings: JobSettings, bandit: BanditSection, document: Document
 
 
 def _assign_roles(features: Sequence[FeatureSection], bandit: BanditSection) -> dict[str, Role]:
-    stored = (
+    """Return the role of each feature that the job file lists, by name."""
+    stored_attributes = (
         feature.name
         for feature in features
         if getattr(feature, "attribute_of", None) == bandit.item
     )
-    of_item = {bandit.item, *bandit.attributes, *stored}
+    item_names = {bandit.item, *bandit.attributes, *stored_attributes}
 
     def classify_feature(feature: Any) -> Role:
         if feature.kind == Cross.kind:
-            return "offset" if of_item.isdisjoint(feature.of) else "cross"
-        if feature.name in of_item:
+            # An offset shifts all candidates alike, as does a cross that involves nothing of the item.
+            return "offset" if item_names.isdisjoint(feature.of) else "cross"
+        if feature.name in item_names:
             return "item" if feature.name == bandit.item else "attribute"
         if getattr(feature, "in_requests", None) is not None:
             return "offset"
@@ -97,10 +104,12 @@ def _generate_features(
     if not {"context", "history"} & {*roles.values()}:
         return
 
-    ids = [feature for feature in features if isinstance(feature, FidFeatureSection)]
-    listed_crosses = [{*getattr(feature, "of", ())} for feature in ids]
-    item_features = [feature for feature in ids if roles[feature.name] in ("item", "attribute")]
-    context_features = [feature for feature in ids if roles[feature.name] == "context"]
+    id_features = [feature for feature in features if isinstance(feature, FidFeatureSection)]
+    listed_crosses = [{*getattr(feature, "of", ())} for feature in id_features]
+    item_features = [
+        feature for feature in id_features if roles[feature.name] in ("item", "attribute")
+    ]
+    context_features = [feature for feature in id_features if roles[feature.name] == "context"]
 
     for item in item_features:
         yield _combined_feature(f"{item.name} head", Head.kind, HEADS, item)
@@ -116,7 +125,7 @@ def _generate_features(
 def _combined_feature(name: str, kind: str, table: str, *members: FidFeatureSection) -> _Added:
     """Return a feature with the shortest TTL of its members, and the first of their admission rules.
 
-    If a member sets its pooling, the feature has the same.
+    The feature has the pooling of the last member that sets one.
     """
     pooling: dict[str, Any] = {}
     for member in members:

@@ -39,13 +39,14 @@ def number_columns(job: LoadedJob) -> frozenset[str]:
 
 
 def _is_threshold(positive_if: str | None) -> bool:
+    """Return whether a label's rule is a threshold, such as ">= 4", which needs numbers."""
     return positive_if is not None and positive_if.lstrip().startswith(("<", ">"))
 
 
 def used_columns(job: LoadedJob) -> frozenset[str]:
     """Return the columns used by features, labels, weights, event time and computed columns."""
     settings = job.settings
-    # A time feature often has the name of a column.
+    # A feature without columns, such as a time feature, counts under its own name, which often is that of a column.
     features = [
         name
         for section in settings.features

@@ -3,6 +3,9 @@
 Each table maps a condition to {settings: message}, and a rule applies if both the condition and the settings hold. Both
 are terms in the notation of _matching_keys(). A trait is a named test of the job's keys. A use is a fact that the keys
 do not show, so the caller states it.
+
+For example, {"bandit": {"labels": "a bandit has one label"}} is the rule "labels and bandit". It applies to a job that
+sets both keys, and is reported at `labels`.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ def require_compatible(
 ) -> None:
     """Raise JobFileError if the job's settings cannot be combined.
 
-    use: Check only the rules that name this term.
+    use: A term, which is taken to hold if it is a use. Only the rules that name it are checked, or all if it is empty.
     error: The type of error to raise instead.
     at: The key at which to report the error, instead of the rule's own.
     """
@@ -68,13 +71,19 @@ def has_traits(job: Document, condition: str) -> bool:
 def _violated_rules(
     table: Mapping[str, Mapping[str, str]], job: Document, uses: Sequence[str], only: str = ""
 ) -> Iterator[tuple[KeyPath, str]]:
-    """Yield the key and the text of each rule that matches. A use is reported at its condition's key."""
+    """Yield the key and the text of each rule that matches.
+
+    uses: The uses that hold.
+    only: A term that a rule must name, or "" for all rules.
+    """
     for condition, rules in table.items():
         for settings, text in rules.items():
             rule = f"{settings} and {condition}"
-            if not only or only in re.split(", | and ", rule):
-                for path in _matching_keys(rule, job, uses):
-                    yield path or _matching_keys(condition, job, uses)[0], text
+            if only and only not in re.split(", | and ", rule):
+                continue
+            for path in _matching_keys(rule, job, uses):
+                # A use has the empty key, so it is reported at the first key of its condition.
+                yield (path or _matching_keys(condition, job, uses)[0]), text
 
 
 def _matching_keys(term: str, job: Document, uses: Sequence[str]) -> list[KeyPath]:
@@ -82,6 +91,8 @@ def _matching_keys(term: str, job: Document, uses: Sequence[str]) -> list[KeyPat
 
     "a and b" gives the keys of a if b holds too, and "a, b" gives the keys of either. "no a" gives the key that is
     absent. A use gives the empty key. Any other term is a trait, or a comparison of a key.
+
+    "no" binds most tightly, and "and" least, so "no a, b and c" means ((not a) or b) and c.
     """
     if " and " in term:
         first, others = term.split(" and ", 1)
@@ -93,9 +104,11 @@ def _matching_keys(term: str, job: Document, uses: Sequence[str]) -> list[KeyPat
         return [()] if term in uses else []
     if term.startswith("no "):
         absent = term.removeprefix("no ")
+        # An absent trait is reported at the first of its alternatives, such as `event_time` for "event time".
         first_key = str(TRAITS.get(absent, absent)).split(", ")[0]
         return [] if _matching_keys(absent, job, uses) else [tuple(first_key.split("."))]
 
+    # A trait is either another term, or a key pattern with a test of its values.
     trait = TRAITS.get(term) or _parse_comparison(term)
     if isinstance(trait, str):
         return _matching_keys(trait, job, uses)

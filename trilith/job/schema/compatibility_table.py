@@ -7,6 +7,9 @@ A condition joins terms with " and ". Terms that are joined with ", " are altern
     model.kind: fm|dcn, passes > 1   a key with such a value
     label delay, Model               a name from TRAITS or USES
     no TERM                          the opposite of a term
+
+"no" binds most tightly, and " and " least, so "no a, b and c" means ((not a) or b) and c. The settings use the same
+notation. A rule applies if both its condition and its settings hold, and it is reported at the key of its settings.
 """
 
 from collections.abc import Callable
@@ -16,13 +19,14 @@ from trilith.job.schema.events import EVENT_TIMES
 from trilith.model.loss import LOSSES
 from trilith.model.models import MODELS
 
+# Each of these lists losses or model kinds as alternatives, such as "poisson|squared".
 _NUMERIC = "|".join(name for name, loss in LOSSES.items() if loss.of_numbers)
 _FAKE = "fake_negative_weighted|fake_negative_calibration"
 _HEADLESS = "|".join(name for name, kind in MODELS.items() if not kind.has_heads)
 _MIXED_DIMS = "|".join(name for name, kind in MODELS.items() if kind.mixes_dims)
 _BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example)
 
-# What a job file shows: other terms, or a key with a test of its value.
+# A trait is a named fact that the job file shows. It is defined by other terms, or by a key and a test of its value.
 TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "recommender": "model.kind: recommender, candidates",
     "feed": "label, labels and recommender",
@@ -90,7 +94,7 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
     "frozen baseline": "train.metrics.frozen, train.metrics.frozen_share",
 }
 
-# What only the caller knows: the entry point, and facts about the resolved job.
+# A use is a fact that only the caller knows, such as the entry point or a property of the resolved job.
 USES = (
     *("score", "--predictions", "explain", "ONNX export", "compare or tune", "backtest"),
     *("Model", "Model.predict", "Model.embeddings", "Model.learn_one", "argument y"),

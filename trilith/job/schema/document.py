@@ -32,11 +32,11 @@ if TYPE_CHECKING:
 
 # This limit is far above the size of a job file with 10,000 features.
 _LONGEST_FILE = 2 << 20
-_DEEPEST = 32
-# Limit after expanding aliases and variables, counting all characters plus _VALUE_SIZE per value.
+_DEEPEST = 32  # levels of nesting
+# This limits the size after aliases and variables are expanded. Each value counts as its characters plus _VALUE_SIZE.
 _LARGEST_EXPANSION = 32 << 20
 _VALUE_SIZE = 64
-_LONGEST_NUMBER = 40
+_LONGEST_NUMBER = 40  # characters
 # Variable values shorter than this are not redacted from error messages.
 _LEAST_SECRET = 8
 
@@ -100,6 +100,7 @@ class Document:
         return resolve_local_path(text, self.folder)
 
     def value_at(self, path: KeyPath) -> Any:
+        """Return the value at a key path, or None if the document has none."""
         value: Any = self.root
         for key in path:
             try:
@@ -117,6 +118,7 @@ class Document:
         container: Any = root
         resolved_path: KeyPath = ()
 
+        # Copy each container along the path, so that this document stays unchanged. path[end] is the key after `key`.
         for end, key in enumerate(path, start=1):
             resolved_key = self._resolve_key(container, resolved_path, key)
             resolved_path = (*resolved_path, resolved_key)
@@ -164,6 +166,7 @@ class Document:
         return text
 
     def make_problem(self, path: KeyPath, message: str) -> JobFileProblem:
+        """Return a problem at a key path. In its message, ${NAME} replaces the values of variables, unless they are short."""
         for value, written in self.written.items():
             if len(value) >= _LEAST_SECRET:
                 message = message.replace(value, written)
@@ -225,14 +228,15 @@ def read_document(file: Path, environment: Mapping[str, str]) -> Document:
 
 
 def parse_document(text: str, file: str, folder: Path, environment: Mapping[str, str]) -> Document:
+    """Parse YAML text, whose messages name `file`. Raises JobFileError if it is invalid or not a mapping."""
     try:
         node = yaml.compose(text, Loader=_Loader)
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark is not None else None
-        what = _ANCHOR.sub(r"\1", ", ".join(filter(None, (error.context, error.problem))))
-        unseen = _hidden_whitespace_hint(text.splitlines()[: line or 0])
+        reason = _ANCHOR.sub(r"\1", ", ".join(filter(None, (error.context, error.problem))))
+        hint = _hidden_whitespace_hint(text.splitlines()[: line or 0])
         raise JobFileError(
-            [JobFileProblem(file, line, "", f"is not YAML: {what}{unseen}")]
+            [JobFileProblem(file, line, "", f"is not YAML: {reason}{hint}")]
         ) from error
     except yaml.YAMLError as error:
         raise JobFileError([JobFileProblem(file, None, "", f"is not YAML: {error}")]) from error
@@ -296,12 +300,15 @@ class _Loader(yaml.SafeLoader):
 
 
 class _Reader:
+    """Converts YAML nodes to plain values, and collects `lines` and `written` for the Document."""
+
     def __init__(self, file: str, environment: Mapping[str, str]) -> None:
         self.lines: dict[KeyPath, int] = {}
         self.written: dict[str, str] = {}
         self._expansion = 0
         self._file = file
         self._environment = environment
+        # These are the lists and mappings that enclose the current node.
         self._open_nodes: list[yaml.Node] = []
 
     def read_value(self, node: yaml.Node, path: KeyPath) -> Any:
@@ -341,6 +348,7 @@ class _Reader:
         if "${" in text:
             text = _VARIABLE.sub(lambda match: self._substitute_variable(match, node, path), text)
             if text != node.value:
+                # Record the text with ${NAME} for each variable, without its default.
                 self.written[text] = _VARIABLE.sub(r"${\1}", node.value)
         self._check_encodable(text, node, path)
         self._track_expanded_size(node, path, len(text))

@@ -142,6 +142,7 @@ def _fields_by_name(feature: type[Feature]) -> dict[str, Any]:
 def make_feature_section(feature: type[Feature]) -> type[FeatureSection]:
     """Generate the job file section for a feature class from its settings."""
     hints = get_type_hints(feature, include_extras=True)
+    # create_model() takes each key as (type, field), where `...` makes the key required.
     keys: dict[str, Any] = {"kind": (Literal[feature.kind], ...)}
     for name, setting in _fields_by_name(feature).items():
         if name == "column":
@@ -149,7 +150,7 @@ def make_feature_section(feature: type[Feature]) -> type[FeatureSection]:
             keys["in_requests"] = (_Number | Text | None, _in_requests_field())
             if issubclass(feature, ValueFeature):
                 keys["keep_names"] = (bool, _keep_names_field())
-        elif setting.metadata:
+        elif setting.metadata:  # the field was declared with key()
             keys[name] = (hints[name], setting)
 
     has_slot = issubclass(feature, FidFeature) and feature.has_own_rows
@@ -168,4 +169,5 @@ globals().update({section.__name__: section for section in _SECTIONS})
 if TYPE_CHECKING:
     AnyFeature = FeatureSection
 else:
+    # This is the union of all sections, of which `kind` selects one.
     AnyFeature = Annotated[reduce(or_, _SECTIONS), Discriminator("kind")]

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 # "C{1..26}" in the name of a feature stands for C1 to C26.
 _RANGE = re.compile(r"\{(\d+)\.\.(\d+)\}")
 _LONGEST_RANGE = 10_000
-_LONGEST_END = 18
+# Only this many digits of a range's first and last numbers are read.
+_MOST_RANGE_DIGITS = 18
 # At most one feature per slot.
 _MOST_FEATURES = 1 << 16
 _FEATURES = "features"
@@ -113,9 +114,11 @@ class _InOrder(GenerateJsonSchema):
 
 
 def validate_job(document: Document, environment: Mapping[str, str]) -> LoadedJob:
+    """Expand the feature ranges of a document, and validate each key. Raises JobFileError."""
     document = _with_ranges_expanded(document)
     root = document.root
     if root.get("bandit") is not None:
+        # The schema requires a model, which with_bandit() replaces below.
         root = {"model": {"kind": "logistic"}, **root}
     try:
         # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
@@ -148,31 +151,35 @@ def _with_ranges_expanded(document: Document) -> Document:
     # Expanding renumbers the entries, so each expanded entry gets the line numbers of the one that it came from.
     lines = {path: line for path, line in document.lines.items() if path[:1] != (_FEATURES,)}
     lines[(_FEATURES,)] = document.line_number((_FEATURES,)) or 1
-    lines_of: dict[str | int, dict[KeyPath, int]] = {}
+    # This maps an entry's old index to the line numbers of its keys, whose paths are relative to the entry.
+    lines_by_entry: dict[str | int, dict[KeyPath, int]] = {}
     for path, line in document.lines.items():
         if path[:1] == (_FEATURES,) and len(path) > 1:
-            lines_of.setdefault(path[1], {})[path[2:]] = line
+            lines_by_entry.setdefault(path[1], {})[path[2:]] = line
 
     features: list[Any] = []
     for place, entry in enumerate(entries):
-        old: KeyPath = (_FEATURES, place)
-        for expanded in _expand_feature_entry(document, old, entry):
+        old_path: KeyPath = (_FEATURES, place)
+        for expanded in _expand_feature_entry(document, old_path, entry):
             if len(features) == _MOST_FEATURES:
                 message = f"is feature {_MOST_FEATURES + 1:,}; a job has at most {_MOST_FEATURES:,}"
-                document.reject(old, message)
-            new: KeyPath = (_FEATURES, len(features))
-            lines |= {(*new, *path): line for path, line in lines_of.get(place, {}).items()}
+                document.reject(old_path, message)
+            new_path: KeyPath = (_FEATURES, len(features))
+            lines |= {
+                (*new_path, *path): line for path, line in lines_by_entry.get(place, {}).items()
+            }
             features.append(expanded)
     return replace(document, root={**document.root, _FEATURES: features}, lines=lines)
 
 
 def _expand_feature_entry(document: Document, path: KeyPath, entry: Any) -> list[Any]:
+    """Return a copy of the entry for each number of the range in its name, or only the entry if there is no range."""
     name = entry.get("name") if isinstance(entry, dict) else None
     match = _RANGE.search(name) if isinstance(name, str) else None
     if match is None:
         return [entry]
 
-    first, last = (int(end[:_LONGEST_END]) for end in match.groups())
+    first, last = (int(end[:_MOST_RANGE_DIGITS]) for end in match.groups())
     if not first <= last < first + _LONGEST_RANGE:
         document.reject(
             (*path, "name"),

@@ -78,8 +78,8 @@ class ResourcesSection:
 
     def to_ray_bundle(self) -> dict[str, float]:
         """Return the resources as a Ray placement bundle."""
-        found = {"CPU": self.num_cpus, "memory": float(self.memory_bytes or 0), **self.custom}
-        return {name: amount for name, amount in found.items() if amount > 0}
+        amounts = {"CPU": self.num_cpus, "memory": float(self.memory_bytes or 0), **self.custom}
+        return {name: amount for name, amount in amounts.items() if amount > 0}
 
 
 @section

@@ -56,6 +56,23 @@ def _optimizer_schema() -> dict[str, Any]:
     }
 
 
+def _optimizer_hint(kind: str, wrong_key: str | None) -> str:
+    """Suggest the nearest key, or the nearest kind if the kind is unknown. Return "" if none is close.
+
+    If the unknown word resembles a key of the `dense` section, that key is suggested instead.
+    """
+    is_known_kind = kind in OPTIMIZERS
+    allowed = configurable_fields(OPTIMIZERS[kind]) if is_known_kind else OPTIMIZERS
+    word = wrong_key if is_known_kind else kind
+
+    dense_keys = difflib.get_close_matches(str(word), configurable_fields(DenseSection), n=1)
+    if dense_keys and word not in allowed:
+        return f"; for the dense weights, set dense.{dense_keys[0]}"
+
+    nearest = difflib.get_close_matches(str(word), [*allowed], n=1)
+    return f"; did you mean {nearest[0]!r}?" if nearest and nearest[0] != word else ""
+
+
 def _read_optimizer(value: Any) -> Optimizer:
     """Build an optimizer from a mapping. Raises PydanticCustomError with the offending key."""
     if not isinstance(value, dict):
@@ -66,18 +83,9 @@ def _read_optimizer(value: Any) -> Optimizer:
         return optimizer_from_mapping(value)
     except SpecError as error:
         text = str(error)
-        # The error names the offending key only in its text. Suggest the nearest key, or the nearest kind if the kind
-        # is unknown. If an unknown key resembles one of the `dense` section, suggest that one instead.
+        # The error names the offending key only in its text.
         wrong_key = next((key for key in value if f" {key} " in text or f"'{key}'" in text), None)
-        kind = str(value.get("kind"))
-        is_known = kind in OPTIMIZERS
-        known = configurable_fields(OPTIMIZERS[kind]) if is_known else OPTIMIZERS
-        wrong = wrong_key if is_known else kind
-        nearest = difflib.get_close_matches(str(wrong), [*known], 1)
-        hint = f"; did you mean {nearest[0]!r}?" if nearest and nearest[0] != wrong else ""
-        dense_keys = difflib.get_close_matches(str(wrong), configurable_fields(DenseSection), 1)
-        if dense_keys and wrong not in known:
-            hint = f"; for the dense weights, set dense.{dense_keys[0]}"
+        hint = _optimizer_hint(str(value.get("kind")), wrong_key)
         raise PydanticCustomError(
             "whole_message", "{text}{hint}", {"text": text, "hint": hint, "key": wrong_key}
         ) from error

@@ -1,4 +1,8 @@
-"""Convert pydantic errors to job file messages with the key, the value found and the allowed values."""
+"""Convert pydantic errors to job file messages with the key, the value found and the allowed values.
+
+A tagged union is a section with variants. Its discriminator is the key that selects one, such as `kind`, and the tag is
+the value of that key.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +21,16 @@ if TYPE_CHECKING:
     from trilith.job.errors import JobFileProblem
     from trilith.job.schema.document import Document, KeyPath
 
+# A message shows at most this many characters of the value that was found.
 _LONGEST_FOUND = 60
 # Pydantic error types. The last one is a custom type that carries a complete message.
-_NOT_THERE = "missing"
+_MISSING_KEY = "missing"
 _UNKNOWN_KEY = ("extra_forbidden", "unexpected_keyword_argument")
 _NO_TAG = "union_tag_not_found"
 _WRONG_TAG = "union_tag_invalid"
 _WHOLE_MESSAGE = "whole_message"
 # Errors about a whole container, which are dropped if there is an error inside it.
-_OF_WHOLE = ("too_short", "dict_type", "tuple_type", "list_type")
+_CONTAINER_ERRORS = ("too_short", "dict_type", "tuple_type", "list_type")
 
 
 def validation_problems(
@@ -40,10 +45,13 @@ def validation_problems(
     paths = [_to_path(document, detail["loc"], keep_last=False) for detail in errors]
     problems: dict[tuple[object, ...], JobFileProblem] = {}
     for detail, path in zip(errors, paths, strict=True):
-        if detail["type"] in _OF_WHOLE and any(_is_parent_path(path, other) for other in paths):
+        is_about_container = detail["type"] in _CONTAINER_ERRORS
+        if is_about_container and any(_is_parent_path(path, other) for other in paths):
             continue
         problem = _to_problem(document, detail, _Schema(schema))
-        identity = (problem.line, problem.key.rpartition(".")[2], problem.message)
+        # The features of one entry differ in their names, but share the line and the last part of the key.
+        last_key = problem.key.rpartition(".")[2]
+        identity = (problem.line, last_key, problem.message)
         problems.setdefault(identity, problem)
     return sorted(problems.values(), key=lambda problem: problem.line or 0)
 
@@ -55,13 +63,13 @@ def _is_parent_path(outer: KeyPath, inner: KeyPath) -> bool:
 def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> JobFileProblem:
     kind = error["type"]
     context = error.get("ctx", {})
-    path = _to_path(document, error["loc"], keep_last=kind in (_NOT_THERE, *_UNKNOWN_KEY))
+    path = _to_path(document, error["loc"], keep_last=kind in (_MISSING_KEY, *_UNKNOWN_KEY))
     # Below a secret key, any name or value may be a misplaced secret.
     secret = next((key for key in path[:-1] if isinstance(key, str) and is_secret_name(key)), None)
     last_key = path[-1] if path else ""
     found = format_actual_value(document.redact(error["input"], secret or last_key))
 
-    if kind == _NOT_THERE:
+    if kind == _MISSING_KEY:
         return document.make_problem(
             path, _with_note("is missing", schema.missing_key_hint(document, path))
         )
@@ -92,16 +100,16 @@ def _to_problem(document: Document, error: ErrorDetails, schema: _Schema) -> Job
 
     wanted = _reword_message(error["msg"])
     if error["input"] is None:
-        return document.make_problem(path, f"has no value; {wanted.removesuffix(_QUOTED)}")
+        return document.make_problem(path, f"has no value; {wanted.removesuffix(_QUOTING_HINT)}")
     return document.make_problem(path, f"found {found}; {wanted}")
 
 
-_QUOTED = "; put it in quotes"
+_QUOTING_HINT = "; put it in quotes"
 _WORDING = (
     ("Input should", "it should"),
     ("String should", "it should"),
     ("Tuple should", "it should"),
-    ("a valid string", f"text{_QUOTED}"),
+    ("a valid string", f"text{_QUOTING_HINT}"),
     ("a valid integer", "an integer"),
     ("a valid number", "a number"),
     ("a valid boolean", "true or false"),
@@ -127,11 +135,12 @@ def did_you_mean(word: str, known: Iterable[str]) -> str:
 
     A word with leading or trailing spaces, as in some CSV headers, is quoted to make the spaces visible.
     """
-    by_letters = {known_word.strip().casefold(): known_word for known_word in reversed([*known])}
-    nearest = difflib.get_close_matches(word.strip().casefold(), by_letters, 1)
+    # The words are reversed so that the first one wins if several differ only in case or surrounding spaces.
+    by_normalized = {known_word.strip().casefold(): known_word for known_word in reversed([*known])}
+    nearest = difflib.get_close_matches(word.strip().casefold(), by_normalized, 1)
     if not nearest:
         return ""
-    suggestion = by_letters[nearest[0]]
+    suggestion = by_normalized[nearest[0]]
     return f", did you mean {suggestion if suggestion == suggestion.strip() else repr(suggestion)}?"
 
 
@@ -140,6 +149,7 @@ def _format_allowed(words: Iterable[str]) -> str:
 
 
 def _first_sentence(text: str) -> str:
+    """Return the first sentence without its period, and with a lowercase start unless it begins with an acronym."""
     sentence = text.partition("\n\n")[0].partition(". ")[0].rstrip(".")
     return sentence if sentence[1:2].isupper() else sentence[:1].lower() + sentence[1:]
 
@@ -157,8 +167,8 @@ def _to_path(document: Document, location: tuple[int | str, ...], *, keep_last: 
     path: KeyPath = ()
     for place, key in enumerate(location):
         here = document.value_at(path)
-        known = key in here if isinstance(here, dict) else isinstance(key, int)
-        if known or (keep_last and place == len(location) - 1):
+        is_in_document = key in here if isinstance(here, dict) else isinstance(key, int)
+        if is_in_document or (keep_last and place == len(location) - 1):
             path = (*path, key)
     return path
 
@@ -170,6 +180,7 @@ class _Schema:
         self._root_schema = schema
 
     def keys(self, document: Document, path: KeyPath) -> list[str]:
+        """Return the keys that the section at a path allows."""
         for option in self._variants(self._schema_at(document, path)):
             if "properties" in option:
                 return [*option["properties"]]
@@ -197,11 +208,11 @@ class _Schema:
                 return f"a mapping with {key}: {' | '.join(option['discriminator']['mapping'])}"
             if "description" in option:
                 meaning = _first_sentence(option["description"])
-                example = [
+                examples = [
                     f"{path[-1]}: {format_value(example)}"
                     for example in option.get("examples", ())[:1]
                 ]
-                return ". For instance ".join([meaning, *example])
+                return ". For instance ".join([meaning, *examples])
         kinds = [option["type"] for option in self._variants(schema) if "type" in option]
         return f"give it as {' or '.join(kinds)}" if kinds else ""
 
@@ -211,16 +222,14 @@ class _Schema:
         """Return the schema at a path. With `choose`, narrow a tagged union there to the document's variant."""
         schema: dict[str, Any] = dict(self._root_schema)
         for end, key in enumerate(path):
-            schema = self._child_schema(
-                self._select_variant(schema, document.value_at(path[:end])), key
-            )
-        return (
-            self._select_variant(schema, document.value_at(path))
-            if choose
-            else self._resolve_ref(schema)
-        )
+            parent = self._select_variant(schema, document.value_at(path[:end]))
+            schema = self._child_schema(parent, key)
+        if choose:
+            return self._select_variant(schema, document.value_at(path))
+        return self._resolve_ref(schema)
 
     def _child_schema(self, schema: dict[str, Any], key: str | int) -> dict[str, Any]:
+        """Return the schema of a mapping's key or a list's item, or {} if there is none."""
         for option in self._variants(schema):
             if isinstance(key, str):
                 below = option.get("properties", {}).get(key) or option.get("additionalProperties")
@@ -231,6 +240,7 @@ class _Schema:
         return {}
 
     def _select_variant(self, schema: dict[str, Any], value: Any) -> dict[str, Any]:
+        """Return the variant that the value's tag selects, or the whole schema if it selects none."""
         schema = self._resolve_ref(schema)
         discriminator = schema.get("discriminator")
         if discriminator is None or not isinstance(value, dict):
@@ -240,10 +250,12 @@ class _Schema:
         return self._resolve_ref({"$ref": reference}) if reference else schema
 
     def _variants(self, schema: dict[str, Any]) -> list[dict[str, Any]]:
+        """Return the schema itself, followed by its `anyOf` alternatives."""
         schema = self._resolve_ref(schema)
         return [schema, *(self._resolve_ref(option) for option in schema.get("anyOf", ()))]
 
     def _resolve_ref(self, schema: dict[str, Any]) -> dict[str, Any]:
+        """Replace a `$ref` with its definition. The schema's own keys override those of the definition."""
         reference = schema.get("$ref")
         if reference is None:
             return schema

@@ -61,7 +61,7 @@ class ReferenceSection:
 def build_reference(schema: Mapping[str, Any]) -> list[ReferenceSection]:
     """Return all sections of job_schema(), top down. A reused section is listed at its first path only."""
     walk = _Walk(schema)
-    walk.visit("", schema, "")
+    walk.visit(place="", schema=schema, description="")
     return walk.parts
 
 
@@ -71,6 +71,7 @@ class _Walk:
     def __init__(self, schema: Mapping[str, Any]) -> None:
         self.parts: list[ReferenceSection] = []
         self._definitions = schema["$defs"]
+        # This maps a section's schema, as JSON, to the first path at which it was found.
         self._places: dict[str, str] = {}
 
     def visit(self, place: str, schema: Mapping[str, Any], description: str) -> None:
@@ -100,6 +101,7 @@ class _Walk:
                 if key.keys_at is not None:
                     nested[key.keys_at] = (member, key.description)
 
+        # Group the keys that belong to the same variants.
         groups: dict[tuple[str, ...], tuple[ReferenceKey, ...]] = {}
         for key, kinds in kinds_of.items():
             groups[tuple(kinds)] = (*groups.get(tuple(kinds), ()), key)
@@ -114,15 +116,18 @@ class _Walk:
     ) -> ReferenceKey:
         options = self._variants(schema)
         required = name in section.get("required", ())
-        # The implicit default of an optional section or list.
-        nothing: Any = [] if {option.get("type") for option in options} == {"array"} else {}
+        # If the schema gives no default, an optional list or section is empty.
+        empty: Any = [] if {option.get("type") for option in options} == {"array"} else {}
+        default = schema.get("default", empty)
         return ReferenceKey(
-            name,
-            _join_with_or(word for option in options for word in self._type_descriptions(option)),
-            None if required else self._format_default(schema.get("default", nothing), options),
-            schema.get("description", ""),
-            format_value(schema.get("examples", [None])[0]),
-            self._section_path(f"{place}.{name}".strip("."), schema),
+            name=name,
+            type=_join_with_or(
+                word for option in options for word in self._type_descriptions(option)
+            ),
+            default=None if required else self._format_default(default, options),
+            description=schema.get("description", ""),
+            example=format_value(schema.get("examples", [None])[0]),
+            keys_at=self._section_path(f"{place}.{name}".strip("."), schema),
         )
 
     def _section_path(self, place: str, schema: Mapping[str, Any]) -> str | None:
@@ -130,12 +135,13 @@ class _Walk:
         sections = self._nested_sections(schema)
         if not sections:
             return None
-        kinds = [
+        # The sections may be the items of a list, or the values of a mapping with arbitrary names.
+        containers = [
             option.get("type") for option in self._variants(schema) if "properties" not in option
         ]
-        if "array" in kinds:
+        if "array" in containers:
             place += "[NAME]"
-        elif "object" in kinds:
+        elif "object" in containers:
             place += ".NAME"
         return self._places.setdefault(json.dumps(sections, sort_keys=True), place)
 
@@ -143,6 +149,7 @@ class _Walk:
         """Format a default value in job file syntax, such as 1h instead of 3600.0."""
         types = {word for option in options for word in self._type_descriptions(option)}
         if isinstance(value, dict):
+            # Show only the entries that differ from the defaults of their own keys.
             known: Mapping[str, Any] = next(
                 (option["properties"] for option in options if "properties" in option), {}
             )
@@ -174,6 +181,7 @@ class _Walk:
         return f"list of {items.pop()}s" if len(items) == 1 and None not in items else "list"
 
     def _nested_sections(self, schema: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Return the schemas of the sections that a value may be, or may hold in a list or mapping."""
         sections = []
         for option in self._variants(schema):
             if "properties" in option:
@@ -198,6 +206,7 @@ class _Walk:
 
 
 def format_value(value: Any) -> str:
+    """Format a value as YAML in flow style, without the end-of-document marker that follows a scalar."""
     if isinstance(value, float):
         return f"{value:g}"
     text = yaml.safe_dump(
@@ -220,6 +229,7 @@ def _first_paragraph(option: Mapping[str, Any]) -> str:
 
 
 def _describe_bounds(schema: Mapping[str, Any]) -> str:
+    """Return a suffix for a type's name, such as " from 1 to 64", or "" if it has no documented lower bound."""
     least = schema.get("minimum", schema.get("exclusiveMinimum"))
     most = schema.get("maximum", schema.get("exclusiveMaximum"))
     if least is None or least < -_LARGEST_BOUND:

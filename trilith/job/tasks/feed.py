@@ -40,6 +40,7 @@ class Feed(NextItem):
 
     @property
     def _click(self) -> LabelSection:
+        """The job's first or only label, which is the click."""
         settings = self.job.settings
         return cast("LabelSection", settings.labels[0] if settings.labels else settings.label)
 
@@ -51,14 +52,14 @@ class Feed(NextItem):
             self.job.reject(("serve", "recommend", "selection", "user"), problem)
 
         join = self.job.settings.join
-        name = self._click.column
-        joined = None if join is None else join.labels.get(name)
+        click_column = self._click.column
+        joined = None if join is None else join.labels.get(click_column)
         if joined is not None and joined.value not in ("occurred", "ignored"):
             problem = "a feed's first label is whether an action occurs; leave value out"
-            self.job.reject(("join", "labels", name, "value"), problem)
+            self.job.reject(("join", "labels", click_column, "value"), problem)
 
         for place, label in enumerate((self.job.settings.labels or [])[1:], 1):
-            if join is not None and label.column not in join.labels.keys() - {name}:
+            if join is not None and label.column not in join.labels.keys() - {click_column}:
                 self.job.reject(
                     ("labels", place, "column"),
                     f"found {label.column}; each label after the click needs an entry of its own in join.labels",
@@ -82,6 +83,7 @@ class Feed(NextItem):
             for section, head in zip(sections, model_heads(self.job), strict=True)
             if section.column == label.name
         ]
+        # The joiner has one list of conditions per column, so these sets may differ only in the column itself and the click.
         implied = {label.name, self._click.column}
         distinct_conditions = {frozenset(columns - implied) for columns in conditions}
         if len(distinct_conditions) > 1:
@@ -128,6 +130,7 @@ class Feed(NextItem):
         return tables
 
     def _check_context(self, place: int, plain: Sequence[str]) -> None:
+        """Reject context that a feed cannot use. `plain` names the categorical features that are not attributes."""
         feature = self.job.settings.features[place]
         owner = getattr(feature, "attribute_of", None)
         if owner not in (None, *plain):
@@ -151,10 +154,10 @@ class Feed(NextItem):
 
         keys = self.job.document.root
         # A context feature is not an attribute, has no attributes, and is not the user, item or guest.
-        owners = {entry.get("attribute_of") for entry in keys["features"]}
-        owners |= {self.user, self.item, self._options.guest}
+        non_context = {entry.get("attribute_of") for entry in keys["features"]}
+        non_context |= {self.user, self.item, self._options.guest}
         for entry in keys["features"]:
-            is_context = not entry.get("attribute_of") and entry["name"] not in owners
+            is_context = not entry.get("attribute_of") and entry["name"] not in non_context
             if is_context and entry.get("ttl") and keys["model"]["kind"] == "recommender":
                 warnings.append(
                     f"features[{entry['name']}].ttl is ignored: a feed keeps no rows for its context; leave ttl out"
@@ -162,6 +165,7 @@ class Feed(NextItem):
         return warnings
 
     def _unlogged_columns(self) -> list[str]:
+        """Return the columns of `weight` and `group_by` that the job's servers and joiner do not write."""
         from trilith.serving.server.impression_columns import POSITION, RESERVED
 
         settings = self.job.settings

@@ -34,11 +34,12 @@ def model_heads(job: LoadedJob) -> tuple[Head, ...]:
 
     heads = []
     for place, section in enumerate(sections):
-        if names.index(names[place]) < place:
+        is_repeated = names[place] in names[:place]
+        if is_repeated:
             problem = f"found {names[place]} twice; give every label a name of its own"
             job.reject(("labels", place, "name"), problem)
 
-        # Follow `given` from this label to one that has no condition.
+        # Follow `given` from this label to one that has no condition. `chain` has the indices of these labels.
         chain = [place]
         while (condition := sections[chain[-1]].given) is not None:
             path = ("labels", chain[-1], "given")
@@ -49,7 +50,8 @@ def model_heads(job: LoadedJob) -> tuple[Head, ...]:
                 cycle = " given ".join([*(names[index] for index in chain), condition])
                 job.reject(path, f"the conditions form a cycle ({cycle}); remove one of them")
             chain.append(names.index(condition))
-        heads.append(Head(names[place], LOSSES[section.loss], section.weight, tuple(chain[1:])))
+        conditions = tuple(chain[1:])
+        heads.append(Head(names[place], LOSSES[section.loss], section.weight, conditions))
 
     if heads and heads[0].conditions:
         root = names[heads[0].conditions[-1]]

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class NextItem(Task):
-    """Recommend each user's next item, from positive events alone."""
+    """Recommend each user's next item, from positive events alone. Task describes the attributes and methods."""
 
     calls = ("Recommend",)
     takes_context = True
@@ -82,7 +82,7 @@ class NextItem(Task):
         job = self.job
         model = self._options
         features = job.settings.features
-        # The plain features are those that may serve as the user, item or guest.
+        # The plain features are the categorical ones that are not attributes. Only they may serve as the user, item or guest.
         plain = [
             feature.name
             for feature in features
@@ -106,7 +106,7 @@ class NextItem(Task):
                 (self._section, "guest"), "guest must be a different feature than user and item"
             )
 
-        slots = []
+        id_slots = []  # the slots that the user, item and guest set explicitly
         for place, feature in enumerate(features):
             keys = dict(feature)
             is_id = feature.name in ids.values()
@@ -117,11 +117,11 @@ class NextItem(Task):
                 job.reject(("features", place, "in_requests"), problem)
 
             if is_id and keys["slot"] is not None:
-                if keys["slot"] in slots:
+                if keys["slot"] in id_slots:
                     job.reject(
                         ("features", place, "slot"), "give the user, item and guest different slots"
                     )
-                slots.append(keys["slot"])
+                id_slots.append(keys["slot"])
 
             if not is_id and keys.get("attribute_of") != model.item:
                 self._check_context(place, plain)
@@ -179,7 +179,9 @@ class NextItem(Task):
         #
         # Later batches double up to twice, but only if that adds at most 30 seconds of event time. The events of a
         # batch do not see each other's updates, so a batch that covered a long time would use stale counts.
-        growth = BatchSizeGrowth(after=18, most_doublings=2, density=DensityLimit(256, 30_000_000))
+        density = DensityLimit(least=256, span_us=30_000_000)
+        # 1,024 batches of 256 events are 2**18 records.
+        growth = BatchSizeGrowth(after=18, most_doublings=2, density=density)
         return replace(
             Presets.for_counts("recommender"), slates=NO_SLATES, batch_size=256, growth=growth
         )

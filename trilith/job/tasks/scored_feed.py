@@ -66,7 +66,8 @@ class ScoredFeed(Feed):
         return model_heads(self.job) if self.job.settings.model.has_heads else ()
 
     def keeps_optimizer(self, stored: str) -> bool:
-        return stored != Sgd.name  # a feed without a scorer has counted with it
+        # A feed without a scorer stores SGD only to add up its counts, so a new scorer must not inherit it.
+        return stored != Sgd.name
 
     def counted_labels(self) -> tuple[str, ...]:
         return (self._click.column,)  # the feed has its own means of the other labels
@@ -89,6 +90,7 @@ class ScoredFeed(Feed):
     def model_factory(
         self, general: Callable[[], Model], spec: PipelineSpec
     ) -> Callable[[], Model]:
+        """Return a factory of the recommender, which holds the scorer's pipeline. `general` is not used."""
         folder = self.job.code_folder
         seed = self.job.settings.train.seed
         scorer = self.job.settings.model.with_job_settings(folder, seed)

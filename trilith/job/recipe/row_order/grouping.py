@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
 
 # If this share of the first chunk has one time, a longer sample shows whether the time is constant or only coarse.
-_ONE_TIME = 0.9
-# That sample has about this many chunks of single columns.
-_ARRAYS = 512
+_ONE_TIME_SHARE = 0.9
+# The size of that sample is about this many arrays, each of which is one column of one chunk.
+_LONG_SAMPLE_ARRAYS = 512
 # Times before 1973 may be the numbers of days, so the gaps between them mean nothing.
 _EARLIEST_REAL_TIME_US = 1e14
 # A grouped column changes hardly more often than a sorted one would.
@@ -75,18 +75,18 @@ def find_grouping(inputs: RecipeInputs, features: FeatureSpec) -> Grouping:
 
     # Only the first record of each slate counts, because a slate is a group in any log.
     slates = slate_keys(records, slate_columns, features.missing)
-    rows = np.sort(np.unique(slates, return_index=True)[1])
+    first_rows = np.sort(np.unique(slates, return_index=True)[1])
     time_column = time.column if time else None
 
     has_grouped_ties = False
     is_grouped = False
     for name in set(names) - {time_column}:
-        ids = slate_keys(records, [name], features.missing)[rows]
-        # A log in time order is grouped by numbers and by IDs with few values, such as the hour.
+        ids = slate_keys(records, [name], features.missing)[first_rows]
+        # Skip an ID with few values, such as the hour, because even a log in time order may be grouped by it.
         if name in label_columns or len(np.unique(ids)) >= FEWEST_VALUES:
-            has_grouped_ties |= has_large_ties and _is_grouped(ids, ties[rows])
+            has_grouped_ties |= has_large_ties and _is_grouped(ids, ties[first_rows])
             # Zeros make the whole sample one tie.
-            is_grouped |= _is_grouped(ids, zeros[rows])
+            is_grouped |= _is_grouped(ids, zeros[first_rows])
     return Grouping(has_grouped_ties, is_grouped)
 
 
@@ -110,7 +110,8 @@ def _is_busy(times_us: I64, ties: I64) -> bool:
     if times_us[0] <= _EARLIEST_REAL_TIME_US:
         return False
     span_us = times_us[-1] - times_us[0]
-    gap_count = ties[-1]
+    gap_count = ties[-1]  # ties are numbered from 0
+    # The mean gap between ties must be below LONGEST_GAP_US.
     return bool(0 < span_us < gap_count * LONGEST_GAP_US)
 
 
@@ -122,18 +123,23 @@ def _sample_with_ties(inputs: RecipeInputs, columns: Sequence[str]) -> pa.Record
 
     # Sorting reads a whole file, so first check on unsorted records that times recur at all.
     head = first_records(inputs, [time.column], is_unsorted=True)
-    if head and 2 * len(head[time.column].unique()) >= len(head):
+    has_mostly_distinct_times = head and 2 * len(head[time.column].unique()) >= len(head)
+    if has_mostly_distinct_times:
         return None
 
     records = first_records(inputs, [*columns, time.column])
     if records and not _has_one_time(records[time.column]):
         return records
-    return first_records(inputs, [*columns, time.column], chunks=1 + _ARRAYS // (len(columns) + 1))
+
+    arrays_per_chunk = len(columns) + 1  # the time is a column too
+    chunks = 1 + _LONG_SAMPLE_ARRAYS // arrays_per_chunk
+    return first_records(inputs, [*columns, time.column], chunks=chunks)
 
 
 def _has_one_time(times: pa.Array[Any]) -> bool:
+    """Return whether nearly all records have the same time."""
     counts = times.value_counts().field("counts").to_numpy()  # type: ignore[attr-defined]
-    return bool(counts.max() > _ONE_TIME * len(times))
+    return bool(counts.max() > _ONE_TIME_SHARE * len(times))
 
 
 def _is_grouped(ids: U64, ties: I64) -> bool:

@@ -1,7 +1,8 @@
 """Infer slates that have no ID from the order of the records (docs/design/sources.md#slates).
 
 A rule joins nearby records that share the value of one column. The best rule joins the most records beyond chance.
-An array of `slates` gives, for each record, the index of the first record of its slate.
+An array of `slates` gives, for each record, the index of the first record of its slate. For example,
+[0, 0, 2, 0] describes a slate of three records, which overlaps a slate of one.
 
 A rule's `reach` limits how many records apart it looks. The share that it joins by chance is measured by applying it to
 a random permutation of the column.
@@ -70,7 +71,10 @@ class _Sample(NamedTuple):
 def infer_slates(
     inputs: RecipeInputs, features: FeatureSpec, *, has_ties: bool
 ) -> Decision[InferredSlates | None]:
-    """Return the slates of a job that declares none. They only delay labels, and add no input to the model."""
+    """Return the slates of a job that declares none. They only delay labels, and add no input to the model.
+
+    has_ties: Whether large runs of records with one time are grouped by a column. The rules then ignore time gaps.
+    """
     job = inputs.job
     label_columns = task_of(job).target().label_columns[:1]
     if not _may_infer(job):
@@ -113,11 +117,12 @@ def _may_infer(job: LoadedJob) -> bool:
     # Weighted rows may be totals, which slates would reduce to their ratios.
     weight = job.settings.weight
     may_be_totals = weight is not None and weight.counts is not False
-    is_counted = has_traits(job.document, "pair counts, stateful feature")
-    return is_counted or not may_be_totals
+    has_counts = has_traits(job.document, "pair counts, stateful feature")
+    return has_counts or not may_be_totals
 
 
 def _hash_columns(records: pa.RecordBatch, features: FeatureSpec) -> dict[str, U64]:
+    """Return the hashed values of each feature column, except for list columns beyond the first _MOST_LISTS."""
     lists = [field.name for field in records.schema if is_list(field.type)]
     names = [name for name in features.columns if name not in lists[_MOST_LISTS:]]
     return {name: slate_keys(records, [name], features.missing) for name in names}
@@ -189,7 +194,7 @@ def _are_labels_linked(rule: InferredSlates, ids: U64, labels: U64) -> bool:
     Otherwise, they are a table that is grouped by an ID, and counting that ID's labels is no leak.
     """
     places = np.arange(len(ids))
-    slates = rule.starts(ids, places, places)
+    slates = rule.starts(ids, places, places)  # the positions stand in for the times
     values, counts = np.unique(labels, return_counts=True)
 
     # Measure how often the label changes from one record to the next, within groups and between them.
@@ -208,6 +213,7 @@ def _are_labels_linked(rule: InferredSlates, ids: U64, labels: U64) -> bool:
         values_recur = len(np.unique(slates)) >= 2 * len(np.unique(ids))
         return not (is_sorted and values_recur)
 
+    # The most common label is taken to mean no click.
     is_click = labels != values[counts.argmax()]
     do_compete = _label_agreement(slates, labels) < -_EVIDENCE_Z
     return do_compete and typical_size(slates[is_click]) <= _MOST_CLICKS

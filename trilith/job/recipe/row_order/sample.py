@@ -36,9 +36,12 @@ FEWEST_VALUES = 30
 def first_records(
     inputs: RecipeInputs, columns: Sequence[str], *, is_unsorted: bool = False, chunks: int = 1
 ) -> pa.RecordBatch | None:
-    """Return enough first records of a job's files, or None. Reading a remote stream would delay every start.
+    """Return the first records of a job's files, or None if fewer than FEWEST_RECORDS can be read.
+
+    Any other source also gives None, because reading a remote stream would delay every start.
 
     columns: The columns to read. They must include the timestamps, if the job has any.
+    is_unsorted: Whether to read the records in file order, even if the job sets `source.order_by`.
     """
     source = inputs.job.settings.source
     if inputs.sample is None or not isinstance(source, FilesSource):
@@ -65,5 +68,8 @@ def first_records(
 
 
 def typical_size(groups: I64) -> float:
-    """Return the size of the median record's group."""
+    """Return the size of the median record's group, given each record's group number.
+
+    For example, the records [0, 0, 0, 1] are in groups of the sizes [3, 3, 3, 1], so the result is 3.
+    """
     return float(np.median(np.bincount(groups)[groups]))

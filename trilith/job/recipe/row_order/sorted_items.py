@@ -58,7 +58,11 @@ def decide_ignores_order(inputs: RecipeInputs, features: FeatureSpec) -> Decisio
 
 
 def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) -> bool:
-    """Return whether each user's items are sorted by popularity, by one of `keys`, or in any common order."""
+    """Return whether each user's items are sorted by popularity, by one of `keys`, or in any common order.
+
+    Each array has one element per record.
+    """
+    # `codes` numbers each record's item from 0, and `counts` has the number of records of each item.
     _, codes, counts = np.unique(items, return_inverse=True, return_counts=True)
 
     # A step leads from the record `before` to the same user's next record, `after`, which has another item.
@@ -69,7 +73,8 @@ def are_items_sorted(users: U64 | I64, items: U64 | I64, keys: Sequence[F64]) ->
     if len(before) < FEWEST_RECORDS:
         return False
 
-    for key in (counts[codes], *keys):
+    popularity = counts[codes]
+    for key in (popularity, *keys):
         rises = np.sum(key[after] > key[before])
         falls = np.sum(key[after] < key[before])
         if max(rises, falls) > _SORTED_SHARE * max(rises + falls, _FEWEST_CHANGES):
