@@ -82,6 +82,7 @@ class Batch:
     labels, weights: float32[size]. Weights default to 1.
     spans: The ranges of stream offsets that the batch covers, including rejected records.
     ingest_us: The time at which the batch was read.
+    sampling: The downsampling of negatives that the examples have passed, if any.
     names: The original ID strings, for features that store them.
     exact: The k numeric item attributes that requests can filter by, [size, k], in the lossless encoding of
         model.features.exact_numbers.
@@ -148,9 +149,13 @@ class Batch:
         return self.cleared[attribute].astype(np.bool_)
 
     def example_counts(self, labels: F32) -> F32 | None:
-        """Return each example's weight, corrected for negative sampling, or None if all weights are 1."""
+        """Return each example's weight, corrected for negative sampling, or None if all weights are 1.
+
+        With the correction "weight", `weights` must already include the sampling weights.
+        """
         weights = self.weights
-        if weights is not None:  # the metrics' fixed-point sums need weights in this range
+        if weights is not None:
+            # The metrics' fixed-point sums need weights in this range. A weight of 0 stays 0.
             weights = np.clip(weights, 2.0**-16, 2.0**24) * (weights > 0)
         if self.sampling is None or self.sampling.correction == "weight":
             return weights
@@ -166,7 +171,8 @@ class Batch:
             columns = {name: column.slice(rows) for name, column in self.columns.items()}
         names = self.names
         if names is not None:
-            names = names.subset(PackedColumns.pack(columns, rows.stop - rows.start).compact().fids)
+            sliced_fids = PackedColumns.pack(columns, rows.stop - rows.start).compact().fids
+            names = names.subset(sliced_fids)
         return self.with_rows(rows, columns, spans, names)
 
     def with_rows(
@@ -202,7 +208,10 @@ class Batch:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PackedIndices(Mapping[str, "I64"]):
-    """A packed form of Lookup.inverse. `columns` has the batch's layout, with an index into Lookup.fids for each ID."""
+    """A packed form of Lookup.inverse.
+
+    columns: The batch's layout, with an index into Lookup.fids in place of each ID. The indices are stored as uint64.
+    """
 
     columns: PackedColumns
 

@@ -6,6 +6,8 @@ An identity is the low 48 bits of a feature ID, whose high 16 bits are its slot.
 rows have keys that follow from that ID alone. A recommender's pair rows have a hash of a user and an item as their key,
 so they are found by hashing the user with each item in the user's history. If that history is incomplete, every known
 item is tried.
+
+A guest is a user who has not logged in. Its trail consists of pair rows too, with event numbers from 0 in place of items.
 """
 
 from __future__ import annotations
@@ -40,13 +42,13 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features import FeatureSpec
 
-# The tables whose keys are hashes of a user and an item, and those that list these users and items.
+# The keys of PAIR_TABLES are hashes of a user and an item. The other tables list these users and items.
 PAIR_TABLES = SEEN, CLICKED, TRAILS
 USER_TABLES = (USERS, VIEWS, LOGINS)
 ITEM_TABLES = (ITEMS, OUTCOMES)
 _IDENTITY = np.uint64(IDENTITY_MASK)
 _NONE = np.empty(0, np.uint64)
-# A guest's trail has event numbers in place of items.
+# The event numbers of a guest's trail are below this limit.
 _TRAIL_EVENTS = 1 << 16
 # Keys are produced in chunks, which bounds their memory.
 _CHUNK_KEYS = 1 << 18
@@ -85,6 +87,7 @@ def ids_read_as_numbers(features: FeatureSpec) -> Iterator[tuple[Numeric, str]]:
 def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
     """Return the sorted keys, in any table, of the rows that belong to one deleted ID alone."""
     fids = deleted_fids(features, ids)
+    # Besides the ID itself, the keys are that of its hidden items, its salted keys in enrichers, and its label counts.
     keys = [fids, hidden_item_fids(fids)]
     slots = {feature.name: feature.slot for feature in features.fid_features}
     for enricher in features.enrichers:
@@ -106,6 +109,10 @@ def purge_steps(
 ) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
     """Yield tables, and chunks of the users' keys in them. Histories come last, because they list the pairs.
 
+    The chunks are computed lazily with `read`, so the caller must consume them before it deletes the histories.
+
+    fids: The feature IDs of the deleted users.
+    tables: The names of the tables that the model has.
     items: The keys of ITEM_TABLES, which are tried only for users whose histories lack some of their items.
     read: Returns each shard's rows of a table, with zeros for missing rows.
     """
@@ -120,6 +127,7 @@ def _pair_row_keys(
 ) -> Iterator[U64]:
     """Yield the keys that some users may have in PAIR_TABLES. These keys are hashes, so they must be recomputed."""
     has_trails = TRAILS in tables
+    # A user's row in USERS lists the items of its pairs in SEEN, and its row in VIEWS lists those in CLICKED.
     history_tables = [
         history for pairs, history in ((SEEN, USERS), (CLICKED, VIEWS)) if pairs in tables
     ]
@@ -134,26 +142,32 @@ def _pair_row_keys(
                 if has_trails:
                     yield _trail_keys(users, histories.events)
                 incomplete.append(users[histories.forgotten > 0])
-        if has_trails:  # a login empties the guest's history
+        if has_trails:
+            # A login empties the guest's history. A guest has logged in if any bit of its row in LOGINS is set.
             incomplete += [users[rows.view(np.uint32).any(axis=1)] for rows in read(LOGINS, users)]
 
     # Pair those users with every item, and with every event number.
-    users = np.unique(np.concatenate(incomplete))
-    trail = np.arange(_TRAIL_EVENTS if TRAILS in tables else 1, dtype=np.uint64)
-    others = np.unique(np.concatenate([trail, *items]) & _IDENTITY).astype(np.int64)
-    step = max(1, _CHUNK_KEYS // len(others))
-    for first in range(0, len(users), step):
-        yield _pair_keys(users[first : first + step, None], others).ravel()
+    incomplete_users = np.unique(np.concatenate(incomplete))
+    # Without trails, the single number 0 keeps `partners` from being empty.
+    event_numbers = np.arange(_TRAIL_EVENTS if has_trails else 1, dtype=np.uint64)
+    partners = np.unique(np.concatenate([event_numbers, *items]) & _IDENTITY).astype(np.int64)
+    users_per_chunk = max(1, _CHUNK_KEYS // len(partners))
+    for first in range(0, len(incomplete_users), users_per_chunk):
+        chunk = incomplete_users[first : first + users_per_chunk]
+        yield _pair_keys(chunk[:, None], partners).ravel()
 
 
 def _trail_keys(guests: U64, events: I64) -> U64:
     """Return the keys of the events 0 to events[i] - 1 of each guest i."""
     counts = np.minimum(events, _TRAIL_EVENTS)
     starts = counts.cumsum() - counts
-    return _pair_keys(guests.repeat(counts), np.arange(counts.sum()) - starts.repeat(counts))
+    # For example, the counts [2, 3] give the event numbers [0, 1, 0, 1, 2].
+    event_numbers = np.arange(counts.sum()) - starts.repeat(counts)
+    return _pair_keys(guests.repeat(counts), event_numbers)
 
 
 def _pair_keys(users: U64, items: I64) -> U64:
+    """Return the key of each pair, which is the hash of the pair in the user's slot. The arrays broadcast."""
     return hash_id_pairs(users, items) | (users & ~_IDENTITY)
 
 
@@ -164,6 +178,6 @@ def deleted_record_mask(columns: pa.RecordBatch, ids: Mapping[str, U64]) -> Bool
     for name in filter(rows.has_typed_column, ids):
         # A model may hash fractions with or without rounding, depending on its recipe.
         for rules in (rows.missing, MissingStrings(rounds_fractions=True)):
-            fids = column_fids(np.uint64(0), rows.id_column(name, name), rules)
-            mask |= is_among(fids, ids[name])
+            identities = column_fids(np.uint64(0), rows.id_column(name, name), rules)  # slot 0
+            mask |= is_among(identities, ids[name])
     return mask

@@ -32,9 +32,9 @@ _ORDERS = 64
 _MOST_OCCURRENCES = 1 << 20
 # The limit on IDs over all forward orders, about one second of work. An example that exceeds it with a single
 # order is rejected.
-_MOST_IN_ALL = 1 << 23
+_MOST_TOTAL_IDS = 1 << 23
 # Orders are batched up to this many IDs, because the Python overhead of each pass blocks other requests.
-_AT_ONCE = 1 << 14
+_IDS_AT_ONCE = 1 << 14
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,27 +80,29 @@ def explain(
     masked = _MaskedPredictor(model, inputs, layout, unknown_inputs)
     n = len(masked.names)
     # One order takes n + 1 predictions, from no feature to all of them.
-    affordable = _MOST_IN_ALL // ((n + 1) * masked.occurrences)
-    if affordable == 0:
+    ids_per_order = (n + 1) * masked.occurrences
+    affordable_orders = _MOST_TOTAL_IDS // ids_per_order
+    if affordable_orders == 0:
         raise ModelError(
             f"cannot explain an example with {masked.occurrences:,} IDs: with {n} features, the limit "
-            f"is {_MOST_IN_ALL // (n + 1):,}; send shorter lists"
+            f"is {_MOST_TOTAL_IDS // (n + 1):,}; send shorter lists"
         )
 
-    corners = np.stack([np.zeros(n, np.bool_), np.ones(n, np.bool_)])
-    baseline, logit = masked.logits(corners).tolist()
+    none_and_all = np.stack([np.zeros(n, np.bool_), np.ones(n, np.bool_)])
+    baseline, logit = masked.logits(none_and_all).tolist()
     alone = masked.logits(np.eye(n, dtype=np.bool_)) - baseline
 
     rng = np.random.default_rng(seed)
     total = np.zeros(n)
-    orders = min(orders, affordable, max(1, _MOST_OCCURRENCES // max(1, n * n)))
+    orders = min(orders, affordable_orders, max(1, _MOST_OCCURRENCES // max(1, n * n)))
     # places[order, feature] is the step at which the feature is added.
     places = np.stack([rng.permutation(n) for _ in range(orders)])
-    places = np.concatenate([places, n - 1 - places])
+    reversed_places = n - 1 - places
+    places = np.concatenate([places, reversed_places])
 
-    at_once = max(1, _AT_ONCE // ((n + 1) * masked.occurrences))
-    for begin in range(0, len(places), at_once):
-        chunk = places[begin : begin + at_once]
+    orders_at_once = max(1, _IDS_AT_ONCE // ids_per_order)
+    for begin in range(0, len(places), orders_at_once):
+        chunk = places[begin : begin + orders_at_once]
         # mask[order, k, feature] says whether the feature is present after k steps, and moves[order, k] is the change
         # of the logit in step k. Each feature is credited with the move of its own step.
         mask = chunk[:, None, :] < np.arange(n + 1)[None, :, None]
@@ -127,7 +129,11 @@ class ForwardModel(Protocol):
 
 
 class _MaskedPredictor:
-    """Computes one example's logit with some features masked out. `occurrences` is its number of IDs."""
+    """Computes one example's logit with some features masked out.
+
+    occurrences: The example's number of IDs, at least 1.
+    names: The features in the order of a mask's columns, with the ID features before the numeric ones.
+    """
 
     def __init__(
         self, model: ForwardModel, inputs: Inputs, layout: FeatureLayout, unknown_inputs: F32
@@ -138,7 +144,7 @@ class _MaskedPredictor:
         self._unknown_inputs = unknown_inputs
         self.occurrences = max(1, sum(len(column.fids) for column in inputs.batch.columns.values()))
         self.names: Sequence[str] = (*(field.name for field in layout.fields), *layout.dense_slices)
-        self._sizes = [span.stop - span.start for span in layout.dense_slices.values()]
+        self._dense_widths = [span.stop - span.start for span in layout.dense_slices.values()]
         # Append a row of zeros to every table, for masked IDs.
         self._rows = {
             table: np.concatenate([rows, np.zeros((1, rows.shape[1]), np.float32)])
@@ -154,27 +160,29 @@ class _MaskedPredictor:
         return np.concatenate(parts).astype(np.float64)
 
     def _forward(self, is_present: Bool) -> F32:
+        """Return the logits of a batch that has one copy of the example for each mask."""
         size = len(is_present)
         batch = select_rows(self._inputs.batch, np.zeros(size, np.int64))
-        known = np.repeat(is_present[:, len(self._fields) :], self._sizes, axis=1)
+        # A numeric feature may have several dense inputs, so its mask is repeated for each.
+        is_known = np.repeat(is_present[:, len(self._fields) :], self._dense_widths, axis=1)
         columns = {
             field.name: _mask_ids(
                 self._inputs.batch.columns[field.name], field.slot, is_present[:, number]
             )
             for number, field in enumerate(self._fields)
         }
-        dense = np.where(known, batch.dense, self._unknown_inputs)
+        dense = np.where(is_known, batch.dense, self._unknown_inputs)
         batch = replace(batch, columns=columns, dense=dense)
 
         lookups = {}
         for table, lookup in self._inputs.lookups.items():
             inverse = dict(lookup.inverse)
-            # This is the index of the row of zeros that __init__ appended.
-            unknown = len(lookup.fids)
+            # __init__ appended the row of zeros after the rows of the lookup.
+            zero_row = len(lookup.fids)
             for number, field in enumerate(self._fields):
                 if field.table == table:
                     field_rows = lookup.inverse[field.name]
-                    places = np.where(is_present[:, number, None], field_rows[None, :], unknown)
+                    places = np.where(is_present[:, number, None], field_rows[None, :], zero_row)
                     inverse[field.name] = places.reshape(-1)
             lookups[table] = Lookup(lookup.fids, lookup.counts, inverse)
 

@@ -23,7 +23,8 @@ _NO_FIDS = np.empty(0, np.uint64)
 class FidColumn:
     """The feature IDs of one feature for every example of a batch.
 
-    fids: uint64[m]. offsets: int64[size + 1]; example i has fids[offsets[i]:offsets[i + 1]]. If offsets is
+    fids: uint64[m], the IDs of all examples.
+    offsets: int64[size + 1]; example i has fids[offsets[i]:offsets[i + 1]]. If offsets is
         None, every example has exactly one fid, which is the common and fast case.
     weights: float32[m], the weight of each ID in a weighted list, as it was logged.
     """
@@ -109,9 +110,12 @@ class PackedColumns(Mapping[str, FidColumn]):
     For example, two examples with the users u0 and u1 and the tags [a] and [b, c] are packed as
     fids = [u0, u1, a, b, c], starts = [0, 2], lines = [0, 1] and offsets = [[0, 1, 2], [0, 1, 3]].
 
+    starts: int64[k], the index in `fids` to which each column's offsets are relative.
+    lines: int64[k], the row (line) of `offsets` that each column uses.
     offsets: int64[lines, size + 1]. Line 0 rises in steps of 1, and serves all columns with one ID per example.
+        A line need not begin at 0, because slice() only drops entries from it.
     is_compact: Whether `fids` has only the IDs of these columns, in their order.
-    weighted: The columns that have weights, which are also kept whole.
+    weighted: The columns that have weights, as FidColumns, because the packed arrays hold no weights.
     """
 
     __slots__ = (
@@ -173,29 +177,32 @@ class PackedColumns(Mapping[str, FidColumn]):
                 lines.append(len(offsets))
                 offsets.append(column.offsets)
 
-        places = np.array(starts[:-1], np.int64), np.array(lines, np.int64), np.array(offsets)
+        # The last entry of `starts` is the end of the last column.
+        layout = np.array(starts[:-1], np.int64), np.array(lines, np.int64), np.array(offsets)
         weighted = {name: columns[name] for name in names if columns[name].weights is not None}
-        return PackedColumns(names, np.concatenate(fids), *places, weighted, is_compact=True)
+        return PackedColumns(names, np.concatenate(fids), *layout, weighted, is_compact=True)
 
     @staticmethod
     def from_long_column(column: FidColumn, names: tuple[str, ...]) -> PackedColumns:
         """Split a column into consecutive parts with equally many examples, one part for each name."""
         count = len(names)
         size = (len(column.fids) if column.offsets is None else len(column.offsets) - 1) // count
-        firsts = np.arange(count) * size
-        steps = np.arange(size + 1)[None]
+        first_examples = np.arange(count) * size
+        line_zero = np.arange(size + 1)[None]
         zeros = np.zeros(count, np.int64)
         if column.offsets is None:
-            return PackedColumns(names, column.fids, firsts, zeros, steps, is_compact=True)
+            return PackedColumns(
+                names, column.fids, first_examples, zeros, line_zero, is_compact=True
+            )
 
         # Each part gets its own line. Those offsets already point into the whole array, so all starts are 0.
-        offsets = np.concatenate([steps, column.offsets[firsts[:, None] + steps]])
+        offsets = np.concatenate([line_zero, column.offsets[first_examples[:, None] + line_zero]])
         lines = np.arange(1, count + 1)
         return PackedColumns(names, column.fids, zeros, lines, offsets, is_compact=True)
 
     @staticmethod
     def merge(parts: Sequence[PackedColumns], names: tuple[str, ...]) -> PackedColumns:
-        """Return the named columns of parts that have the same examples. The last column of a name counts."""
+        """Return the named columns of parts that have the same examples. If a name recurs, its last column is used."""
         parts = [part for part in parts if part.names] or parts
         if len(parts) == 1:
             return parts[0].select(names)
@@ -203,10 +210,11 @@ class PackedColumns(Mapping[str, FidColumn]):
         starts = []
         lines = []
         offsets = [np.arange(parts[0].size + 1)[None]]
+        # All parts share the result's line 0. Their IDs and other lines follow those of the earlier parts, which these count.
         fid_count = line_count = 0
         for part in parts:
             is_list = part.lines > 0
-            # Line 0 of a slice does not begin at 0, but that of the result does.
+            # Line 0 of a slice does not begin at 0, but that of the result does, so the difference moves into `starts`.
             starts.append(part.starts + np.where(is_list, 0, part.offsets[0, 0]) + fid_count)
             lines.append(part.lines + line_count * is_list)
             offsets.append(part.offsets[1:])
@@ -259,6 +267,7 @@ class PackedColumns(Mapping[str, FidColumn]):
 
     def take(self, rows: I64) -> PackedColumns:
         """Return a copy of some examples (int64[m]), in the given order."""
+        # `begins` and `lengths` are int64[lines, m], with one range of IDs for each selected example.
         begins = np.ascontiguousarray(self.offsets[:, :-1][:, rows])
         lengths = np.subtract(self.offsets[:, 1:][:, rows], begins, order="C")
         offsets = np.zeros((len(lengths), lengths.shape[1] + 1), np.int64)
@@ -271,20 +280,25 @@ class PackedColumns(Mapping[str, FidColumn]):
         """Return the columns with `fids` as the concatenation of their IDs."""
         if self.is_compact:
             return self
+        # Each column is copied as a single range, so `begins` and `lengths` are int64[lines, 1].
         begins = self.offsets[:, :1].copy()
         offsets = self.offsets - begins
-        copied = self._copy(begins, offsets[:, -1:].copy(), offsets)
+        lengths = offsets[:, -1:].copy()
+        copied = self._copy(begins, lengths, offsets)
         return PackedColumns(self.names, *copied, self.weighted, is_compact=True)
 
     def _copy(self, begins: I64, lengths: I64, offsets: I64) -> tuple[U64, I64, I64, I64]:
-        """Copy each column's ranges (`begins` and `lengths`, both [lines, ranges]), and return the new `arrays`."""
+        """Copy each column's ranges (`begins` and `lengths`, both [lines, ranges]), and return the new `arrays`.
+
+        offsets: The offsets of the copy. Each line begins at 0, so its last entry is its number of IDs.
+        """
         fids = np.empty(offsets[:, -1][self.lines].sum(), np.uint64)
         starts = np.empty_like(self.starts)
         copy_ranges(self.fids, self.starts, self.lines, begins, lengths, fids, starts)
         return fids, starts, self.lines, offsets
 
     def with_fids(self, fids: U64) -> PackedColumns:
-        """Return columns of the same shape that have other values."""
+        """Return columns of the same shape that have other values, and no weights."""
         return PackedColumns(self.names, fids, *self.arrays[1:], is_compact=self.is_compact)
 
     def __getitem__(self, name: str) -> FidColumn:
