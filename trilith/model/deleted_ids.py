@@ -48,7 +48,7 @@ USER_TABLES = (USERS, VIEWS, LOGINS)
 ITEM_TABLES = (ITEMS, OUTCOMES)
 _IDENTITY = np.uint64(IDENTITY_MASK)
 _NONE = np.empty(0, np.uint64)
-# The event numbers of a guest's trail are below this limit.
+# The search of a guest's trail covers the event numbers below this limit.
 _TRAIL_EVENTS = 1 << 16
 # Keys are produced in chunks, which bounds their memory.
 _CHUNK_KEYS = 1 << 18
