@@ -40,7 +40,7 @@ from trilith.model.fids import MISSING_IDENTITY, column_fids, is_anonymous
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.base.arrays import I64, Bool
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.model.columns.arrow import Column
     from trilith.model.columns.missing import MissingStrings
     from trilith.model.features import Feature
@@ -95,13 +95,7 @@ class ItemRows:
         self._complete_attributes(columns, products, is_child)
         rows = self._rows_of_items(ids, ~is_anonymous(fids), is_extra)
 
-        # Number the items in the order of their last records. rows[i] belongs to items[i].
-        # Encoding the reversed IDs numbers them from the end: a, b, a gives the codes 0, 1, 0 and the items 1, 0,
-        # 1.
-        codes = np.asarray(pa.array(fids[rows][::-1]).dictionary_encode().indices)[::-1]
-        items = codes.max(initial=0) - codes.astype(np.int64)
-        last_rows = np.zeros(items.max(initial=-1) + 1, np.int64)
-        np.maximum.at(last_rows, items, rows)
+        items, last_rows = _number_items(fids[rows], rows)
 
         # An item's stock comes from a row that is offered, and its other values from the product's own row.
         stock_columns = self.availability.feature.columns if self.availability else ()
@@ -138,12 +132,17 @@ class ItemRows:
     def _merge_column(
         self, name: str, column: Column, rows: I64, items: I64, is_preferred: Bool
     ) -> Column:
-        """Return one value for each item: that of its first preferred variant, or without variants its last."""
+        """Return one value for each item: that of its first preferred variant, or without variants its last.
+
+        `rows[i]` belongs to the item `items[i]`. A cell without a value is chosen only if the item has no other.
+        """
         size = len(column)
         item_count = items.max(initial=-1) + 1
         has_value = self._has_value(column)[rows]
 
-        # Each item takes the row with the lowest (rank, row), which is packed into one integer.
+        # Each item takes the row with the lowest (rank, row), which is packed as rank * size + row. A preferred
+        # variant has the rank 0, and another variant 1. Without variants, later rows have lower ranks, from `size` down
+        # to 1. An empty cell ranks after all of these.
         ranks_with_value = ~is_preferred[rows] if self.has_variants else size - rows
         ranks = np.where(has_value, ranks_with_value, size + 1)
         best = np.full(item_count, np.iinfo(np.int64).max)
@@ -197,15 +196,16 @@ class ItemRows:
         has_value, is_unavailable = self.availability.read(self._input_rows(columns))
         # A numeric stock column may also hold words, such as InStock.
         is_word = ~has_value & self._has_value(columns[stock])
-        is_forced_in_stock, is_out = (
+        has_available_word, has_unavailable_word = (
             is_word & match_rows([{stock: "|".join(words)}], columns)
             for words in (AVAILABLE_WORDS, UNAVAILABLE_WORDS)
         )
+
         # A row that allows backorders counts as in stock, unless a rule marks it as sold out.
-        is_forced_in_stock |= (is_unavailable | is_word) & match_rows(export.backorders, columns)
-        is_out = ((is_out | is_unavailable) & ~is_forced_in_stock) | match_rows(
-            export.sold_out, columns
-        )
+        is_backordered = (is_unavailable | is_word) & match_rows(export.backorders, columns)
+        is_forced_in_stock = has_available_word | is_backordered
+        lacks_stock = (has_unavailable_word | is_unavailable) & ~is_forced_in_stock
+        is_out = lacks_stock | match_rows(export.sold_out, columns)
 
         if export.name is not None:
             # Variants that share their product's stock are sold out exactly if the product is.
@@ -215,10 +215,12 @@ class ItemRows:
             is_forced_in_stock |= shares_stock & is_unavailable
             # A product with variants is sold out if none of them can be bought.
             is_parent = ~is_child & np.isin(products, products[is_child])
-            is_out |= is_parent & ~np.isin(products, products[is_child & ~is_out & ~is_hidden])
+            is_buyable_variant = is_child & ~is_out & ~is_hidden
+            is_out |= is_parent & ~np.isin(products, products[is_buyable_variant])
 
         # Write 0 for hidden rows, and for sold-out rows whose cell would not otherwise read as unavailable.
-        is_forced_to_zero = is_hidden | (is_out & (is_forced_in_stock | ~is_unavailable))
+        would_seem_available = is_forced_in_stock | ~is_unavailable
+        is_forced_to_zero = is_hidden | (is_out & would_seem_available)
         if is_forced_to_zero.any() or is_forced_in_stock.any():
             values = np.array(as_strings(columns[stock])[0].to_pylist(), object)
             values[is_forced_in_stock] = "1"
@@ -229,20 +231,22 @@ class ItemRows:
         return _StockMasks(is_offered, is_hidden, is_sold_out=is_out & ~is_hidden)
 
     def _hidden_rows(self, columns: dict[str, Column], products: I64, is_child: Bool) -> Bool:
+        """Return a mask of the rows that the export's rules or a `published` column hide."""
         rows = self._input_rows(columns)
         unpublished = [*unavailable_values("auto"), *DRAFT_VALUES]
         is_hidden = match_rows(self.export.hidden, columns)
         is_unlisted = match_rows(self.export.unlisted, columns) & ~is_child
         is_hidden |= np.isin(products, products[is_unlisted])
 
-        names = [find_name(names, columns) for rule in self.export.hidden for names in rule]
-        for name in [*names, *self.published]:
+        rule_columns = [find_name(names, columns) for rule in self.export.hidden for names in rule]
+        for name in [*rule_columns, *self.published]:
             if name not in rows:
                 continue
             if name in self.published:
                 _, is_unpublished = Availability(Categorical(name, name, 1), unpublished).read(rows)
                 is_hidden |= is_unpublished
-            # Variants often leave the product's columns empty.
+            # Variants often leave the product's columns empty. If a product's own row has a value in this column
+            # and is hidden, its variants and its rows without a value are hidden too.
             is_stated = self._has_value(columns[name]) & ~is_child
             is_hidden |= ~is_stated & np.isin(products, products[is_hidden & is_stated])
         return is_hidden
@@ -251,7 +255,9 @@ class ItemRows:
         self, columns: dict[str, Column], products: I64, is_child: Bool
     ) -> None:
         """Normalize mixed decimals, and give the variants that stay apart the values of their product."""
-        are_apart = self.keep_variants or find_name(self.export.id, columns) not in ("", self.id)
+        # Variants also stay apart if the job identifies items by another column than the export's product ID.
+        product_column = find_name(self.export.id, columns)
+        are_apart = self.keep_variants or product_column not in ("", self.id)
         for feature in self.attributes:
             is_stock = self.availability is not None and feature == self.availability.feature
             for name in columns.keys() & feature.columns:
@@ -287,12 +293,29 @@ class ItemRows:
                     f"loaded without their {feature.name}, which {rejection.problem}"
                 )
                 kept = np.arange(rows.size)
-                kept[[*rows.rejections]] = -1
+                kept[[*rows.rejections]] = -1  # row -1 gives null
                 columns[rejection.column] = take_rows(columns[rejection.column], kept)
 
 
+def _number_items(fids: U64, rows: I64) -> tuple[I64, I64]:
+    """Number the items in the order of their last rows. `fids[i]` is the hashed ID in row `rows[i]`.
+
+    Returns the item of each of `rows`, and the last row of each item.
+    """
+    # Encoding the reversed IDs numbers them from the end. The IDs a, b, a get the codes 0, 1, 0 and the items 1, 0, 1.
+    codes = np.asarray(pa.array(fids[::-1]).dictionary_encode().indices)[::-1]
+    items = codes.max(initial=0) - codes.astype(np.int64)
+    last_rows = np.zeros(items.max(initial=-1) + 1, np.int64)
+    np.maximum.at(last_rows, items, rows)
+    return items, last_rows
+
+
 def _unite(first: Column, cells: Column, items: I64, separator: str | None) -> Column:
-    """Return the distinct values of all cells of each item, or `first` if its cells cannot be joined."""
+    """Return the distinct values of all cells of each item, or `first` if its cells cannot be joined.
+
+    `first` has one value per item, and `cells[i]` belongs to the item `items[i]`. The cells are either Arrow lists
+    of scalars (`is_typed`), or strings whose values are split at `separator`.
+    """
     is_typed = is_list(cells.type) and not pa.types.is_nested(cells.type.value_type)
     if not is_typed and (separator is None or pa.types.is_nested(cells.type)):
         return first

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 __all__ = ["all_member_names", "get_member", "json_column", "member_names", "objects_as_columns"]
 
 # A float64 represents every integer up to this one exactly.
-_EXACT = 1 << 53
+_LARGEST_EXACT_INTEGER = 1 << 53
 _INT64 = range(-(1 << 63), 1 << 63)
 _UINT64 = range(1 << 64)
 
@@ -121,7 +121,7 @@ def _scalar_column(values: list[Any]) -> ArrowArray:
 
     if kinds == {int, float}:
         integers = (value for value in values if type(value) is int)
-        if _are_all_in_range(integers, range(-_EXACT, _EXACT + 1)):
+        if _are_all_in_range(integers, range(-_LARGEST_EXACT_INTEGER, _LARGEST_EXACT_INTEGER + 1)):
             floats = [None if value is None else float(value) for value in values]
             return pa.array(floats, pa.float64())
 
@@ -129,7 +129,10 @@ def _scalar_column(values: list[Any]) -> ArrowArray:
         column: ArrowArray = pa.array(values)
         return column
     if bytes in kinds:
-        raw = [v if v is None or isinstance(v, bytes) else _as_text(v) for v in values]
+        raw = [
+            value if value is None or isinstance(value, bytes) else _as_text(value)
+            for value in values
+        ]
         binary: ArrowArray = pa.array(raw, pa.binary())
         return binary
     return pa.array([None if value is None else _as_text(value) for value in values], pa.string())

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 # The number of rows sampled for map keys.
 _NAMED_ROWS = 1_000
+# The number of schemas whose plans a ColumnSelector caches.
 _MOST_PLANS = 8
 
 
@@ -97,9 +98,11 @@ def _find_path_in_type(kind: Any, name: str) -> ColumnPath | None:
         if inner is not None:
             return inner
 
-    entries = key_value_fields(outer_type)
-    if entries is not None:
-        value_type = entries[1].type
+    # A map or a JSON string may have any key, so the name is a valid path in those.
+    entry_fields = key_value_fields(outer_type)
+    if entry_fields is not None:
+        _, value_field = entry_fields
+        value_type = value_field.type
         for dot, character in enumerate(name):
             # A key such as "http.method" may contain dots if the values are not objects.
             if character == "." and not is_string_type(value_type):
@@ -113,8 +116,9 @@ def _find_path_in_type(kind: Any, name: str) -> ColumnPath | None:
 class ColumnSelector:
     """A thread-safe selection of a stream's columns by name, for record batches whose schemas vary.
 
-    Selecting a packed column (model.columns.packed) selects every stored column that has any of its statistics,
-    so their names are ignored from there on. Any other statistic is taken out of the packed columns.
+    Selecting a packed column (model.columns.packed) selects every stored column that has any of its statistics.
+    Those statistics are therefore ignored if they come later in `names`. Any other statistic in `names` becomes
+    a column of its own, with values from the packed columns that hold it.
     """
 
     def __init__(self, names: Sequence[str]) -> None:
@@ -125,7 +129,8 @@ class ColumnSelector:
             self._members.update(packed_statistic_names(name))
             if not packed_statistic_names(name) and name not in self._members:
                 self._names.append(name)
-        # The plans for the latest schemas, of which a stream alternates between a few.
+        # The plans for the latest schemas, of which a stream alternates between a few. The tuple is replaced as a
+        # whole, so a race between threads at worst loses a plan, which is then computed again.
         self._plans: tuple[_ReadPlan, ...] = ()
 
     def __call__(self, batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -152,6 +157,7 @@ class ColumnSelector:
 
     def _plan_selection(self, schema: pa.Schema) -> _ReadPlan:
         stored = schema.names
+        # These stored columns hold a statistic of a selected packed column, either alone or packed.
         carriers = (
             column
             for column in stored
@@ -187,8 +193,12 @@ def _plain_indices(schema: pa.Schema, paths: Sequence[ColumnPath | None]) -> lis
 class _ReadPlan(NamedTuple):
     """How to select from one schema.
 
-    packed: The packed columns that have names[i], by i. missing: Each i for which names[i] is not stored.
-    stored: The indices of the other columns, if they need no conversion and can be selected in one call.
+    names: The names of the selected columns. The fields below refer to a column by its index in this list.
+    paths: Each column's path in the schema, or None if the schema lacks it.
+    packed: For each column that is a statistic, the stored packed columns that hold it, if there are any.
+    stored: The schema's indices of the columns that have a path, so that one call selects them all. It is None if
+        there are no such columns, or if one is nested or needs a conversion.
+    missing: The columns without a path, ascending.
     """
 
     schema: pa.Schema
@@ -284,14 +294,16 @@ def _extract_member(column: ArrowArray, name: str) -> ArrowArray:
     is_large = pt.is_large_list(lists.type)
     offsets: Any = lists.offsets
     if lists.null_count:  # a null offset stands for a null list
+        # There is one more offset than lists, and the last must not be null.
         valid = pa.concat_arrays([lists.is_valid(), pa.array([True])])
         offsets = pc.if_else(valid, offsets, pa.scalar(None, offsets.type))
-    kind = pa.LargeListArray if is_large else pa.ListArray
-    member_lists: ArrowArray = kind.from_arrays(offsets, _extract_member(lists.values, name))
+    list_class = pa.LargeListArray if is_large else pa.ListArray
+    member_lists: ArrowArray = list_class.from_arrays(offsets, _extract_member(lists.values, name))
     return member_lists
 
 
 def _is_list_member(kind: Any, name: str) -> bool:
+    """Return whether `name` is a field of a key-value list's entries, such as "key", instead of a key to look up."""
     return _is_list(kind) and kind.value_type.get_field_index(name) >= 0
 
 
@@ -300,6 +312,7 @@ def _is_list(kind: pa.DataType) -> bool:
 
 
 def _view_as_binary(column: ArrowArray) -> ArrowArray:
+    """Return the column with its strings as bytes, which can be read even if they are not UTF-8."""
     whole: Any = column
     if pt.is_dictionary(column.type):
         whole.indices.validate(full=True)

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     # Yields the chunks of a file from a record on.
     Read = Callable[[str, int], Iterator[EventChunk]]
 
-# The sample comes from at most _FILES files, and has at most _VALUES values in _ROWS records. Each file may still
-# give _FEWEST_ROWS.
+# The sample comes from at most _FILES files. It has at most _ROWS records and _VALUES values, except that each
+# file's share is never less than _FEWEST_ROWS records.
 _FILES = 32
 _VALUES = 1 << 22
 _ROWS = 1 << 18
@@ -75,12 +75,13 @@ def check_order(
         with suppress(SourceError):  # training reports a damaged file
             for batch in _sample(read, files[index], rows_per_file, length):
                 keys = slate_keys(batch, [slate or ""], USUAL_MISSING)
-                firsts = np.sort(np.unique(keys, return_index=True)[1])
+                first_of_each_slate = np.sort(np.unique(keys, return_index=True)[1])
                 values = [
-                    _to_numbers(batch, name, is_id)[firsts] for name, is_id in columns.items()
+                    _to_numbers(batch, name, is_id)[first_of_each_slate]
+                    for name, is_id in columns.items()
                 ]
                 parts.append(np.array(values))
-                file_numbers += [number] * len(firsts)
+                file_numbers += [number] * len(first_of_each_slate)
 
     if not file_numbers:
         return OrderFindings(is_ordered=False, files_differ=False, drifting=())
@@ -88,6 +89,7 @@ def check_order(
 
 
 def _test_sample(columns: Mapping[str, F64], file_numbers: I64) -> OrderFindings:
+    """Test the sampled values, which are in stored order. `file_numbers` identifies each record's file."""
     positions = np.arange(len(file_numbers))
     fifths = 5 * positions // len(positions)
 

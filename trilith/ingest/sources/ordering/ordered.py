@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.model.assembly.event_time import EventTimeSpec
 
-# An event time that is further than this beyond the trained ones counts as a clock error.
+# An event time that is more than these 30 days beyond the trained ones counts as a clock error.
 _NEAR_US = 30 * 86_400_000_000
 _NUMBER = r"^-?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?$"
 
@@ -81,6 +81,7 @@ class OrderedReader(Reader):
         self._by = by
         self._event_time = event_time
         self._chunk_rows = chunk_rows
+        # A sorted copy stays here only while a read() refers to it. Its partition's lock guards its creation.
         self._in_use: WeakValueDictionary[str, _SortedFile] = WeakValueDictionary()
         self._partition_locks: dict[str, threading.Lock] = {}
 
@@ -98,10 +99,10 @@ class OrderedReader(Reader):
                     self._in_use[file.partition] = sorted_file
                 del chunks  # free the unsorted copy while this generator runs
 
-        if sorted_file is None and not begin:
+        if sorted_file is None:  # the file gave no records
+            if begin:
+                raise CutShortError(file.partition, begin, str(file), 0)
             return
-        if sorted_file is None:
-            raise CutShortError(file.partition, begin, str(file), 0)
         n_valid = sorted_file.columns.num_rows
         total = sorted_file.records
         if begin > total:
@@ -110,8 +111,12 @@ class OrderedReader(Reader):
         # Positions below n_valid are rows. The rejected records follow them, and then the skipped ones.
         for start in range(begin, total, self._chunk_rows):
             end = min(start + self._chunk_rows, total)
-            rows = sorted_file.columns.slice(min(start, n_valid), max(min(end, n_valid) - start, 0))
-            rejected = sorted_file.rejected[max(start - n_valid, 0) : max(end - n_valid, 0)]
+            first_row = min(start, n_valid)
+            end_row = min(end, n_valid)
+            rows = sorted_file.columns.slice(first_row, end_row - first_row)
+            first_rejected = max(start - n_valid, 0)
+            end_rejected = max(end - n_valid, 0)
+            rejected = sorted_file.rejected[first_rejected:end_rejected]
             yield EventChunk(
                 Span(file.partition, start, end),
                 np.arange(start, start + rows.num_rows),
@@ -207,6 +212,7 @@ def _to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
 
 
 def _text_to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
+    """Parse strings as numbers if at least half of them are, or else likewise as times. Otherwise keep them."""
     numeric = pc.match_substring_regex(column, _NUMBER)
     are_numbers = _as_mask(numeric)
     if 2 * are_numbers.sum() < len(column):

@@ -3,6 +3,9 @@
 A record's number is its place in the file, and its offset is its place in the partition, which the shuffle changes.
 Its key is a random integer of KEY_BITS bits, by which the records are sorted. A _Piece has a number and a key for
 every record, in file order, but a row only for the valid ones. The column FILE_RECORD holds each row's number.
+
+A bucket is one of a partition's equal ranges of keys, and is stored as a list of pieces. A tie is a run of
+consecutive records with the same time. If the order has a time column, records are shuffled only within ties.
 """
 
 from __future__ import annotations
@@ -40,12 +43,14 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.ordering.order_check import OrderFindings, Read
     from trilith.ingest.stream.events import RejectedRecord
 
-# The records that are held before they are written to their buckets, and the size at which those go to disk.
+# Records are held in memory up to this size, and are then written to their buckets.
 _HELD_BYTES = 32 << 20
+# The temporary file moves from memory to disk at this size.
 _SPOOLED_BYTES = 16 << 20
 # A bucket holds about one chunk, unless that needs more buckets than this.
 _MOST_BUCKETS = 4_096
-# Counts are used per block of this many records, so a longer file keeps runs of neighbors together.
+# Weights that are counts are expanded per block of this many records (worker.stream.counts). If a longer file may
+# have such weights, its shuffle keeps runs of _COUNTS_RUN consecutive records together.
 COUNTS_BLOCK = 1 << 18
 _COUNTS_RUN = 32
 
@@ -54,7 +59,10 @@ _COUNTS_RUN = 32
 class ShuffleRule:
     """How a job shuffles its new records.
 
-    columns, slate: See check_order(). is_forced: Whether to shuffle records that seem to be in a random order.
+    columns, slate: See check_order().
+    may_have_counts: Whether the examples have weights that may be counts. See COUNTS_BLOCK.
+    is_forced: Whether to shuffle records that seem to be in a random order.
+    time: If set, records move only within a run of equal values in this column.
     """
 
     seed: int
@@ -62,7 +70,7 @@ class ShuffleRule:
     slate: str | None = None
     may_have_counts: bool = False
     is_forced: bool = False
-    time: str | None = None  # see RecordOrder
+    time: str | None = None
 
 
 class _Piece(NamedTuple):
@@ -74,8 +82,8 @@ class _Piece(NamedTuple):
     rejected: list[RejectedRecord]
 
 
-class _Bucket(NamedTuple):
-    """One piece of a range of keys: its number of records, and its place in the temporary file."""
+class _StoredPiece(NamedTuple):
+    """A pickled _Piece of one bucket: its number of records, and its byte position in the temporary file."""
 
     records: int
     position: int
@@ -91,7 +99,8 @@ class Shuffler:
     def __init__(self, rule: ShuffleRule | None = None) -> None:
         self.rule = rule
         self._findings: dict[tuple[str, ...], OrderFindings] = {}
-        self._buckets: dict[str, list[list[_Bucket]]] = {}
+        self._buckets: dict[str, list[list[_StoredPiece]]] = {}
+        # `_lock` guards the position of `_file`. A partition's lock ensures that its buckets are written only once.
         self._lock = threading.Lock()
         self._partition_locks: dict[str, threading.Lock] = {}
         self._file = SpooledTemporaryFile(_SPOOLED_BYTES)  # noqa: SIM115  # it lives as long as the source
@@ -100,15 +109,19 @@ class Shuffler:
     def choose_order(
         self, files: Sequence[str], known: Iterable[str], read: Read
     ) -> RecordOrder | None:
-        """Return the order of new records, or None for file order. `files` are those that no run has read."""
+        """Return the order of new records, or None for file order. `files` are those that no run has read.
+
+        `known` has the names of earlier partitions. If one of those was shuffled, new records are shuffled too.
+        """
         rule = self.rule
         if rule is None:
             return None
         if rule.time is not None:
             return RecordOrder(rule.seed, slate=rule.slate, time=rule.time)
         is_ordered, files_differ, _ = self._check_order(rule, files, read)
-        if is_ordered or rule.is_forced or any(FilePart.from_name(name).order for name in known):
-            return RecordOrder(rule.seed, 1, files_differ, rule.slate)
+        known_orders = (FilePart.from_name(name).order for name in known)
+        if is_ordered or rule.is_forced or any(known_orders):
+            return RecordOrder(rule.seed, run=1, mixes_files=files_differ, slate=rule.slate)
         return None
 
     def drifting_columns(self, partitions: Iterable[str], read: Read) -> Sequence[str]:
@@ -145,6 +158,7 @@ class Shuffler:
                 if partition not in self._buckets:
                     self._buckets[partition] = self._write_buckets(part, size, begin, in_file_order)
 
+            # Each bucket holds the offsets that follow those of the bucket before it.
             end = 0
             for bucket in self._buckets[partition]:
                 first = max(begin, end)
@@ -162,23 +176,25 @@ class Shuffler:
 
     def _write_buckets(
         self, part: FilePart, size: int, begin: int, read: Callable[[], Iterator[EventChunk]]
-    ) -> list[list[_Bucket]]:
+    ) -> list[list[_StoredPiece]]:
+        """Spread all `size` records over buckets, and return each bucket's pieces. `begin` is only for the error."""
         count = min(math.ceil(size / DEFAULT_CHUNK_ROWS), _MOST_BUCKETS)
-        buckets: list[list[_Bucket]] = [[] for _ in range(count)]
+        buckets: list[list[_StoredPiece]] = [[] for _ in range(count)]
         held = list[_Piece]()
         held_bytes = 0
         end = 0
         ties = _tie_bounds(read(), part, size) if part.order and part.order.time else None
 
         for chunk in read():
-            held.append(_with_keys(chunk, part, ties))
-            held_bytes += held[-1].rows.nbytes + 2 * held[-1].keys.nbytes
+            keyed = _with_keys(chunk, part, ties)
+            held.append(keyed)
+            held_bytes += keyed.rows.nbytes + keyed.numbers.nbytes + keyed.keys.nbytes
             end = chunk.span.end
             if held_bytes >= _HELD_BYTES or end == size:
                 for number, piece in _split(_join(held), count):
                     with self._lock:
                         position = self._file.seek(0, os.SEEK_END)
-                        buckets[number].append(_Bucket(len(piece.keys), position))
+                        buckets[number].append(_StoredPiece(len(piece.keys), position))
                         pickle.dump(piece, self._file)
                 held = []
                 held_bytes = 0
@@ -200,6 +216,7 @@ class Shuffler:
 
 
 def _column_keys(rows: pa.RecordBatch, name: str | None, part: FilePart) -> U64:
+    """Return a key for each row's value in a column. is_in_slate() is False for the key of a missing value."""
     if rows.num_rows and name not in rows.schema.names:
         problem = f"its shuffle keeps each {name} together; restore that column until the file is finished"
         raise SourceError(part.name, 0, problem)
@@ -246,8 +263,10 @@ def _with_keys(chunk: EventChunk, part: FilePart, ties: I64 | None) -> _Piece:
 
 def _scale_into_ties(keys: U64, offsets: I64, ties: I64) -> U64:
     """Give each run of equal times its own share of the range of keys, so that the runs keep their order."""
+    # `ties` is the result of _tie_bounds(), so run i has the offsets [ties[i], ties[i + 1]).
+    record_count = ties[-1]
     key_range = 1 << KEY_BITS
-    keys_per_record = key_range // ties[-1]
+    keys_per_record = key_range // record_count
     tie = ties.searchsorted(offsets, "right") - 1
     first = ties[tie] * keys_per_record
     end = ties[tie + 1] * keys_per_record
@@ -274,12 +293,14 @@ def _split(piece: _Piece, count: int) -> Iterator[tuple[int, _Piece]]:
     for bad in piece.rejected:
         rejected.setdefault(int(buckets[bad.in_file - first]), []).append(bad)
 
+    # Bucket numbers are below _MOST_BUCKETS, so they fit in 16 bits.
     order = np.argsort(buckets.astype(np.int16), kind="stable")
     bounds = buckets[order].searchsorted(np.arange(count + 1)).tolist()
     for number, (begin, end) in enumerate(pairwise(bounds)):
         records = order[begin:end]
         if len(records):
-            rows = piece.rows.take(arrow_array(row_of[records][row_of[records] >= 0]))
+            row_indices = row_of[records]
+            rows = piece.rows.take(arrow_array(row_indices[row_indices >= 0]))
             yield (
                 number,
                 _Piece(piece.numbers[records], piece.keys[records], rows, rejected.get(number, [])),
@@ -296,7 +317,8 @@ def _sorted_chunk(bucket: _Piece, span: Span) -> EventChunk:
 
     # Find the offset of each row by its number. Then sort the rows, and drop those before the span.
     row_offsets = offsets[bucket.numbers.searchsorted(bucket.rows[FILE_RECORD].to_numpy())]
-    rows = np.argsort(row_offsets)[np.count_nonzero(row_offsets < span.begin) :]
+    rows_before_span = np.count_nonzero(row_offsets < span.begin)
+    rows = np.argsort(row_offsets)[rows_before_span:]
 
     rejected_offsets = offsets[
         bucket.numbers.searchsorted([bad.in_file or 0 for bad in bucket.rejected])

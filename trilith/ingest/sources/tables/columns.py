@@ -66,10 +66,12 @@ class MappedTable:
         bound = {
             path[0]: self._bind_column(self._columns[path[0]], list(fields), "") for path in paths
         }
+        # The path of a column that the file does not store is empty.
         wanted = {_stored_path(bound, path) for path in paths} - {()}
 
-        # Without any column, the number of rows would be lost.
-        for first, batch in self._stored.batches(sorted(wanted) or [(fields[0].name,)], begin):
+        # Read at least the file's first column, because the number of rows would otherwise be lost.
+        stored_paths = sorted(wanted) or [(fields[0].name,)]
+        for first, batch in self._stored.batches(stored_paths, begin):
             arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
             mapped = [
                 _bound_column_values(column, arrays, batch.num_rows) for column in bound.values()
@@ -77,6 +79,10 @@ class MappedTable:
             yield first, pa.RecordBatch.from_arrays(mapped, names=list(bound))
 
     def _bind_column(self, column: Column, fields: Sequence[Any], prefix: str) -> _ColumnBinding:
+        """Bind a column to the file's partition value, or else to one of `fields`, or else to its default.
+
+        prefix: The dotted name of the enclosing column, such as "user.", or "" at the top level.
+        """
         name = prefix + column.name
         if name in self._file.constants:
             return _ColumnBinding(column, value=self._file.constants[name])
@@ -148,7 +154,8 @@ def _is_identity_binding(binding: _ColumnBinding) -> bool:
     children = binding.children.values()
     if children and pt.is_struct(binding.stored.type):
         stored = [child.stored.name if child.stored is not None else None for child in children]
-        if not stored == list(binding.children) == binding.stored.type.names:
+        table_names = list(binding.children)
+        if stored != table_names or table_names != binding.stored.type.names:
             return False
     return all(map(_is_identity_binding, children))
 

@@ -79,7 +79,9 @@ class _DeltaTableAdapter:
         mode = table.metadata().configuration.get(f"{_MAPPING}.mode", "none").lower()
         schema: Any = pa.schema(table.schema().to_arrow())
         fields = json.loads(table.schema().to_json())["fields"]
-        self._columns = [_to_column(*pair, mode) for pair in zip(fields, schema, strict=True)]
+        self._columns = [
+            _to_column(field, arrow, mode) for field, arrow in zip(fields, schema, strict=True)
+        ]
         # Partition values and statistics are logged under physical names.
         self._by_physical_name = {
             name: column for column in self._columns for name in column.stored_names or ()
@@ -97,7 +99,10 @@ class _DeltaTableAdapter:
         )
 
     def _resolve_path(self, logged: str) -> tuple[str, str, Any]:
-        """Resolve a path of the log: a URI that is relative to the table, or absolute, as in a shallow clone."""
+        """Resolve a path of the log: a URI that is relative to the table, or absolute, as in a shallow clone.
+
+        Returns the file's partition name, its path and its file system.
+        """
         path = unquote(logged)
         if _ABSOLUTE.match(logged):
             return self._folder.locate(path)
@@ -129,12 +134,12 @@ class _DeltaTableAdapter:
 
         # The library names the file of each vector by its URL.
         base = self._table.table_uri
-        names = {}
+        partitions_by_url = {}
         for path in actions["path"].filter(actions["deletion_vector"].is_valid()).to_pylist():
             partition, _, _ = self._resolve_path(path)
             url = path if _ABSOLUTE.match(path) else base + path
-            names[_normalize_url(url)] = partition
-        if not names:
+            partitions_by_url[_normalize_url(url)] = partition
+        if not partitions_by_url:
             return {}
 
         deleted = {}
@@ -143,10 +148,11 @@ class _DeltaTableAdapter:
             for uri, kept in zip(
                 batch["filepath"].to_pylist(), batch["selection_vector"], strict=True
             ):
-                mask = kept.values.to_numpy(zero_copy_only=False)
-                deleted[names.get(_normalize_url(uri), "")] = np.flatnonzero(~mask).astype(np.int64)
+                is_kept = kept.values.to_numpy(zero_copy_only=False)
+                partition = partitions_by_url.get(_normalize_url(uri), "")
+                deleted[partition] = np.flatnonzero(~is_kept).astype(np.int64)
 
-        missing = sorted(set(names.values()) - deleted.keys())
+        missing = sorted(set(partitions_by_url.values()) - deleted.keys())
         if missing:
             raise SourceSpecError(
                 f"the deletion vector of {missing[0]} was not found. Apply it with REORG TABLE ... APPLY (PURGE)"
@@ -154,6 +160,7 @@ class _DeltaTableAdapter:
         return deleted
 
     def _stored_files(self) -> Sequence[TableFile]:
+        """List all files in the table's folder, with the partition values that their paths contain."""
         return [
             replace(
                 file, constants=self._partition_constants(hive_partition_values(file.partition))
@@ -162,6 +169,7 @@ class _DeltaTableAdapter:
         ]
 
     def _oldest_files(self) -> Sequence[TableFile]:
+        """Return the table's files at the log's oldest checkpoint, or none if it has no checkpoint."""
         paths = self._folder.filesystem.ls(f"{self._folder.root}/{DELTA_LOG}", detail=False)
         versions = [int(match[1]) for match in map(_CHECKPOINT.search, paths) if match]
         if not versions:
@@ -169,6 +177,7 @@ class _DeltaTableAdapter:
         return self._table_files(pa.table(self._load(version=min(versions)).get_add_actions()))
 
     def _iter_commits(self) -> Iterator[Commit]:
+        """Yield the commits from the current version down to version 0, or until one has expired."""
         for newest in range(self._table.version(), -1, -_COMMITS_AT_ONCE):
             versions = range(newest, max(-1, newest - _COMMITS_AT_ONCE), -1)
             paths = [f"{self._folder.root}/{DELTA_LOG}/{version:020}.json" for version in versions]
@@ -208,12 +217,14 @@ class _DeltaTableAdapter:
     def _to_table_file(self, action: Any) -> TableFile:
         stats = json.loads(action.get("stats") or "{}")
         values = action.get("partitionValues")
+        # A remove action may omit the partition values. With `records` unknown, CommitHistory.with_stats() then
+        # looks up the metadata with which the file was added.
         return TableFile(
             *self._resolve_path(action["path"]),
-            stats.get("numRecords") if values is not None else None,
-            self._partition_constants(values or {}),
-            partial(self._column_bounds, action.get("stats")),
-            frozenset(values or ()),
+            records=stats.get("numRecords") if values is not None else None,
+            constants=self._partition_constants(values or {}),
+            bounds=partial(self._column_bounds, action.get("stats")),
+            layout=frozenset(values or ()),
         )
 
     def _partition_constants(self, values: Mapping[str, str | None]) -> Constants:
@@ -253,16 +264,19 @@ def _to_column(field: Any, arrow: Any, mode: str) -> Column:
     metadata = field.get("metadata") or {}
     children: Sequence[Any] = []
     if isinstance(kind, dict):
-        parts = (name for name in ("elementType", "keyType", "valueType") if name in kind)
-        children = kind.get("fields") or [{"name": name, "type": kind[name]} for name in parts]
+        # A struct lists its fields. A list or a map gives only the types of its parts.
+        parts = (part for part in ("elementType", "keyType", "valueType") if part in kind)
+        children = kind.get("fields") or [{"name": part, "type": kind[part]} for part in parts]
 
     name = field["name"]
     return Column(
-        name,
-        arrow.type,
-        [name if mode == "none" else metadata.get(f"{_MAPPING}.physicalName", name)],
-        metadata.get(f"{_MAPPING}.id") if mode == "id" else None,
-        [_to_column(*pair, mode) for pair in zip(children, child_fields(arrow.type), strict=True)],
+        name=name,
+        type=arrow.type,
+        stored_names=[name if mode == "none" else metadata.get(f"{_MAPPING}.physicalName", name)],
+        field_id=metadata.get(f"{_MAPPING}.id") if mode == "id" else None,
+        children=[
+            _to_column(*pair, mode) for pair in zip(children, child_fields(arrow.type), strict=True)
+        ],
         ignores_case=True,
     )
 

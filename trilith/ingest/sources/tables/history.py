@@ -34,9 +34,7 @@ class CommitHistory:
         return self._commits[index]
 
     def commit_indexes(self) -> Iterator[int]:
-        """Yield the index of every commit, newest first. Raises SourceError if the table's log cannot be
-        read.
-        """
+        """Yield the index of every commit, newest first. Raises SourceError if the table's log is unreadable."""
         for index in count():
             if index == len(self._commits) and not self._load_next_commit():
                 return
@@ -55,7 +53,7 @@ class CommitHistory:
 
     def find_removal(self, name: str) -> tuple[int, TableFile] | None:
         """Return the index of the newest commit that removed a file, and the file's metadata, or None."""
-        index = self._next_commit_index(lambda: self._removed.get(name, {}), -1)
+        index = self._next_commit_index(lambda: self._removed.get(name, {}), after=-1)
         if index is None:
             return None
         return index, self.with_stats(self._removed[name][index], index)
@@ -96,6 +94,7 @@ class CommitHistory:
         self._is_complete = False
 
     def _load_next_commit(self) -> bool:
+        """Index the next older commit, which may be split into several. Return False if none is left."""
         if self._is_complete:
             return False
         try:
@@ -108,11 +107,12 @@ class CommitHistory:
             raise _unreadable_log_error(error) from error
 
         for part in _split_by_partition(commit):
+            index = len(self._commits)
             for file in part.added:
-                self._added[file.partition][len(self._commits)] = file
+                self._added[file.partition][index] = file
                 self._earlier_files.pop(file.partition, None)
             for file in part.removed:
-                self._removed[file.partition][len(self._commits)] = file
+                self._removed[file.partition][index] = file
                 self._earlier_files[file.partition] = file
             self._commits.append(part)
         return True
@@ -140,7 +140,12 @@ class CommitHistory:
 
 
 def _split_by_partition(commit: Commit) -> Sequence[Commit]:
-    """Split a commit that only rewrites existing rows into one commit per table partition, if possible."""
+    """Split a commit that only rewrites existing rows into one commit per table partition, if possible.
+
+    A table partition consists of the files with the same partition values (`constants`). It is unrelated to
+    `file.partition`, which is the file's name. The commit stays whole if its files have different layouts, or if
+    it adds files to a table partition from which it removes none.
+    """
     layouts = {file.layout for file in (*commit.added, *commit.removed)}
     if not commit.is_copy_only or len(layouts) != 1:
         return [commit]

@@ -172,30 +172,35 @@ class _IcebergTableAdapter:
         )
 
     def _resolve_path(self, url: str) -> tuple[str, str, Any]:
-        """Return a file's partition name, path and file system, preferring the table's present folder."""
+        """Return a file's partition name, path and file system, preferring the table's present folder.
+
+        `url` is the location that the metadata records, which is out of date if the table was copied or moved.
+        """
         folder = self._folder
-        written = self._folder.locate(url)
-        _, written_path, _ = written
+        as_recorded = self._folder.locate(url)
+        _, recorded_path, _ = as_recorded
         name = url.removeprefix(self._original_location)
         here = f"{folder.root}/{name}"
         # This is the top-level folder, such as "data" for "data/day=1/a.parquet", or "" if there is none.
         subfolder = name.rpartition("/")[0].partition("/")[0]
         is_outside_table = name == url
-        if is_outside_table or written_path == here:
-            return written
+        if is_outside_table or recorded_path == here:
+            return as_recorded
 
         # The first file of each subfolder decides whether that subfolder was copied with the table.
         if subfolder not in self._subfolder_exists:
             self._subfolder_exists[subfolder] = folder.filesystem.exists(here)
-        return (name, here, folder.filesystem) if self._subfolder_exists[subfolder] else written
+        if self._subfolder_exists[subfolder]:
+            return name, here, folder.filesystem
+        return as_recorded
 
     def _to_table_file(self, file: Any) -> TableFile:
         return TableFile(
             *self._resolve_path(file.file_path),
-            file.record_count,
-            self._partition_constants(file),
-            partial(self._column_bounds, file.lower_bounds, file.upper_bounds),
-            file.spec_id,
+            records=file.record_count,
+            constants=self._partition_constants(file),
+            bounds=partial(self._column_bounds, file.lower_bounds, file.upper_bounds),
+            layout=file.spec_id,
         )
 
     def _partition_constants(self, file: Any) -> Constants:
@@ -250,20 +255,21 @@ class _IcebergTableAdapter:
             ]
 
         # Without a name mapping, a name identifies a column only if the two have always belonged together.
-        pairs = {
+        # Both sets hold pairs of a field ID and its full name.
+        all_pairs = {
             pair for schema in self._metadata.schemas for pair in index_name_by_id(schema).items()
         }
-        current = index_name_by_id(self._schema)
-        earlier = pairs - {*current.items()}
-        changed_ids = {field_id for field_id, _ in earlier}
-        changed_names = {name for _, name in earlier}
-        unchanged = {
-            field_id: None
-            if field_id in changed_ids or current.get(field_id) in changed_names
-            else [field.name]
-            for field_id, field in index_by_id(self._schema).items()
-        }
-        return [self._to_column(field, unchanged) for field in self._schema.fields]
+        current_names = index_name_by_id(self._schema)
+        former_pairs = all_pairs - {*current_names.items()}
+        former_ids = {field_id for field_id, _ in former_pairs}
+        former_names = {name for _, name in former_pairs}
+
+        names_by_id: dict[int, Sequence[str] | None] = {}
+        for field_id, field in index_by_id(self._schema).items():
+            was_renamed = field_id in former_ids
+            reuses_name = current_names.get(field_id) in former_names
+            names_by_id[field_id] = None if was_renamed or reuses_name else [field.name]
+        return [self._to_column(field, names_by_id) for field in self._schema.fields]
 
     def _to_column(self, field: Any, stored: Mapping[int, Sequence[str] | None]) -> Column:
         kind = field.field_type
@@ -297,9 +303,7 @@ class _IcebergTableAdapter:
         commit that removes nothing is held in `append` until the next older snapshot shows whether the two belong
         together.
         """
-        # These are the times of the earlier metadata files. A snapshot that is older than all of them is never
-        # merged, because nothing shows where its transaction ended.
-        times = [entry.timestamp_ms for entry in self._metadata.metadata_log]
+        metadata_times_ms = [entry.timestamp_ms for entry in self._metadata.metadata_log]
         append: Commit | None = None
         append_ms = 0
         for snapshot in self._iter_snapshots():
@@ -307,20 +311,23 @@ class _IcebergTableAdapter:
                 commit = self._snapshot_to_commit(snapshot)
             except FileNotFoundError:  # it has expired
                 break
+
+            # Merge the held append into this older commit, or yield it alone.
             if append is not None:
-                # A transaction writes one metadata file, so a file between two snapshots separates them.
-                precedes_log = min(times, default=append_ms) > snapshot.timestamp_ms
-                is_separate = precedes_log or any(
-                    snapshot.timestamp_ms <= time < append_ms for time in times
-                )
-                if commit.removed and not commit.is_compaction and not is_separate:
+                is_delete = bool(commit.removed) and not commit.is_compaction
+                if is_delete and _is_same_transaction(
+                    snapshot.timestamp_ms, append_ms, metadata_times_ms
+                ):
                     commit = Commit([*commit.added, *append.added], commit.removed)
                 else:
                     yield append
-            append = None if commit.removed else commit
-            append_ms = snapshot.timestamp_ms
-            if append is None:
+                append = None
+
+            if commit.removed:
                 yield commit
+            else:
+                append = commit
+                append_ms = snapshot.timestamp_ms
         if append is not None:
             yield append
 
@@ -357,20 +364,35 @@ class _IcebergTableAdapter:
         from pyiceberg.table.metadata import TableMetadataUtil
 
         known = {snapshot.snapshot_id: snapshot for snapshot in self._metadata.snapshots}
-        earlier = [entry.metadata_file for entry in self._metadata.metadata_log]
-        number = self._metadata.current_snapshot_id
-        while number in known:
-            yield known[number]
+        earlier_files = [entry.metadata_file for entry in self._metadata.metadata_log]
+        snapshot_id = self._metadata.current_snapshot_id
+        while snapshot_id in known:
+            yield known[snapshot_id]
+
+            # Load earlier metadata files, newest first, until one has the parent.
             while (
-                known[number].parent_snapshot_id not in known and known[number].sequence_number != 1
+                known[snapshot_id].parent_snapshot_id not in known
+                and known[snapshot_id].sequence_number != 1
             ):
                 try:
-                    with self.new_input(earlier.pop()).open() as raw:
+                    with self.new_input(earlier_files.pop()).open() as raw:
                         metadata = TableMetadataUtil.parse_raw(decode_metadata(raw.read()))
                 except (IndexError, FileNotFoundError):
                     return
                 known |= {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}
-            number = known[number].parent_snapshot_id
+            snapshot_id = known[snapshot_id].parent_snapshot_id
+
+
+def _is_same_transaction(older_ms: int, newer_ms: int, metadata_times_ms: Sequence[int]) -> bool:
+    """Return whether one transaction wrote two consecutive snapshots, given the times of the earlier metadata files.
+
+    A transaction writes one metadata file, so a file between two snapshots separates them. With files at the times
+    10 and 20, snapshots at 18 and 19 belong together, but snapshots at 18 and 25 do not.
+    """
+    # If the older snapshot precedes all listed files, nothing shows where its transaction ended.
+    if older_ms < min(metadata_times_ms, default=newer_ms):
+        return False
+    return not any(older_ms <= time_ms < newer_ms for time_ms in metadata_times_ms)
 
 
 def deleted_positions(

@@ -27,7 +27,12 @@ _GZIP = b"\x1f\x8b"
 
 @dataclass(frozen=True, slots=True)
 class _MetadataVersion:
-    """An Iceberg metadata file. `earlier` maps the names of its predecessors to their times."""
+    """An Iceberg metadata file.
+
+    table: The table's UUID, which changes if the table is dropped and created again.
+    snapshot, snapshots: The IDs of the current snapshot, and of all that the file lists.
+    earlier: The names of the file's predecessors, with their times in milliseconds.
+    """
 
     name: str
     table: str | None
@@ -93,6 +98,10 @@ def _read_version_hint(filesystem: Any, log: str, names: list[str]) -> str | Non
 
 
 def _newest_metadata_file(filesystem: Any, log: str, names: list[str]) -> str:
+    """Return the name of the newest metadata file. `names` is sorted by version number, highest first.
+
+    Raises SourceSpecError unless the newest file clearly replaces all others.
+    """
     versions = []
     superseded = set[str]()
     for name in names:
@@ -148,5 +157,6 @@ def _read_version(filesystem: Any, log: str, name: str) -> _MetadataVersion:
 
 
 def _version_number(name: str) -> int:
+    """Return 12 for "v12.metadata.json" or "00012-<uuid>.metadata.json", and -1 for a name without a number."""
     match = _NUMBER.match(name)
     return int(match[1]) if match else -1

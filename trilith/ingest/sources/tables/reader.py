@@ -79,6 +79,7 @@ class LakeTableReader(Reader):
                 first, end = np.searchsorted(masked.skipped, [chunk.span.begin, chunk.span.end])
                 skipped = masked.skipped[first:end]
 
+                # Each mark is a mask of rows to skip. The column is_deleted was selected last, and is removed here.
                 marks = [np.isin(chunk.offsets, skipped)] if len(masked.skipped) else []
                 if self._flag_columns:
                     marks.append(parse_numbers(columns.pop()).values == 1)

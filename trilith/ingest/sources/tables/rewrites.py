@@ -63,8 +63,10 @@ class RewriteTracker:
         self._rows = rows
         self._position = position
         self._exists: dict[str, bool] = {}
-        # By commit: True if all added rows were trained on, False if none were, and None if some were.
+        # By commit: True if the log shows that all added rows were trained on, False if it shows that none were, and
+        # None if the rows must be compared.
         self._uniform: dict[int, bool | None] = {}
+        # For the commits whose rows were compared: each added file's mask of trained rows, by file name.
         self._masks: dict[int, Mapping[str, Bool]] = {}
 
     def already_trained_mask(self, name: str, after: int = -1) -> Mask:
@@ -97,19 +99,19 @@ class RewriteTracker:
         is_updated = False
         for index in range(removed_at, -1, -1):
             commit = self.history[index]
-            removed = names.intersection(file.partition for file in commit.removed)
+            removed = names.intersection(other.partition for other in commit.removed)
             if removed:
-                names = (names - removed) | {file.partition for file in commit.added}
+                names = (names - removed) | {other.partition for other in commit.added}
                 is_updated |= commit.is_update_only
 
         kept = _concat_hashes(
             np.delete(
-                self._rows.hash_rows(self._live_files[name], is_updated),
+                self._rows.hash_rows(self._live_files[name], only_selected=is_updated),
                 self._deleted.get(name, []),
             )
             for name in names & self._live_files.keys()
         )
-        return ~np.isin(self._rows.hash_rows(file, is_updated), kept)
+        return ~np.isin(self._rows.hash_rows(file, only_selected=is_updated), kept)
 
     def unfinished_files(self) -> Iterator[tuple[TableFile, int]]:
         """Yield each replaced file that was only partly trained on, with its removal commit's index."""
@@ -127,7 +129,9 @@ class RewriteTracker:
     def untraceable_files(self, name: str, *, has_lost_files: bool) -> set[str] | None:
         """Return the trained files that were rewritten into file `name`, if their rows cannot be traced.
 
-        Returns None if the file's already trained rows can be identified exactly.
+        Returns None if the file's already trained rows can be identified exactly. The set is empty if only lost
+        files, whose names the log lacks, may have been rewritten into it.
+
         has_lost_files: Whether some files that were trained on are neither in the table's log nor in storage.
         """
         index = self.history.find_adding_commit(name)
@@ -137,21 +141,24 @@ class RewriteTracker:
         if self._uniform[index]:
             return None
 
-        commits = self._upstream_commits(index, lambda _: True)
-        read = set()
+        commits = self._upstream_commits(index, follow=lambda _: True)
+        read_files = set()
         for ancestor in commits:
-            names = (file.partition for file in self.history[ancestor].removed)
-            read |= {name for name in names if self._position(name) is not None}
-        if has_lost_files and self.history.is_expired_summary(commits[0]):
-            return read
+            sources = (file.partition for file in self.history[ancestor].removed)
+            read_files |= {source for source in sources if self._position(source) is not None}
+
+        # An expired commit may have rewritten the lost files into this one.
+        oldest_commit = commits[0]
+        if has_lost_files and self.history.is_expired_summary(oldest_commit):
+            return read_files
 
         is_exact = self._is_in_storage(self._trace_ancestry(index)) and all(
             self._is_trained(file, ancestor)
             for ancestor in commits
             for file in self.history[ancestor].removed
-            if file.partition in read
+            if file.partition in read_files
         )
-        return read if read and not is_exact else None
+        return read_files if read_files and not is_exact else None
 
     def exists(self, file: TableFile) -> bool:
         """Return whether a file is still in storage."""
@@ -173,9 +180,9 @@ class RewriteTracker:
             return False
 
         # The file's size is unknown, but a compaction adds as many records as it removes.
-        read = sum(self._position(file.partition) or 0 for file in commit.removed)
+        read = sum(self._position(removed.partition) or 0 for removed in commit.removed)
         # An added file of unknown size counts negatively, so that the totals differ.
-        written = sum(file.records or -read for file in commit.added)
+        written = sum(added.records or -read for added in commit.added)
         return read == written
 
     def _file_origin(self, file: TableFile, removed_at: int) -> bool | int:
@@ -189,7 +196,10 @@ class RewriteTracker:
         return False if index is None else index
 
     def _upstream_commits(self, index: int, follow: Callable[[int], bool]) -> list[int]:
-        """List a commit and the earlier commits that wrote the files that it rewrote, oldest first."""
+        """List a commit and the earlier commits that wrote the files that it rewrote, oldest first.
+
+        The search passes only through files that were not trained on, and through commits that `follow` accepts.
+        """
         commits = {index}
         stack = [index]
         while stack:
@@ -207,13 +217,17 @@ class RewriteTracker:
         return source if isinstance(source, bool) else self._uniform[source]
 
     def _classify_commit(self, index: int) -> None:
-        """Use the table's log to find commits whose added rows are either all trained on or all new."""
+        """Use the table's log to find commits whose added rows are either all trained on or all new.
+
+        This fills `_uniform` for the commit and its upstream commits. The oldest comes first, because each result
+        depends on those of the commits that wrote the removed files.
+        """
         if index in self._uniform:
             return
         for ancestor in self._upstream_commits(index, lambda other: other not in self._uniform):
             commit = self.history[ancestor]
             states = {self._trained_status(file, ancestor) for file in commit.removed}
-            if states <= {False}:
+            if states <= {False}:  # it removes only untrained files, or none at all
                 self._uniform[ancestor] = False
             elif states == {True} and commit.is_copy_only:
                 self._uniform[ancestor] = True
@@ -221,6 +235,7 @@ class RewriteTracker:
                 self._uniform[ancestor] = None
 
     def _trace_ancestry(self, index: int) -> _Ancestry:
+        """Follow a classified commit back to source files that are either wholly trained on or wholly new."""
         ancestry = _Ancestry(
             self._upstream_commits(index, lambda ancestor: self._uniform[ancestor] is None)
         )
@@ -256,9 +271,12 @@ class RewriteTracker:
         per_file = [self._rows.hash_rows(file, commit.is_update_only) for file in commit.added]
         added = _concat_hashes(per_file)
         # Match the untrained rows first, so that a row with a trained duplicate is not lost.
-        inherited = ~multiset_match_mask(added, _concat_hashes(new))
-        inherited[inherited] = multiset_match_mask(added[inherited], _concat_hashes(old))
-        masks = np.split(inherited, np.cumsum([len(hashes) for hashes in per_file])[:-1])
+        is_unmatched = ~multiset_match_mask(added, _concat_hashes(new))
+        is_old = np.zeros_like(is_unmatched)
+        is_old[is_unmatched] = multiset_match_mask(added[is_unmatched], _concat_hashes(old))
+
+        file_ends = np.cumsum([len(hashes) for hashes in per_file])
+        masks = np.split(is_old, file_ends[:-1])
         return {file.partition: mask for file, mask in zip(commit.added, masks, strict=True)}
 
     def _trained_mask_by_stats(self, index: int, ancestry: _Ancestry) -> Mapping[str, Bool]:
@@ -270,14 +288,15 @@ class RewriteTracker:
         most_outside = _sum_if_known([new_rows, *(commit.updated for commit in commits)])
 
         only_copies = all(commit.is_copy_only for commit in commits)
-        old = combined_bounds(ancestry.old)
-        new = combined_bounds(ancestry.new) if only_copies else {}
+        old_bounds = combined_bounds(ancestry.old)
+        # Inserted and updated rows can have any values, so the new rows have bounds only if all commits just copy.
+        new_bounds = combined_bounds(ancestry.new) if only_copies else {}
         may_be_old = {}
         may_be_new = {}
         for file in filter(self.exists, self.history[index].added):
-            names = sorted({*old, *new}) or None
+            names = sorted({*old_bounds, *new_bounds}) or None  # None reads all columns
             pairs = [
-                (in_bounds(rows, old), in_bounds(rows, new))
+                (in_bounds(rows, old_bounds), in_bounds(rows, new_bounds))
                 for rows in self._rows.read(file, names)
             ]
             if pairs:

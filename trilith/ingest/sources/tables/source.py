@@ -2,6 +2,9 @@
 
 A live file belongs to the current version of the table. A Mask has one flag per row of a file, or is a single True
 or False for all rows.
+
+A file's name is its path in the table, which TableFile calls `partition`. A partition name, under which training
+progress is saved, may add a fingerprint, a shuffled range or the suffix _AFTER to it. See _file_names().
 """
 
 from __future__ import annotations
@@ -75,7 +78,9 @@ class TableSource(Source):
         self._lock = threading.RLock()
         # Maps a file's name in the table to the partition name that earlier reads used for it.
         self._names: dict[str, str] = {}
+        # The partitions of the replaced files that an earlier run read only in part.
         self._unfinished: list[str] = []
+        # Notices for the user, which the next match_partitions() returns.
         self._notes: list[str] = []
         self._set_table(table, {})
 
@@ -144,7 +149,7 @@ class TableSource(Source):
             mask = False if is_read else self._skip_mask(partition, file, removed_at)
             skipped: I64 = self._table.deleted.get(file.partition, np.empty(0, np.int64))
 
-        if mask is True:
+        if mask is True:  # all rows are skipped, so only the offset advances
             yield from chunks_for_lost_range(
                 partition, begin, self._rows.count_records(file), self._select
             )
@@ -181,11 +186,13 @@ class TableSource(Source):
         self._rewrites = RewriteTracker(table, self._rows, self._trained_offset)
 
     def _trained_offset(self, name: str) -> int | None:
+        """Return how many records of a file were trained on, or None if it was never read."""
         if name not in self._trained_names:
             return None
         return self._trained_offsets[self._trained_names[name]]
 
     def _live_file_name(self, partition: str) -> str:
+        """Return the name of a partition's live file, or its first possible name if no live file matches."""
         names = _file_names(partition)
         return next((name for name in names if name in self._live_files), names[0])
 
@@ -231,11 +238,16 @@ class TableSource(Source):
         return self._rewrites.deleted_row_mask(file, removed_at) | mask
 
     def _find_unfinished_files(self) -> list[str]:
+        """Return the partitions of the partly read files that were replaced, but are still in storage.
+
+        If such a file has left storage, add a notice if training has begun on a file that replaced it, unless that
+        file skips rows by event time.
+        """
         unfinished = set()
         for file, index in self._rewrites.unfinished_files():
             successors = (
-                self._trained_names.get(file.partition)
-                for file in self._rewrites.history[index].added
+                self._trained_names.get(added.partition)
+                for added in self._rewrites.history[index].added
             )
             if self._rewrites.exists(file):
                 unfinished.add(self._trained_names[file.partition])
@@ -253,6 +265,7 @@ class TableSource(Source):
         the originals, skip the counted rows. Otherwise, warn that rows may be trained on twice.
         """
         history = self._rewrites.history
+        # These partitions were trained on, but no commit in the table's history removed their files, which are gone.
         lost = {
             name
             for name in self._removed_partitions
@@ -270,10 +283,10 @@ class TableSource(Source):
             index = history.find_adding_commit(name)
             if index not in by_commit:
                 by_commit[index] = self._rewrites.untraceable_files(name, has_lost_files=bool(lost))
-            read = by_commit[index]
-            if read is not None:
+            replaced_files = by_commit[index]
+            if replaced_files is not None:
                 files.append(file)
-                sources |= {self._trained_names[partition] for partition in read}
+                sources |= {self._trained_names[replaced] for replaced in replaced_files}
         if not files:
             return
 
@@ -284,7 +297,8 @@ class TableSource(Source):
             )
             if not old_rows:
                 return
-            if old_rows == sum(self._trained_offsets[name] for name in sources or lost):
+            trained_rows = sum(self._trained_offsets[name] for name in sources or lost)
+            if old_rows == trained_rows:
                 self._names |= {
                     file.partition: f"{file.partition}~after-{newest_us}" for file in files
                 }
@@ -307,6 +321,7 @@ def _file_names(partition: str) -> Sequence[str]:
     There are several, because an earlier run may have named the file differently. It may have read the table's
     folder or its subfolder `data` as plain files, or read the table at another location.
     """
-    name = parse_partition_name(FilePart.from_name(_AFTER.sub("", partition)).file)[0]
+    part = FilePart.from_name(_AFTER.sub("", partition))
+    name, _fingerprint = parse_partition_name(part.file)
     within = name.rpartition(f"/{ICEBERG_DATA}/")[2]
     return name, f"{ICEBERG_DATA}/{name}", f"{ICEBERG_DATA}/{within}"

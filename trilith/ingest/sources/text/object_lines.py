@@ -64,12 +64,13 @@ class ObjectLines:
             yield head
 
     def _rewrite_as_lines(self, head: bytes, blocks: Iterator[bytes]) -> Iterator[bytes]:
+        """Yield the objects in `head` and `blocks` as lines. Newlines within an object become carriage returns."""
         match = _FIRST_MEMBER.search(head)
         if match is not None:
             self._first_member = re.compile(rb"\{\s*" + re.escape(match[1]))
 
         data = b""
-        is_lost = False  # whether the rest of an overlong object is being skipped
+        is_skipping = False  # whether the rest of an overlong object is being skipped
         for block in chain([head], blocks):
             if not block:
                 yield block
@@ -77,7 +78,7 @@ class ObjectLines:
             # A carriage return, like a newline, is invalid in a string and whitespace elsewhere.
             data += block.replace(b"\n", b"\r")
 
-            if is_lost:
+            if is_skipping:
                 next_object = self._first_member.search(data)
                 if next_object is None:
                     data = data[-_MOST_NAME_BYTES:]
@@ -89,15 +90,15 @@ class ObjectLines:
             if len(data) > self._most_bytes:
                 more, data = self._split_damaged_text(data)
                 lines += more
-            is_lost = len(data) > self._most_bytes
-            if is_lost:
+            is_skipping = len(data) > self._most_bytes
+            if is_skipping:
                 # Emit the overlong start without a newline. The newline follows once the next object is found.
                 lines += data
                 data = b""
             if lines:
                 yield lines
 
-        if data and not is_lost:
+        if data and not is_skipping:
             lines, data = self._split_damaged_text(data)
             yield lines + data
 
@@ -119,10 +120,15 @@ def iter_json_records(blocks: Iterator[bytes], most_bytes: int = 64 << 20) -> It
 
 
 def _is_json_lines(head: bytes) -> bool | None:
-    """Return whether a file that starts with `head` is in JSON lines format, or None if `head` is too short."""
+    """Return whether a file that starts with `head` is in JSON lines format, or None if `head` is too short.
+
+    The result is False only for an array of objects, or if the first object spans lines or shares its line with a
+    comma or another object. Any other text, even if it is invalid, is read line by line.
+    """
     text = head.lstrip()
     line, newline, others = text.partition(b"\n")
-    if _is_object(others.partition(b"\n")[0]) and line.strip() != b"[":
+    second_line = others.partition(b"\n")[0]
+    if _is_object(second_line) and line.strip() != b"[":
         return True  # even if the first line is corrupt
 
     if text.startswith(b"["):
@@ -176,7 +182,7 @@ def _split_complete_objects(data: bytes) -> tuple[bytes, bytes]:
 
 
 def _top_level_spans(data: bytes) -> tuple[list[int], list[int]]:
-    """Return the starts and ends of the top-level objects. The last may have no end."""
+    """Return the positions of the top-level objects' opening and closing braces. The last object may be unclosed."""
     raw = np.frombuffer(data, np.uint8)
     quotes = np.flatnonzero(raw == _QUOTE)
     if b'\\"' in data:
@@ -186,11 +192,13 @@ def _top_level_spans(data: bytes) -> tuple[list[int], list[int]]:
 
     opens = raw[braces] == _OPENS
     depth = np.cumsum(np.where(opens, 1, -1))
-    # Ignore unmatched closing braces.
+    # `depth` is the nesting after each brace. Unmatched closing braces must not make it negative, so subtract
+    # its lowest value so far. For the braces } { }, that turns -1, 0, -1 into 0, 1, 0.
     depth -= np.minimum.accumulate(np.minimum(depth, 0))
-    before = np.append(0, depth[:-1])
+    depth_before = np.append(0, depth[:-1])
     begins = braces[opens & (depth == 1)]
-    return begins.tolist(), braces[~opens & (before == 1)].tolist()
+    ends = braces[~opens & (depth_before == 1)]
+    return begins.tolist(), ends.tolist()
 
 
 def _escaped_quote_mask(raw: U8, quotes: I64) -> Bool:

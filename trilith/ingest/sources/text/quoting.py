@@ -1,4 +1,7 @@
-"""Quote handling in delimited text: finding the ends of multi-line records, and normalizing to RFC 4180."""
+"""Quote handling in delimited text: finding the ends of multi-line records, and normalizing to RFC 4180.
+
+In the patterns, `mark` is the quote character and `separator` is the delimiter, both escaped for use in a regex.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _LATE_COLUMN = re.compile(r"M[eé]ta\s?: .+|(Attribute?|Download) \d+ \D+|.+\bat
 
 
 def required_fields(names: Sequence[str]) -> int:
-    """Return the number of fields that each record under this header must have."""
+    """Return the number of fields that each record under this header must have. Trailing late columns are optional."""
     fixed = (at + 1 for at, name in enumerate(names) if not _LATE_COLUMN.fullmatch(name))
     return max(fixed, default=len(names))
 
@@ -26,8 +29,8 @@ def required_fields(names: Sequence[str]) -> int:
 def without_quoted_values(data: bytes, quote: bytes, delimiter: bytes) -> bytes:
     """Return records with each quoted value replaced by an underscore."""
     mark = re.escape(quote)
-    sign = re.escape(delimiter)
-    at_field_start = rb"(?<![^\n%b])" % sign
+    separator = re.escape(delimiter)
+    at_field_start = rb"(?<![^\n%b])" % separator
     quoted = rb"%b[^%b]*+%b" % (mark, mark, mark)  # a doubled quote joins two of these
     return re.sub(rb"%b(?:%b)++" % (at_field_start, quoted), b"_", data)
 
@@ -42,7 +45,7 @@ class FieldRewriter:
     def __init__(
         self, delimiter: str, quote: str, names: Sequence[str], *, is_spaced: bool
     ) -> None:
-        sign = re.escape(delimiter.encode())
+        separator = re.escape(delimiter.encode())
         mark = re.escape(quote.encode())
         blank = rb" *" if is_spaced else rb""
         self._delimiter = delimiter.encode()
@@ -51,19 +54,24 @@ class FieldRewriter:
         self._required = required_fields(names)
         self._is_spaced = is_spaced
 
-        # Backslashes pair up only before a character that they could escape.
+        # These find the escapes inside a quoted and an unquoted field, for _unescape_match(). Backslashes pair up only
+        # before a character that they could escape.
         self._in_quotes = re.compile(rb"(\\+)(%b|$)|%b(%b)" % (mark, mark, mark))
-        self._in_plain = re.compile(rb"(\\+)(%b|%b)" % (mark, sign))
+        self._in_plain = re.compile(rb"(\\+)(%b|%b)" % (mark, separator))
 
         def field_pattern(inside: bytes, outside: bytes) -> re.Pattern[bytes]:
-            """Compile a field from the patterns of one character inside and outside quotes."""
+            """Compile a field from the patterns of one character inside and outside quotes.
+
+            Group 1 is the text between a field's quotes, and group 2 is an unquoted field. The other group is None.
+            """
             opening = blank + mark
             quoted = rb"%b((?:%b|%b)*+)%b" % (opening, inside, mark * 2, mark + blank)
             plain = rb"(?!%b)(%b*+)" % (opening, outside)
             return re.compile(quoted + b"|" + plain, re.DOTALL)
 
-        self._doubled = field_pattern(rb"[^%b]" % mark, rb"[^%b]" % sign)
-        self._escaped = field_pattern(rb"[^%b\\]|\\." % mark, rb"(?:[^%b\\]|\\.|\\$)" % sign)
+        # In the first pattern, a doubled quote is the only escape. The second also accepts backslash escapes.
+        self._doubled = field_pattern(rb"[^%b]" % mark, rb"[^%b]" % separator)
+        self._escaped = field_pattern(rb"[^%b\\]|\\." % mark, rb"(?:[^%b\\]|\\.|\\$)" % separator)
 
     def may_need_rewrite(self, text: bytes) -> bool:
         """Return whether any record in a text may need rewriting."""
@@ -104,20 +112,22 @@ class FieldRewriter:
                 field = self._in_plain.sub(_unescape_match, plain)
             fields.append(field)
 
-            position = match.end() + 1
-            if position > len(line):
+            end = match.end()
+            if end == len(line):
                 return fields if self._required <= len(fields) <= self._width else None
-            if line[position - 1 : position] != self._delimiter:
+            position = end + 1
+            if line[end:position] != self._delimiter:
                 return None
         return None
 
 
 def _unescape_match(match: re.Match[bytes]) -> bytes:
     """Replace a doubled quote with one quote, or halve a run of backslashes, rounding down."""
-    backslashes, sign, *doubled = match.groups()
+    # Only FieldRewriter._in_quotes has the third group, which is the second quote of a pair.
+    backslashes, escaped_character, *doubled = match.groups()
     if backslashes is None:
         return bytes(doubled[0])
-    return bytes(backslashes[: len(backslashes) // 2] + sign)
+    return bytes(backslashes[: len(backslashes) // 2] + escaped_character)
 
 
 def find_record_ends(
@@ -131,8 +141,8 @@ def find_record_ends(
     """
     # A record of several lines runs from one line with an odd number of quotes to the next such line.
     quotes = np.flatnonzero(np.frombuffer(data, np.uint8) == ord(quote))
-    before = np.searchsorted(quotes, ends)
-    odd = np.flatnonzero(np.diff(before, prepend=0) % 2).tolist()
+    quotes_per_line = np.diff(np.searchsorted(quotes, ends), prepend=0)
+    odd = np.flatnonzero(quotes_per_line % 2).tolist()
 
     is_end = np.ones(len(ends), np.bool_)
     record, opened = _compile_patterns(quote, delimiter)
@@ -159,10 +169,10 @@ def find_record_ends(
 def _compile_patterns(quote: str, delimiter: str) -> tuple[re.Pattern[bytes], re.Pattern[bytes]]:
     """Return the patterns of a complete record, and of one that ends inside a quoted value."""
     mark = re.escape(quote.encode())
-    sign = re.escape(delimiter.encode())
+    separator = re.escape(delimiter.encode())
     opened = rb" *+%b(?:[^%b]|%b%b)*+" % (mark, mark, mark, mark)
-    field = rb"(?:%b%b[ \r]*+|(?! *%b)[^%b\n]*+)" % (opened, mark, mark, sign)
+    field = rb"(?:%b%b[ \r]*+|(?! *%b)[^%b\n]*+)" % (opened, mark, mark, separator)
     return (
-        re.compile(rb"%b(?:%b%b)*+" % (field, sign, field)),
-        re.compile(rb"(?:%b%b)*+%b" % (field, sign, opened)),
+        re.compile(rb"%b(?:%b%b)*+" % (field, separator, field)),
+        re.compile(rb"(?:%b%b)*+%b" % (field, separator, opened)),
     )

@@ -81,7 +81,7 @@ class Framing:
 
 @dataclass(slots=True)
 class _RecordSpans:
-    """Complete records found in `data`, where record i is data[starts[i]:ends[i]].
+    """Complete records found in `data`, where record i is data[starts[i]:ends[i]], without its newline.
 
     rejected: If set, the reason why a single record is rejected. `data` is then that record's start.
     ended: False for a single unterminated record at the end of the file.
@@ -132,6 +132,7 @@ class RecordScanner:
         # Whether an unterminated last record was withheld, because the file is still being written.
         self._unfinished = False
         self._lines = ObjectLines(framing.max_record_bytes) if framing.objects else None
+        # `_cuts` yields the records that are still unread. `_first` holds those that peek() has taken from it.
         self._cuts = self._split_into_records(framing)
         self._first: _RecordSpans | None = None
 
@@ -198,10 +199,10 @@ class RecordScanner:
                     yield pending.take()
                     continue
 
-                # `ordinal` is the number of the first record in `spans`, and `index` skips those before `begin`. An
-                # unterminated record gets a chunk of its own.
+                # `ordinal` is the number of the first record in `spans`, and `index` skips those before `begin`.
                 count = len(spans.starts)
                 index = max(begin - ordinal, 0)
+                # An unterminated record gets a chunk of its own, so flush both before and after it.
                 if index < count and not spans.ended and pending.count:
                     yield pending.take()
                 while index < count:
@@ -237,6 +238,7 @@ class RecordScanner:
         return ordinal
 
     def _byte_position(self) -> int | None:
+        """Return how far the file has been read, or None if that is unknown, as it is for rewritten JSON."""
         has_places = self._lines is None or self._lines.are_own
         return self._content.byte_position() if has_places else None
 
@@ -277,18 +279,22 @@ class RecordScanner:
         if head is not None:
             yield _rejected_span(head, framing.too_long_reason)
         elif rest.endswith(b"\n"):
-            yield from _split_block(rest, framing, 0)
+            yield from _split_block(rest, framing, limit=0)
         else:
             # Supply the missing newline, and yield the last record alone, marked as unterminated.
-            cuts = list(_split_block(rest + b"\n", framing, 0))
-            yield from cuts[:-1]
-            for last in cuts[-1:]:
-                if len(last.starts) > 1:
-                    yield _RecordSpans(last.data, last.starts[:-1], last.ends[:-1])
-                yield replace(last, starts=last.starts[-1:], ends=last.ends[-1:], ended=False)
+            cuts = list(_split_block(rest + b"\n", framing, limit=0))
+            if not cuts:
+                return
+            *earlier, last = cuts
+            yield from earlier
+            if len(last.starts) > 1:
+                yield _RecordSpans(last.data, last.starts[:-1], last.ends[:-1])
+            yield replace(last, starts=last.starts[-1:], ends=last.ends[-1:], ended=False)
 
 
 class _PendingRecords:
+    """The records that have been collected for the next RecordText. `count` includes rejected ones."""
+
     def __init__(self, partition: str, begin: int) -> None:
         self._partition = partition
         self._begin = begin
@@ -302,6 +308,7 @@ class _PendingRecords:
         self._rejected: list[RejectedRecord] = []
 
     def add(self, spans: _RecordSpans, first: int, until: int) -> None:
+        """Append the records [first, until) of `spans`."""
         offset = self._begin + self.count
         self.count += until - first
         if spans.rejected is not None:
@@ -322,6 +329,7 @@ class _PendingRecords:
         self.n_bytes += len(piece)
 
     def take(self, *, ended: bool = True) -> RecordText:
+        """Return the collected records, and start the next chunk after them."""
         end = self._begin + self.count
         offsets = np.concatenate(self._offsets) if self._offsets else np.empty(0, np.int64)
         chunk = RecordText(self._begin, end, b"".join(self._pieces), offsets, self._rejected, ended)
@@ -352,7 +360,8 @@ def _find_newlines(text: U8) -> I64:
     if BLOCK_BYTES <= len(text) <= _MAX_CHUNK_BYTES:
         from trilith.ingest.kernels.fields import LANES, find_field_ends
 
-        ends = np.empty(len(text) // 16 + LANES, np.int32)  # NumPy handles shorter lines
+        # The buffer has room for one line per 16 bytes. If it is too small, the count is negative and NumPy takes over.
+        ends = np.empty(len(text) // 16 + LANES, np.int32)
         count = find_field_ends(text, _NEWLINE, 0, ends)
         if count >= 0:
             return ends[:count].astype(np.int64)
@@ -382,6 +391,7 @@ def _record_boundaries(
 def _separate_oversized(
     data: bytes, starts: I64, ends: I64, framing: Framing
 ) -> Iterator[_RecordSpans]:
+    """Yield the records in order, with each one above the size limit as a rejected span of its own."""
     done = 0
     for i in (ends - starts > framing.max_record_bytes).nonzero()[0]:
         if i > done:
@@ -393,6 +403,7 @@ def _separate_oversized(
 
 
 def _rejected_span(record: bytes, why: str) -> _RecordSpans:
+    """Return one rejected record. Its start and end are placeholders, which make it count as one record."""
     return _RecordSpans(
         record[:REJECTED_TEXT_BYTES], np.zeros(1, np.int64), np.ones(1, np.int64), why
     )
