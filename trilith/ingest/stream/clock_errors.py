@@ -21,17 +21,20 @@ if TYPE_CHECKING:
 
 # Smaller errors are the ordinary skew between hosts.
 LEAST_JUMP_US = 15 * 60 * 1_000_000
+# In the result of corrected_times(), this marks a record whose own time is trusted.
 BELIEVED = -1
 # A verdict depends on no record further than these before or after the start of its run.
 _LOOK_BACK = 768
 _LOOK_AHEAD = 512
+# A run that covers more offsets than this is not corrected.
 _LONGEST_RUN = 128
-# A run is judged only among this many other records, and only if it is a small part of them.
+# A run is judged only among at least LEAST_NEIGHBOURS other records, and only if those are _RARITY times as many.
 LEAST_NEIGHBOURS = 32
 _RARITY = 8
 # The median of this many records is the time of the log at one place.
 _LEVEL = 9
-# A jump is this many times as large as three quarters of the steps around it.
+# A jump is at least _UNUSUAL times as large as three quarters of the nearby steps, of which _STEPS_AROUND are taken
+# from each side.
 _UNUSUAL = 8
 _STEPS_AROUND = 32
 # At the end of a log, a gap is trusted once more than this many event times follow it.
@@ -60,15 +63,21 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
         else:
             length = len(after) if _is_clock_error_at_end(before, after, jump_us, now_us) else 0
 
-        if length and offsets[begin + length - 1] - offset < _LONGEST_RUN:
-            nearest = before[-_LEVEL:] if len(before) else after[length : length + _LEVEL]
-            # Neighbors that are closer to the wrong time than to the log may be wrong themselves.
-            usual = nearest[2 * nearest <= _median(nearest) + max(after[0], _median(nearest))]
-            # `run` is a view, so assigning to it changes `corrected`. Corrections from an earlier jump are kept.
-            run = corrected[begin : begin + length]
-            earliest_us = min(nearest.min(), after[: length + _LEVEL].min())
-            is_wrong = (run == BELIEVED) & ~_is_more_precise(after[:length], earliest_us)
-            run[is_wrong] = usual.max() if len(before) else usual[0]
+        if not length or offsets[begin + length - 1] - offset >= _LONGEST_RUN:
+            continue
+
+        # The substitute is the latest time just before the run, or the first after it if none precede it.
+        nearest = before[-_LEVEL:] if len(before) else after[length : length + _LEVEL]
+        # Neighbors that are closer to the wrong time than to the level may be wrong themselves.
+        level = _median(nearest)
+        usual = nearest[2 * nearest <= level + max(after[0], level)]
+        substitute_us = usual.max() if len(before) else usual[0]
+
+        # `run` is a view, so assigning to it changes `corrected`. Corrections from an earlier jump are kept.
+        run = corrected[begin : begin + length]
+        earliest_us = min(nearest.min(), after[: length + _LEVEL].min())
+        is_wrong = (run == BELIEVED) & ~_is_more_precise(after[:length], earliest_us)
+        run[is_wrong] = substitute_us
     return corrected
 
 
@@ -91,6 +100,7 @@ def _find_time_jumps(offsets: I64, times: I64, jump_us: int) -> I64:
     if sizes.max(initial=0) <= jump_us:
         return np.empty(0, np.int64)
 
+    # steps[i] leads from record i to record i + 1. A jump begins at the later record, and its height is the step.
     begins = np.flatnonzero((steps > jump_us) & (np.diff(offsets) <= _LOOK_BACK)) + 1
     heights = steps[begins - 1]
     if offsets[0] < _STEPS_AROUND:
@@ -99,7 +109,8 @@ def _find_time_jumps(offsets: I64, times: I64, jump_us: int) -> I64:
         begins = np.append(0, begins)
         heights = np.append(-first_steps.min(initial=0), heights)
 
-    # In most logs nothing falls back, and then only the last records are in doubt.
+    # In most logs nothing falls back, and then only the last records are in doubt. For each jump, `lowest` is the
+    # earliest time from there on, and `following` counts the records within _LOOK_AHEAD.
     lowest = np.minimum.accumulate(times[::-1])[::-1][begins]
     following = np.searchsorted(offsets, offsets[begins] + _LOOK_AHEAD) - begins
     is_suspect = (times[begins] - lowest > jump_us) | (following <= _LONGEST_RUN)
@@ -109,18 +120,23 @@ def _find_time_jumps(offsets: I64, times: I64, jump_us: int) -> I64:
     # Keep a jump only if at most a quarter of the nearby steps are comparable. Arrays are [jumps, steps].
     around = begins[:, None] + np.arange(-_STEPS_AROUND, _STEPS_AROUND)
     inside = np.clip(around, 0, len(steps) - 1)
+    # Clipping changes only the indices that lie outside the array.
     is_near = (around == inside) & (np.abs(offsets[inside] - offsets[begins, None]) < _LONGEST_RUN)
     similar = is_near & (sizes[inside] * _UNUSUAL > heights[:, None])
-    unusual: I64 = begins[(heights > jump_us) & (4 * similar.sum(axis=1) <= is_near.sum(axis=1))]
+    has_few_similar = 4 * similar.sum(axis=1) <= is_near.sum(axis=1)
+    unusual: I64 = begins[(heights > jump_us) & has_few_similar]
     return unusual
 
 
-def _clock_error_length(before: I64, after: I64, length: int, jump_us: int) -> int:
+def _clock_error_length(before: I64, after: I64, until_fall: int, jump_us: int) -> int:
     """Return how many records after a forward time jump have a wrong time, or 0 if the jump seems real.
 
-    length: The number of records before the time first falls back. `resumed` is the level after those.
+    until_fall: The number of records before the time first falls back.
     """
-    resumed = max(_median(after[length:][:count]) for count in (_LEVEL, 2 * length + _LEVEL))
+    # `resumed` is the level after the fall, which is the later of a short and a long median.
+    resumed = max(
+        _median(after[until_fall:][:count]) for count in (_LEVEL, 2 * until_fall + _LEVEL)
+    )
     level = resumed
     if len(before):
         # The longer median is right if the nearest records are far in the past.
@@ -138,7 +154,10 @@ def _clock_error_length(before: I64, after: I64, length: int, jump_us: int) -> i
 
 
 def _is_clock_error_at_end(before: I64, last: I64, jump_us: int, now_us: int) -> bool:
-    """Return whether a forward time jump near a log's end looks like a clock error rather than a gap."""
+    """Return whether a forward time jump near a log's end looks like a clock error rather than a gap.
+
+    last: The times from the jump on. A jump to about the wall-clock time always counts as a real gap.
+    """
     if not len(before) or len(last) > _LONGEST_RUN or abs(last[0] - now_us) <= jump_us:
         return False
     level = max(_median(before[-_LEVEL:]), _median(before))

@@ -50,13 +50,16 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
 
-    # A chunk and its stamps: int64[3, n] with each row's offset, event time and delay group. Rows in one group are written equally
-    # long after their event time: 0 is for undelayed rows, 1 for joined examples, and others for deferred labels.
+    # A chunk and its stamps, which are int64[3, n] with each row's offset, event time and delay group. The rows of
+    # one group are written equally long after their event time. Group 0 has the undelayed rows and group 1 the
+    # joined examples. Each deferred label has a group of its own.
     Read = tuple[EventChunk, I64]
 
 # Rows of an array of stamps.
 _OFFSETS = 0
 _TIMES = 1
+# The delay group of joined examples. Higher groups belong to deferred labels.
+_JOINED_GROUP = 1
 # The sort key (TimedChunk.keys) of the records that precede a partition's first valid event time.
 BEFORE_ALL = int(np.iinfo(np.int64).min)
 # Each group of _STEP records is compared with the median time of _WITNESSES records, sampled from the next 1,024. One
@@ -165,6 +168,7 @@ def iter_timed_chunks(
     checker = _TimeChecker(max_jump_us, context)
     end = max(0, begin - reach)
     last_key = BEFORE_ALL
+    # The chunks before `begin` are checked only to give the checker its context, and are not yielded.
     for (chunk, stamps), following in _with_lookahead(chunks, reach, checker.are_consistent):
         if chunk.is_idle_marker:
             yield TimedChunk(chunk, stamps[_TIMES], stamps[_TIMES])
@@ -186,6 +190,7 @@ class _TimeChecker:
     def __init__(self, max_jump_us: int | None, context: TimeContext) -> None:
         self._max_jump_us = max_jump_us
         self._context = context
+        # The stamps of the rows within _REACH offsets before the next chunk.
         self._behind: I64 = np.empty((3, 0), np.int64)
 
     def are_consistent(self, buffered: Iterable[Read]) -> bool:
@@ -222,6 +227,7 @@ def _merge_keys(chunk: EventChunk, times: I64, begin: int, last_key: int) -> I64
     keys = np.full(span.end - span.begin, last_key)
     rows = slice(None) if len(keys) == len(times) else chunk.offsets - span.begin
     keys[rows] = times
+    # The running maximum below gives a record without a trusted time the key of the record before it.
     keys[keys < 0] = BEFORE_ALL
     if chunk.keys is not None:  # add up to 1 ms, so that the ties of shuffled files interleave
         keys[keys >= 0] += (chunk.keys[keys >= 0] * 1_000) >> KEY_BITS
@@ -250,13 +256,13 @@ def _flag_implausible_times(
 
     # Exclude the records of deferred labels, such as purchases, from the second check. They are written long after
     # their event time, so the ordinary records around them would seem too far ahead by comparison.
-    is_prompt = delay_groups <= 1
+    is_prompt = delay_groups <= _JOINED_GROUP
     is_implausible = np.zeros(count, np.bool_)
     is_implausible[is_prompt[checked]] = implausible_time_mask(
-        around[:2, is_prompt],
-        int(is_prompt[:first].sum()),
-        int(is_prompt[checked].sum()),
-        max_jump_us,
+        around[:2, is_prompt],  # the offsets and times
+        first=int(is_prompt[:first].sum()),
+        count=int(is_prompt[checked].sum()),
+        max_jump_us=max_jump_us,
     )
     believed = np.where(is_implausible, NO_TIME, times[checked])
     return np.where(corrected[checked] == BELIEVED, believed, ~corrected[checked])
@@ -287,15 +293,16 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     offsets, times = around
     checked = slice(first, first + count)
 
-    # Each step of _STEP offsets shares its witnesses, which come from the records after the step.
-    # `steps` gives the step of each checked record. `ends` (an offset), `begins` (the index of the first following
-    # record) and `follower_counts` have one element per step.
-    steps = offsets[checked] // _STEP
-    ends = np.arange(steps[0] + 1, steps[-1] + 2) * _STEP
-    steps = steps - steps[0]
+    # A group here has the records of _STEP consecutive offsets, and is unrelated to delay groups. Its records share
+    # their witnesses, which come from the records after it. `groups` gives each checked record's group, counted from
+    # the first. `ends` (an offset), `begins` (the index of the first following record) and `follower_counts` have one
+    # element per group.
+    groups = offsets[checked] // _STEP
+    ends = np.arange(groups[0] + 1, groups[-1] + 2) * _STEP
+    groups = groups - groups[0]
     begins = np.searchsorted(offsets, ends)
     follower_counts = np.searchsorted(offsets, ends + _STEP * _WITNESSES) - begins
-    is_near_end = (follower_counts < _WITNESSES)[steps]
+    is_near_end = (follower_counts < _WITNESSES)[groups]
 
     # First find suspects cheaply: times far ahead of the smallest time that follows. Near the end, where few records
     # follow, use the smallest of all times.
@@ -303,37 +310,55 @@ def implausible_time_mask(around: I64, first: int, count: int, max_jump_us: int)
     lowest[is_near_end] = times.min()
     is_implausible: Bool = times[checked] - lowest > max_jump_us
 
-    # Compare the suspects with evenly spaced witnesses.
-    suspect_steps = np.unique(steps[is_implausible & ~is_near_end])
-    if len(suspect_steps):
+    # Compare the suspects with witnesses that are evenly spaced from a group's first follower to its last.
+    suspect_groups = np.unique(groups[is_implausible & ~is_near_end])
+    if len(suspect_groups):
         evenly = (
-            (follower_counts[suspect_steps, None] - 1) * np.arange(_WITNESSES) // (_WITNESSES - 1)
+            (follower_counts[suspect_groups, None] - 1) * np.arange(_WITNESSES) // (_WITNESSES - 1)
         )
-        later = times[begins[suspect_steps, None] + evenly]
+        later = times[begins[suspect_groups, None] + evenly]
         latest = np.zeros(len(ends), np.int64)
-        latest[suspect_steps] = _latest_plausible_time(later, later, max_jump_us)
-        is_implausible &= is_near_end | (times[checked] > latest[steps])
+        latest[suspect_groups] = _latest_plausible_time(later, later, max_jump_us)
+        is_implausible &= is_near_end | (times[checked] > latest[groups])
 
     # Near the end, compare each suspect with its nearest records instead.
     for index in (first + np.flatnonzero(is_implausible & is_near_end)).tolist():
-        begin, end = np.searchsorted(offsets, offsets[index] + np.array([-_REACH, _REACH + 1]))
-        later = times[index + 1 : end]
-        others = np.concatenate([times[begin:index], later])[-_WITNESSES:]
-        nearest = later if len(later) >= _NEAREST else others[-_NEAREST:]
-        is_implausible[index - first] = len(others) > 0 and (
-            times[index] > _latest_plausible_time(nearest, others, max_jump_us)
-        )
+        is_implausible[index - first] = _is_ahead_of_nearest(offsets, times, index, max_jump_us)
 
     # Trust a time that belongs to a run of similar times over at least _REACH offsets.
     for index in (first + np.flatnonzero(is_implausible)).tolist():
-        begin, end = np.searchsorted(offsets, offsets[index] + np.array([1 - _REACH, _REACH]))
-        far = np.flatnonzero(np.abs(times[begin:end] - times[index]) > max_jump_us) + begin
-        # `far` lists the records with dissimilar times. The run lies between the nearest one on each side.
-        right = np.searchsorted(far, index)
-        run_begin = far[right - 1] + 1 if right else begin
-        run_end = far[right] if right < len(far) else end
-        is_implausible[index - first] = offsets[run_end - 1] - offsets[run_begin] + 1 < _REACH
+        is_implausible[index - first] = (
+            _similar_run_length(offsets, times, index, max_jump_us) < _REACH
+        )
     return is_implausible
+
+
+def _is_ahead_of_nearest(offsets: I64, times: I64, index: int, max_jump_us: int) -> bool:
+    """Return whether record `index`, near a partition's end, is too far ahead of the records that follow it.
+
+    If fewer than _NEAREST follow, the records just before it make up that number.
+    """
+    begin, end = np.searchsorted(offsets, offsets[index] + np.array([-_REACH, _REACH + 1]))
+    later = times[index + 1 : end]
+    others = np.concatenate([times[begin:index], later])[-_WITNESSES:]
+    if not len(others):
+        return False
+    nearest = later if len(later) >= _NEAREST else others[-_NEAREST:]
+    return bool(times[index] > _latest_plausible_time(nearest, others, max_jump_us))
+
+
+def _similar_run_length(offsets: I64, times: I64, index: int, max_jump_us: int) -> int:
+    """Return how many offsets the run of times within `max_jump_us` of record `index` covers around it.
+
+    Only records that are less than _REACH offsets away count.
+    """
+    begin, end = np.searchsorted(offsets, offsets[index] + np.array([1 - _REACH, _REACH]))
+    # `far` lists the records with dissimilar times. The run lies between the nearest one on each side.
+    far = np.flatnonzero(np.abs(times[begin:end] - times[index]) > max_jump_us) + begin
+    right = np.searchsorted(far, index)
+    run_begin = far[right - 1] + 1 if right else begin
+    run_end = far[right] if right < len(far) else end
+    return int(offsets[run_end - 1] - offsets[run_begin] + 1)
 
 
 def _is_long_without_jumps(parts: Sequence[I64], max_jump_us: int) -> bool:
@@ -362,27 +387,31 @@ def _latest_plausible_time(witnesses: I64, sequence: I64, max_jump_us: int) -> I
     witness_count = witnesses.shape[-1]
     length = sequence.shape[-1]
     median = np.partition(witnesses, witness_count // 2)[..., witness_count // 2]
-    steps = length // 2
-    rare = max(2, steps // _RARE)
-    if steps <= rare:
+    # Only the times up to the median are used below. The largest `rare` of their falls count as exceptions.
+    half = length // 2
+    rare = max(2, half // _RARE)
+    if half <= rare:  # there are too few times to find a typical fall
         return median + max_jump_us
 
     # Use only times up to the median, because the return from a wrong future time is also a fall.
-    early = sequence <= np.partition(sequence, length // 2, axis=-1)[..., length // 2, None]
+    early = sequence <= np.partition(sequence, half, axis=-1)[..., half, None]
     # Replace each later time with the last early time before it, or with the first time if there is none.
     latest_early = np.maximum.accumulate(np.where(early, np.arange(length), 0), axis=-1)
     sequence = np.take_along_axis(sequence, latest_early, axis=-1)
 
     # The typical fall is the largest one after the `rare` largest are set aside.
     falls = np.maximum(sequence[..., :-1] - sequence[..., 1:], 0)
-    typical_fall = np.partition(falls, length - 2 - rare, axis=-1)[..., length - 2 - rare]
+    largest_rank = length - 2  # there are length - 1 falls
+    typical_rank = largest_rank - rare
+    typical_fall = np.partition(falls, typical_rank, axis=-1)[..., typical_rank]
     latest: I64 = median + np.maximum(max_jump_us, _AHEAD_PER_FALL * typical_fall)
     return latest
 
 
 def parsable_event_times(chunk: EventChunk, spec: EventTimeSpec, stop: int) -> list[int]:
     """Return the readable event times of a chunk's rows before the offset `stop`."""
-    offsets, times, _ = _extract_times(chunk, spec)[1]
+    _, stamps = _extract_times(chunk, spec)
+    offsets, times, _ = stamps
     readable: list[int] = times[offsets < stop].tolist()
     return readable
 
@@ -427,7 +456,8 @@ def _with_lookahead(
 ) -> Iterator[tuple[Read, Sequence[Read]]]:
     """Yield each chunk together with the following chunks, up to `reach` records ahead.
 
-    Reading ahead stops early if `is_settled` returns True or a live partition has no new records.
+    Reading ahead stops early if `is_settled` returns True or a live partition has no new records. The following
+    chunks are a view of the buffer, which is valid only until the next item is requested.
     """
     held: deque[Read] = deque()
     is_open = True

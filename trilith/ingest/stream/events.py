@@ -21,11 +21,13 @@ if TYPE_CHECKING:
 
 # The default number of records per chunk.
 DEFAULT_CHUNK_ROWS = 8_192
+# The width of the random sort keys of a shuffled partition. See EventChunk.keys.
 KEY_BITS = 44
 # How many characters of a row are shown in the dead-letter file.
 _MAX_RECORD_CHARS = 1_000
 # The prefix of the columns that Trilith adds to records for its own use.
 INTERNAL = "@trilith:"
+# The prefix of the names that line_column_name() returns.
 _LINE = INTERNAL + "line:"
 # The maximum number of offsets that one empty chunk covers when lost records are skipped.
 _LOST_AT_ONCE = 65_536

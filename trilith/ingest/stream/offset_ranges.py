@@ -30,11 +30,11 @@ def subtract_ranges(skips: Skips, other: Skips) -> Skips:
     for partition, ranges in union_ranges(skips).items():
         for begin, end in ranges:
             uncovered_from = begin
-            for taken_from, taken_to in _merge_adjacent(other.get(partition, ())):
-                if taken_to <= uncovered_from or taken_from >= end:
+            for covered_from, covered_to in _merge_adjacent(other.get(partition, ())):
+                if covered_to <= uncovered_from or covered_from >= end:
                     continue
-                remaining.setdefault(partition, []).append((uncovered_from, taken_from))
-                uncovered_from = taken_to
+                remaining.setdefault(partition, []).append((uncovered_from, covered_from))
+                uncovered_from = covered_to
             remaining.setdefault(partition, []).append((uncovered_from, end))
 
     # The union drops the pieces that are empty or reversed.
@@ -42,7 +42,10 @@ def subtract_ranges(skips: Skips, other: Skips) -> Skips:
 
 
 def format_ranges(skips: Skips, titles: Mapping[str, str]) -> str:
-    """Format ranges on one line. `titles` has the display names of partitions, if they differ."""
+    """Format ranges on one line. `titles` has the display names of partitions, if they differ.
+
+    The ranges under the special name EVENT_TIME hold times instead of offsets.
+    """
     texts = []
     for partition, ranges in skips.items():
         for begin, end in ranges:

@@ -39,8 +39,10 @@ class Prefetcher(CloseOnExit, Generic[T]):
     block, stops the thread and closes the inner iterator. A thread that stays blocked for `close_s` is
     abandoned, and ends when its source returns.
 
-    Items are passed without the lock, which is used only for waiting. A waiter sets its flag and then
-    rechecks, and the other side acts and then checks the flag. So only one thread may take items and close.
+    Only one thread, the consumer, may take items and close. The background thread, the producer, appends items to
+    a deque, and the consumer removes them, both without the lock. The lock is needed only for waiting. A waiter
+    sets its flag (`_is_awaited` or `_is_full`) and then checks the deque again, while the other side changes the
+    deque and then checks that flag. At least one of them sees the other's change, so no wakeup is lost.
     """
 
     def __init__(self, items: Iterator[T], depth: int = 2, *, close_s: float = _CLOSE_S) -> None:
@@ -55,8 +57,8 @@ class Prefetcher(CloseOnExit, Generic[T]):
         self._ready: deque[T] = deque()
         self._changed = threading.Condition()
         self._failure: BaseException | None = None
-        self._finished = False
-        self._closed = False
+        self._finished = False  # the producer has ended, and has stored any error in `_failure`
+        self._closed = False  # the consumer has called close()
         self._is_awaited = False  # the consumer is waiting for an item
         self._is_full = False  # the producer is waiting for space
         self._is_woken = False  # wake() was called since the last wait
@@ -99,6 +101,7 @@ class Prefetcher(CloseOnExit, Generic[T]):
             self._changed.notify_all()
 
     def _next_item(self, timeout_s: float | None) -> T | Literal[Idle.IDLE]:
+        """Return the next item, or IDLE after `timeout_s` or a wake(). With None, wait regardless of both."""
         if not self._ready:
             with self._changed:
                 self._is_awaited = True
@@ -149,7 +152,7 @@ class Prefetcher(CloseOnExit, Generic[T]):
             )
 
     def _join_thread(self) -> bool:
-        """Wait for the thread. Return False if it outlasts `close_s` in which no kernel was compiled."""
+        """Wait for the thread to end. Return False after a period of `close_s` in which no kernel was compiling."""
         while True:
             was_compiling = is_compiling()
             compiled = list[str]()

@@ -43,7 +43,10 @@ _POLLS = 1_000
 
 
 class _Lease:
-    """A shared lock that keeps a folder until this object is freed."""
+    """A shared lock that keeps a row group's folder until this object is freed.
+
+    `rows` and `size_bytes` describe the row group. The size is 0 until all its parts have been decoded.
+    """
 
     def __init__(self, folder: Path, rows: int) -> None:
         folder.mkdir(exist_ok=True)
@@ -82,6 +85,7 @@ class SharedDecoding:
     """One worker's access to the decoded row groups on its machine. Not thread-safe."""
 
     def __init__(self) -> None:
+        # The leases are in the order of reading. Dropping one frees it, which releases its folder.
         self._leases: deque[_Lease] = deque()
         self._has_failed = False
 
@@ -92,10 +96,10 @@ class SharedDecoding:
         try:
             lease = self._lease_folder(xxh3_128_hexdigest(ascii(key).encode()), rows)
             files = {lease.folder / str(number): part for number, part in enumerate(parts)}
-            left = list(files)
+            pending = list(files)
             for _ in range(_POLLS):
-                left = [file for file in left if not _try_to_write(file, files[file])]
-                if not left:
+                pending = [file for file in pending if not _try_to_write(file, files[file])]
+                if not pending:
                     table = _join_columns(list(files))
                     lease.size_bytes = table.nbytes
                     return table
@@ -116,6 +120,7 @@ class SharedDecoding:
         self._leases = deque()
 
     def _lease_folder(self, name: str, rows: int) -> _Lease:
+        """Lease a row group's folder, and drop old leases. Raises PermissionError if the root folder is not private."""
         root = Path(tempfile.gettempdir(), f"trilith-decoded-{os.getuid()}")
         root.mkdir(0o700, exist_ok=True)
         status = root.lstat()
@@ -149,6 +154,7 @@ def _try_to_write(file: Path, decode: Decode) -> bool:
         except BlockingIOError:
             return False
 
+        # Another worker may have finished before this one got the lock. The rename publishes only a complete file.
         if not file.exists():
             batches = decode()
             first = next(batches)

@@ -29,6 +29,7 @@ class Skim:
     def __init__(self, needed: Collection[str]) -> None:
         self.needed = needed
         self.decoding = SharedDecoding()
+        # By file layout: the name of the column of unparsed records, and the function that parses it.
         self.parsers: dict[Hashable, tuple[str, ParseLines]] = {}
 
     def add_parser(self, layout: Hashable, parse: ParseLines) -> str:

@@ -41,8 +41,9 @@ def find_wrong_time_units(
 
     first = first_times()
     # The source counts from zero if one of its first times is in 1970, and no other unit explains it.
-    early = first[(first > 0) & (first < _YEAR_US)]
-    if len(early) > len(_likely_units(early, spec.format)):
+    in_1970 = first[(first > 0) & (first < _YEAR_US)]
+    counts_from_zero = len(in_1970) > len(_likely_units(in_1970, spec.format))
+    if counts_from_zero:
         return {}
     return {
         row: f"{phrases.EVENT_TIME} {spec.column!r} is in {unit}, but event_time.unit is {spec.format}, which puts it in 1970"
@@ -53,7 +54,8 @@ def find_wrong_time_units(
 def _likely_units(times: I64, declared: str) -> dict[int, str]:
     """Return, by row, the larger unit in which a time would fall between 2002 and 2040."""
     units: dict[int, str] = {}
-    for steps, unit in enumerate(reversed(_UNITS[: _UNITS.index(declared)]), 1):
+    larger_units = _UNITS[: _UNITS.index(declared)]
+    for steps, unit in enumerate(reversed(larger_units), start=1):
         factor = 1_000**steps
         fits = (times >= _FIRST_LIKELY_US // factor) & (times < _LAST_LIKELY_US // factor)
         units |= dict.fromkeys(np.flatnonzero(fits).tolist(), unit)
