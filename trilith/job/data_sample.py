@@ -43,9 +43,10 @@ class DataSample:
                 chunks = source.read(partition, 0)
                 try:
                     for chunk in islice(chunks, most):
-                        if chunk.columns.num_rows:
-                            if not {*columns} <= {*chunk.columns.schema.names}:
-                                return
-                            yield chunk.columns
+                        if not chunk.columns.num_rows:
+                            continue
+                        if not set(columns).issubset(chunk.columns.schema.names):
+                            return
+                        yield chunk.columns
                 finally:
                     close_stream(chunks)

@@ -46,7 +46,10 @@ class FeatureFacts:
 
 @dataclass(frozen=True, slots=True)
 class TableFacts:
-    """The summary of one embedding table on one shard. `bytes_per_million` holds for its first million rows."""
+    """The summary of one embedding table on one shard. `bytes_per_million` holds for its first million rows.
+
+    weights, state: The numbers of weights and of optimizer state values in each row.
+    """
 
     name: str
     features: tuple[str, ...]
@@ -97,16 +100,13 @@ def describe_id_name_table(plan: ModelSpec) -> str:
     if table is None:
         return "none are kept (keep_names)"
     named = ", ".join(feature.name for feature in plan.examples.named)
-    size = _summarize_table(table, ()).bytes_per_million / 1e6
+    size = _bytes_per_row(table)
     return f"kept for {named}: {size:.0f} bytes per ID with the index, in each replica as well"
 
 
 def describe_recommender(plan: ModelSpec) -> str:
     """Describe the memory of a recommender's state tables, or return "" for another model."""
-    sizes = {
-        table.name: _summarize_table(table, ()).bytes_per_million / 1e6
-        for table in plan.shards[0].tables
-    }
+    sizes = {table.name: _bytes_per_row(table) for table in plan.shards[0].tables}
     if NEIGHBORS not in sizes:
         return ""
 
@@ -127,7 +127,7 @@ def describe_deduplication(plan: ModelSpec) -> str:
     if unique is None:
         return "records are not deduplicated (source.unique)"
     within = "forever" if unique.within_s is None else format_duration(unique.within_s)
-    size = _summarize_table(unique.table_spec(), ()).bytes_per_million / 1e6
+    size = _bytes_per_row(unique.table_spec())
     return f"{unique.column}, remembered {within}: {size:.0f} bytes per event with the index"
 
 
@@ -160,12 +160,12 @@ def describe_statistics(plan: ModelSpec) -> str:
 def summarize_dense_vars(plan: ModelSpec) -> list[DenseFacts]:
     return [
         DenseFacts(
-            variable.name,
-            variable.shape,
-            variable.size,
-            describe_optimizer(variable.optimizer),
-            shard.shard,
-            1 if variable.held is None else variable.held.shards,
+            name=variable.name,
+            shape=variable.shape,
+            size=variable.size,
+            optimizer=describe_optimizer(variable.optimizer),
+            shard=shard.shard,
+            slices=1 if variable.held is None else variable.held.shards,
         )
         for shard in plan.shards
         for variable in shard.dense
@@ -238,7 +238,9 @@ def _summarize_feature(
 ) -> FeatureFacts:
     reads = " × ".join(feature.member_names or feature.columns) or "event time"
     if not isinstance(feature, FidFeature):
-        return FeatureFacts(feature.name, feature.kind, reads, None, None, "", "")
+        return FeatureFacts(
+            feature.name, feature.kind, reads, slot=None, table=None, ttl="", admission=""
+        )
     policy = policies[(feature.table, feature.slot)]
     return FeatureFacts(
         name=feature.name,
@@ -261,12 +263,18 @@ def _describe_admission(policy: SlotPolicy) -> str:
             return ""
 
 
+def _bytes_per_row(table: TableSpec) -> float:
+    """Return the bytes of a row and its index entry, for a table's first million rows."""
+    return _summarize_table(table, features=()).bytes_per_million / 1e6
+
+
 def _sparse_index_bytes(table: TableSpec) -> float:
     """Return the bytes per row of a sparse index, for a table's first million rows."""
     if table.capacity_rows is None:
         return _SPARSE_INDEX_BYTES
-    # The index cannot outgrow the space that is reserved for a full table.
-    reserved = index.index_bytes(table.capacity_rows)[1] * _WORD_BYTES
+    # The index cannot outgrow the space that is reserved for a full table, which ends where its overflow list begins.
+    _, overflow_offset_words = index.index_bytes(table.capacity_rows)
+    reserved = overflow_offset_words * _WORD_BYTES
     return min(_SPARSE_INDEX_BYTES, reserved / min(table.capacity_rows, 1e6))
 
 

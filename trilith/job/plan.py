@@ -94,14 +94,19 @@ class Plan(JobConfig):
     shuffles: bool = False
 
     def with_stored_model(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
-        """Also reopen the source if the stored model needs more of it, or keeps the file order."""
+        """Return the plan adapted to a stored model, as ModelSpec.with_stored_model() does.
+
+        The source is reopened if the stored model needs other columns, the strings of IDs that this plan reads only
+        as hashes, or the file order where this plan would shuffle.
+        """
         plan = super().with_stored_model(learned, sample or self.sample)
         needs_columns = {*plan.examples.optional_columns} - {*self.examples.optional_columns}
         needs_strings = self.examples.id_columns - plan.examples.id_columns
 
         # The data may suggest a shuffle, although the stored model has trained on its order as a sequence.
-        is_sequence = self.recipe.ignores_order.value and not plan.recipe.ignores_order.value
-        is_sequence |= self.recipe.has_grouped_ties and not plan.recipe.has_grouped_ties
+        stored_uses_order = self.recipe.ignores_order.value and not plan.recipe.ignores_order.value
+        stored_keeps_ties = self.recipe.has_grouped_ties and not plan.recipe.has_grouped_ties
+        is_sequence = stored_uses_order or stored_keeps_ties
         needs_order = self.shuffles and (is_sequence or not plan.recipe.shuffles)
 
         if self.open_source is not None and (needs_columns or needs_strings or needs_order):

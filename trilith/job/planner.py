@@ -81,6 +81,7 @@ def resolve_plan(
     follow = options.get("follow", False)
 
     def open_sample(columns: Sequence[str], is_unsorted: bool) -> Source:
+        """Open the source for a DataSample. An unsorted one ignores `order_by`, and does not wait for new records."""
         if source is not None:
             return source
         from trilith.job.opening.stages import open_staged_source
@@ -142,15 +143,21 @@ def open_for_training(
 
     open_records = open_staged_source
     if parses_ids:
-        of_events = () if train.unique is None else (train.unique.column,)
-        names = examples.id_columns.difference(optional, train.metrics.columns, of_events)
-        open_records = partial(open_source, ids=IdColumns(names, examples.features.missing))
+        # Optional columns, and those that the metrics or the deduplication read, keep their strings.
+        unique_columns = () if train.unique is None else (train.unique.column,)
+        hashed = examples.id_columns.difference(optional, train.metrics.columns, unique_columns)
+        open_records = partial(open_source, ids=IdColumns(hashed, examples.features.missing))
     return open_records(job, needed, also=also, follow=follow, events_at=events_at, shuffle=shuffle)
 
 
 def _build_job_config(
     job: LoadedJob, options: RunOptions, *, sample: DataSample | None, reads_own_source: bool
 ) -> JobConfig:
+    """Resolve the model and every section of the deployment.
+
+    reads_own_source: Whether the run trains on the source in the job file. Only then does a job with a joiner get
+        the metrics of its closed loop.
+    """
     settings = job.settings
     spread = options.get("spread")
     follow = options.get("follow", False)
