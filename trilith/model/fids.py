@@ -49,6 +49,8 @@ MISSING_IDENTITY = xxh3_64_intdigest(b"") & IDENTITY_MASK
 STRANGER_SALT = 0xD6E8_FEB8_6659
 # Python hashes this many strings in less time than it takes to pass them to a kernel.
 _FEW_TEXTS = 32
+# The length of the longest 64-bit integers, -2^63 and 2^64 - 1, as strings.
+_LONGEST_INTEGER = 20
 
 
 def make_fid(slot: int, identity: int | str | None) -> int:
@@ -61,7 +63,12 @@ def make_fid(slot: int, identity: int | str | None) -> int:
 
 
 def value_identity(value: object, missing: MissingStrings = USUAL_MISSING) -> int | None:
-    """Return the identity of a Python value, if `missing` has the usual markers. Return None for unusual types."""
+    """Return the identity of a Python value, or None if the caller must use column_fids() instead.
+
+    The result is None for unusual types, and for non-ASCII strings with unprintable characters.
+
+    missing: Must have the usual markers, because this function does not match markers that are numbers by value.
+    """
     if type(value) is int and 0 <= value <= IDENTITY_MASK:
         return value
     if value is not None and not isinstance(value, str | int | float | np.integer | np.bool_):
@@ -114,9 +121,9 @@ def column_fids(prefix: np.uint64, column: Column, missing: MissingStrings = USU
     else:
         fids = _text_fids(prefix, column, missing)
 
-    numbers = missing_integer_identities(missing)
-    if len(numbers):
-        fids[np.isin(fids, numbers | prefix)] = missing_fid(prefix)
+    numeric_markers = missing_integer_identities(missing)
+    if len(numeric_markers):
+        fids[np.isin(fids, numeric_markers | prefix)] = missing_fid(prefix)
     return fids
 
 
@@ -129,6 +136,7 @@ def is_anonymous(fids: U64) -> Bool:
     """Return a mask of the feature IDs that stand for a missing value or a placeholder like "undefined"."""
     anonymous = _anonymous_identities()
     identities = fids & np.uint64(IDENTITY_MASK)
+    # The list is sorted, so a binary search finds the only entry that can equal each identity.
     is_listed: Bool = anonymous.take(anonymous.searchsorted(identities), mode="clip") == identities
     return is_listed
 
@@ -140,7 +148,7 @@ def _anonymous_identities() -> U64:
 
 def _to_identity(canonical: str) -> int:
     """Return the low 48 bits of the feature ID for a value's canonical string."""
-    if is_integer_text(canonical) and len(canonical) <= 20:
+    if is_integer_text(canonical) and len(canonical) <= _LONGEST_INTEGER:
         value = int(canonical)
         if 0 <= value <= IDENTITY_MASK:
             return value
@@ -184,13 +192,20 @@ def missing_integer_identities(missing: MissingStrings) -> U64:
 
 @cache
 def aliases(missing: MissingStrings) -> U64:
-    """Build the hash table that maps missing-value strings and boolean spellings to their standard IDs."""
-    standard_of = {_to_identity(word): _to_identity(value) for word, value in BOOLEANS.items()}
+    """Build the hash table that maps missing-value strings and boolean spellings to their standard IDs.
+
+    Keys and values are identities. For example, that of "TRUE" maps to that of "true", and that of "NULL" to
+    MISSING_IDENTITY. The result is uint64[2 * ALIAS_SLOTS], with each key followed by its value.
+    """
+    booleans = {_to_identity(word): _to_identity(value) for word, value in BOOLEANS.items()}
     markers = {_to_identity(missing.canonical(text)) for text in missing.texts if text}
+    # If "false" is a marker, its other spellings are missing values too.
     standard_of = {
-        word: MISSING_IDENTITY if value in markers else value for word, value in standard_of.items()
+        word: MISSING_IDENTITY if value in markers else value for word, value in booleans.items()
     }
     standard_of |= dict.fromkeys(markers, MISSING_IDENTITY)
+
+    # The table may be at most half full, and the four spellings in BOOLEANS count toward that.
     if 2 * len(standard_of) > ALIAS_SLOTS:
         raise FeatureError(
             "missing",
@@ -198,12 +213,11 @@ def aliases(missing: MissingStrings) -> U64:
             f"{ALIAS_SLOTS // 2 - 4}",
         )
 
-    # The table has pairs of a key and a value, and uses linear probing.
-    # The key 0 marks a free slot.
+    # The table uses linear probing. The key 0 marks a free entry.
     table = np.zeros(2 * ALIAS_SLOTS, np.uint64)
     for word, value in standard_of.items():
-        slot = word % ALIAS_SLOTS
-        while table[2 * slot]:
-            slot = (slot + 1) % ALIAS_SLOTS
-        table[2 * slot : 2 * slot + 2] = word, value
+        entry = word % ALIAS_SLOTS
+        while table[2 * entry]:
+            entry = (entry + 1) % ALIAS_SLOTS
+        table[2 * entry : 2 * entry + 2] = word, value
     return table

@@ -85,6 +85,7 @@ class Graph:
         return Value(self, name)
 
     def add_node(self, operator: str, *inputs: Any, **attributes: Any) -> Value:
+        """Append an operator and return its output. Inputs that are not Values become constants."""
         name = f"@{operator}.{len(self._graph.node)}"
         self._add_node(operator, inputs, name, **attributes)
         return Value(self, name)
@@ -147,7 +148,11 @@ class PaddedField(NamedTuple):
         return self.lengths.to_float().apply("Max", 1.0).apply("Reciprocal").expand_dims(1)
 
     def pool(self, pooling: str) -> Value:
-        """Return the pooled rows, [n, width]."""
+        """Return the pooled rows, [n, width].
+
+        The weighted sum of the rows is divided by the sum of the absolute weights for "mean", and by the root of the
+        sum of the squared weights for "sqrtn". Without weights, both of these sums are the list's length.
+        """
         rows = self.rows * self.weights.expand_dims(2) if self.weights else self.rows
         total = rows.sum(1)
         if pooling not in ("mean", "sqrtn"):
@@ -213,7 +218,8 @@ class GraphInputs(NamedTuple):
     def linear_term(self, variable: str) -> Value:
         """Return the bias plus the weighted dense inputs, [n, 1]; see model.models.linear."""
         # Prepend a column of ones, because the variable's first weight is the bias.
-        return self.numbers.apply("Pad", [0, 1, 0, 0], 1.0) @ self.dense[variable][:, None]
+        pads = [0, 1, 0, 0]  # rows before, columns before, rows after, columns after
+        return self.numbers.apply("Pad", pads, 1.0) @ self.dense[variable][:, None]
 
     def concat_with_dense(self, vectors: Value) -> Value:
         """Concatenate embeddings [n, fields, dim] with the dense inputs to form the first layer's input."""
@@ -222,5 +228,6 @@ class GraphInputs(NamedTuple):
 
 def pairwise_products(vectors: Value) -> Value:
     """Sum the elementwise products of all pairs of fields: [n, fields, dim] -> [n, dim]."""
+    # The square of the sum has each pair's product twice, plus the square of each field.
     sums = vectors.sum(1)
     return (sums * sums - (vectors * vectors).sum(1)) * 0.5

@@ -3,6 +3,12 @@
 A model outputs scores. Running label statistics, such as the base rate or the mean, turn a score into a
 logit, and the logit into a prediction on the label's scale. A model therefore starts at the mean and trains
 equally fast at any label scale. ps.kernels.losses has the per-example versions.
+
+    score --logits()--> logit --predictions()--> prediction
+
+Training goes the other way. logit_gradients() returns the *errors*, which are the gradients with respect to the
+logits, and score_gradients() converts them for the model. In all methods, `known` is the label statistics before the
+batch: float32[count, mean], followed by a spread if labels are numeric.
 """
 
 from __future__ import annotations
@@ -39,8 +45,9 @@ _LEAST_MEAN = 1e-12
 _LEAST_SHARE = 0.1
 # Clamps errors (at most 1 for logistic loss). A tighter bound would underestimate heavy-tailed means.
 _LARGEST_ERROR = np.float32(4)
+# Clamps the logits of non-negative labels, so that their exponentials are finite and above 0.
 _LARGEST_EXPONENT = np.float32(30)
-# Pair counts take an amount of this many times the mean for half a positive.
+# For non-negative labels, to_unit_interval() maps a label of this many times the mean to 0.5.
 _PIVOT = 4
 
 
@@ -55,11 +62,13 @@ class Loss:
     """Logistic loss for binary labels, and the base class of all other losses.
 
     kind, name: The loss's number in ps.kernels.losses, and its name in a job file.
-    of_numbers, is_of_amounts: Whether labels are numeric, and whether they must be non-negative.
+    of_numbers: Whether labels are numeric.
+    is_of_amounts: Whether labels are numeric and must be non-negative.
     variable: The name of the dense variable with the label statistics (count, mean and any extra value),
         which methods receive as `known`. Weights only transfer between losses with the same variable.
     heads: The label names of a multi-task model (model.labeling.heads).
-    link: The function that converts a prediction to a logit. largest_label: The limit that float32 allows.
+    link: The function that converts a prediction to a logit.
+    largest_label: The upper limit of labels. For numeric labels, it is the limit that float32 allows.
     """
 
     kind: int = losses.LOGISTIC
@@ -84,11 +93,15 @@ class Loss:
 
     @property
     def numeric_labels(self) -> list[str]:
+        """The labels that are numbers, named as in logistic_labels."""
         return [""] if self.of_numbers else []
 
     @property
     def stacked_labels(self) -> list[str]:
-        """The labels that pair counts and a stacked regression can correct."""
+        """The labels that pair counts and a stacked regression can correct.
+
+        These are the labels with the plain logistic loss, or a numeric label if it is the model's only label.
+        """
         if self.heads or self.logistic_labels:
             return self.logistic_labels
         return self.numeric_labels
@@ -158,7 +171,9 @@ class FakeNegativeWeighted(Loss):
     def base_logit(self, mean: float) -> float:
         # Of 1 + p examples, p are positive, except possibly at the start of a stream.
         # So mean = p / (1 + p), and p = mean / (1 - mean). The two limits keep p below 1 if the mean reaches 0.5.
-        return _log_odds(min(mean / (1 - min(mean, 0.5)), (1 + mean) / 2))
+        true_rate = mean / (1 - min(mean, 0.5))
+        halfway_to_one = (1 + mean) / 2
+        return _log_odds(min(true_rate, halfway_to_one))
 
 
 class FakeNegativeCalibration(Loss):
@@ -229,6 +244,7 @@ class _NonNegativeLoss(NumericLoss):
     largest_label = 1e12
 
     def _variance(self, means: F32) -> F32:
+        """Return the variance that the loss's distribution has at each of these means."""
         raise NotImplementedError
 
     def predictions(self, logits: F32) -> F32:
@@ -251,6 +267,7 @@ class _NonNegativeLoss(NumericLoss):
 
     def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:
         count, mean = _count_and_mean(labels, weights).tolist()
+        # The dispersion is the mean ratio of the squared errors to the variances that the distribution expects.
         dispersion = 1.0
         if known[_COUNT] > 0:
             least = max(_LEAST_SHARE * float(known[_MEAN]), _LEAST_MEAN)
@@ -265,12 +282,12 @@ class _NonNegativeLoss(NumericLoss):
     def score_gradients(self, errors: F32, known: F32) -> F32:
         if known[_COUNT] <= 0:
             return np.zeros_like(errors)
-        # Batch optimizers expect a curvature of at most 1/4 per example, as with logistic loss.
+        # Batch optimizers expect a curvature of at most 1/4 per example, as with logistic loss. The curvature at the
+        # mean label is mean² / variance, so a divisor of at least 4 times that meets the bound.
         mean = np.maximum(known[_MEAN : _MEAN + 1], np.float32(_LEAST_MEAN))
         curvature = float(mean[0] * mean[0] / self._variance(mean)[0])
-        return _clip_gradients(
-            errors / np.float32(max(float(known[_SPREAD]), 4 * curvature, _LEAST_MEAN))
-        )
+        divisor = max(float(known[_SPREAD]), 4 * curvature, _LEAST_MEAN)
+        return _clip_gradients(errors / np.float32(divisor))
 
 
 class WeightedLogistic(_NonNegativeLoss):
@@ -329,12 +346,13 @@ class Squared(NumericLoss):
         return 0.5 * math.sqrt(known.item(_SPREAD))
 
     def normalize_labels(self, labels: F32, known: F32) -> F32:
-        scores: F32 = (labels - known[_MEAN]) / np.float32(
-            self.logit_per_unit_score(known) or math.inf
-        )
+        # Without any spread, the infinite unit makes every score 0.
+        unit = self.logit_per_unit_score(known) or math.inf
+        scores: F32 = (labels - known[_MEAN]) / np.float32(unit)
         return scores
 
     def to_unit_interval(self, labels: F32, known: F32) -> F32:
+        # Half a score is the label's distance from the mean, in standard deviations.
         return sigmoid(np.float32(0.5) * self.normalize_labels(labels, known))
 
     def label_stats(self, labels: F32, weights: F32 | None, logits: F32, known: F32) -> F32:  # noqa: ARG002
@@ -359,6 +377,7 @@ class Squared(NumericLoss):
 
 
 def _count_and_mean(values: F32 | F64, weights: F32 | None) -> F32:
+    """Return the total weight of the values and their weighted mean, as float32[2]."""
     if weights is None:
         return np.array([len(values), values.mean()], np.float32)
     count = float(weights.sum(dtype=np.float64))

@@ -81,7 +81,12 @@ class Pipeline:
     """A core model and its stages. It implements Model, and is not thread-safe.
 
     Inference calls forward() or forward_candidates(). Batch training calls uncorrected_logits(), backward() and
-    apply_stages(). Per-example training runs its kernel between prepare_examples() and apply_stages().
+    apply_stages(). Per-example training runs its kernel between prepare_examples() and apply_stages(). If the core
+    has layers, forward_with_dense_part() replaces prepare_examples(), and backward_layers() trains the layers.
+
+    inputs, offsets, outputs: The input, offset and output stages. The output stages are the `corrections`, followed
+        by the `floors`. As an argument, `inputs` is a batch with its weights, and `dense` is the dense variables.
+    core_layout: The layout of the features after the input stages.
     """
 
     def __init__(
@@ -122,6 +127,7 @@ class Pipeline:
 
         # Stacking learns the linear weights of some inputs, so the core's linear variables must keep them at 0.
         unweighted = [name for stage in self.inputs for name in stage.unweighted]
+        # These are the inputs' indexes among the core's numeric inputs.
         self._unweighted = np.flatnonzero([name in unweighted for name in layout.numbers])
         self._linear_variables: set[str] = set()
         if unweighted:
@@ -131,6 +137,7 @@ class Pipeline:
         self._base_rate = BaseRate(spec.loss, spec.initial_bias)
         # Inference adds this to the logits, to correct for the downsampling of negatives in training.
         self._shift = np.float32(spec.shift)
+        # A forward pass saves its uncorrected logits and the stages' updates so far, for the backward pass.
         self._pending: SavedForward[tuple[F32, dict[str, F32]]] = SavedForward()
 
     @classmethod
@@ -138,7 +145,7 @@ class Pipeline:
         """Return the model if it is a pipeline, or else a pipeline that has only this core."""
         if isinstance(model, Pipeline):
             return model
-        return cls(lambda _: model, PipelineSpec(FeatureLayout(()), initial_bias=0.0), ())
+        return cls(lambda _: model, PipelineSpec(FeatureLayout(()), initial_bias=0.0), kinds=())
 
     def without_layers(self) -> Pipeline:
         """Return a copy for large warm-up requests, whose core returns zeros unless it is linear."""
@@ -200,7 +207,7 @@ class Pipeline:
         batch = inputs.batch
 
         # Corrections are not fitted to the examples that an extra pass repeats. A floor has its own rule for those.
-        new_rows = None
+        new_rows = None  # None selects all rows, and an empty array selects none
         if batch.repeats is not None and not floors:
             new_rows = np.flatnonzero(~batch.repeats)
 
@@ -256,6 +263,7 @@ class Pipeline:
         return self._forward_core(inputs, self._training_products)
 
     def _forward_core(self, inputs: Inputs, products: LayerProducts) -> F32:
+        """Return the logits before the output stages, and save the pass for backward()."""
         updates: dict[str, F32] = {}
         scores = self.core.forward(self._core_inputs(inputs, updates, products))
         logits = self._base_rate.batch_logits(scores, inputs)
@@ -284,7 +292,8 @@ class Pipeline:
     ) -> tuple[F32, F32 | None, dict[str, F32]]:
         """Return the numeric inputs and logit offsets for the per-example kernel, and the stages' updates.
 
-        The kernel adds and updates the base rate itself.
+        The kernel adds and updates the base rate itself. The offsets are float32[size]. They are None if the batch is
+        empty, or if there is neither an offset stage nor a fixed initial bias other than 0.
         """
         updates: dict[str, F32] = {}
         numbers = self._linear_inputs(self.prepare(batch.dense, dense, updates))
@@ -335,7 +344,8 @@ class Pipeline:
         if 0 < size < self.spec.full_step:
             updates[BATCH_SHARE] = np.array([size / self.spec.full_step], np.float32)
 
-        # With numeric labels, the gradients for the default optimizer are also replaced by smaller ones.
+        # With numeric labels, the gradients for the default optimizer are also replaced by smaller ones: callers
+        # merge `updates` over the gradients.
         if size < self.spec.full_batch and self.loss.numeric_labels:
             shapes = self.core.dense_shapes()
             for name, gradient in gradients.dense.items():
@@ -347,7 +357,8 @@ class Pipeline:
     ) -> Inputs:
         """Apply the input stages to a batch, and to the sampled items of a retrieval loss."""
         batch = inputs.batch
-        numbers = self.prepare(batch.dense, inputs.dense, None if batch.labels is None else updates)
+        is_training = batch.labels is not None
+        numbers = self.prepare(batch.dense, inputs.dense, updates if is_training else None)
         if numbers is not batch.dense:
             batch = replace(batch, dense=numbers)
         if (items := inputs.items) is not None:
@@ -364,6 +375,7 @@ class Pipeline:
     def _sum_logit_offsets(
         self, batch: Batch, dense: Mapping[str, F32], updates: dict[str, F32]
     ) -> F32:
+        """Return the sum of the offset stages' logits, and add their updates to `updates`."""
         total = np.zeros(batch.size, np.float32)
         for stage in self.offsets:
             total += stage.offsets(batch, dense)

@@ -20,6 +20,7 @@ class StepScaler:
 
     clip_norm: float | None
     warm_up_steps: int
+    # The variables that the job's dense optimizer trains. _gradient_norm() lists them on its first call.
     _trained: list[str] | None = None
 
     def updates(self, model: Model, inputs: Inputs, gradients: Gradients) -> dict[str, F32]:
@@ -33,6 +34,7 @@ class StepScaler:
                 scales[_CLIPPING] = self.clip_norm / norm
 
         if self.warm_up_steps:
+            # WARM_UP is a running mean, [count, mean], of which only the count is used.
             steps_so_far = inputs.dense[WARM_UP.name][0]
             scales[_WARMING_UP] = min(1, (steps_so_far + 1) / self.warm_up_steps)
             updates[WARM_UP.name] = np.array([1, 0], np.float32)  # counts this step
