@@ -68,6 +68,7 @@ class AssembledBatch:
     """A training batch of the valid rows, and the list of rejected rows, both in input order.
 
     numbers: The values of the numeric columns whose per-ID averages are tracked, or None.
+    notes: Warnings about the batch's values, which reject no row.
     """
 
     batch: Batch
@@ -121,7 +122,10 @@ class ExampleSpec:
         # All features count as one use. A feature that needs the raw value adds a second, which excludes its columns.
         uses = [*self._required_column_uses, *self.optional_columns]
         for feature in self.features.features:
-            if type(feature) is not Categorical or feature.attribute_of or feature in self.named:
+            needs_raw_value = (
+                type(feature) is not Categorical or feature.attribute_of or feature in self.named
+            )
+            if needs_raw_value:
                 uses += feature.columns
         hashable = self.label.hashable_columns(self.features.columns)
         return frozenset(name for name in hashable if uses.count(name) == 1)
@@ -201,6 +205,7 @@ class ExampleSpec:
             ids = self._mark_cleared_lists(ids, rows, is_kind(kinds, Kind.LISTING))
         impressions = None if self.impressions is None else self.impressions.extract(rows, clicks)
 
+        # If a row has both kinds of rejection, the one in `rows` replaces that of its features.
         rejections = {**extracted.rejections}
         if rejections and has_events and self.features.computed:
             rejections = self._spare_listings(rejections, raw, columns, event_ts_us)
@@ -235,6 +240,8 @@ class ExampleSpec:
         """Return the rejections, but reject a listing only for errors in its item's ID and attributes.
 
         A record that only lists an item lacks the inputs of other features, so their computed columns may fail.
+
+        raw, columns: The records without and with their computed columns.
         """
         rule = self.unskipped_rule
         if rule is None:
@@ -264,6 +271,10 @@ class ExampleSpec:
         return self._update_rule(self.label.label_columns, self.features.recommended)
 
     def _update_rule(self, labels: Sequence[str], item: str | None) -> UpdateRule | None:
+        """Return the test for records with no value in the columns `labels`, or None if no record can be an update.
+
+        item: The feature whose ID is an update even without attributes, if any.
+        """
         spec = self.features
         has_attributes = spec.is_stateful and any(f.attribute_of for f in spec.input_features)
         if self.explode is not None or not (has_attributes or item):
@@ -279,18 +290,19 @@ class ExampleSpec:
         rows = InputRows(columns, event_ts_us, spec.missing)
 
         owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
-        described = spec.restricted_to(_updatable_features(spec, owners))
+        update_spec = spec.restricted_to(_updatable_features(spec, owners))
         # An update may omit attributes, so a check rejects only the values that are present.
-        for name in self.checks.keys() & described.columns:
+        for name in self.checks.keys() & update_spec.columns:
             checked = rows.isolated_view()
             self.checks[name].apply(name, checked)
             for row, rejection in checked.rejections.items():
                 if not rejection.is_missing:
                     rows.rejections[row] = rejection
 
+        # The batch needs all features, but only the rejections of `update_spec` count below.
         extracted = spec.extract(columns, event_ts_us)
-        ids = self._mark_cleared_lists(extracted.columns, rows, np.ones(size, np.bool_))
-        for feature in described.fid_features:
+        ids = self._mark_cleared_lists(extracted.columns, rows, is_update=np.ones(size, np.bool_))
+        for feature in update_spec.fid_features:
             if feature.name in owners:
                 fids = ids[feature.name].fids
                 is_placeholder = is_anonymous(fids) & ~is_missing(fids)
@@ -311,7 +323,7 @@ class ExampleSpec:
             kinds=np.full(size, Kind.CATALOG_UPDATE, np.uint8),
         )
 
-        rejections = {**rows.rejections, **described.extract(columns, event_ts_us).rejections}
+        rejections = {**rows.rejections, **update_spec.extract(columns, event_ts_us).rejections}
         numbers = np.full((size, len(spec.averaged_columns)), np.nan)
         if self.availability is not None:
             self.availability.read(rows)  # only to warn about unknown values, in rows.notes
@@ -360,7 +372,8 @@ def _drop_rejected(
         return AssembledBatch(batch, (), numbers)
 
     # A row may be rejected because an optional column is absent, so that column may not exist.
-    for name in {rejection.column for rejection in rejections.values()} - {*columns.schema.names}:
+    rejected_columns = {rejection.column for rejection in rejections.values()}
+    for name in rejected_columns - {*columns.schema.names}:
         columns = columns.append_column(name, pa.nulls(columns.num_rows))
     bad_rows = [
         BadRow(row, why.reason, format_scalar(columns.column(why.column)[row]))
@@ -446,6 +459,7 @@ def _concat_with_zeros(
 
 
 def _concat_impressions(batches: Sequence[Batch]) -> Impressions | None:
+    """Concatenate the batches' impressions, or return None if any batch has none."""
     parts = [batch.impressions for batch in batches if batch.impressions is not None]
     if len(parts) < len(batches):
         return None

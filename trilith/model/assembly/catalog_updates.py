@@ -34,16 +34,21 @@ _IMPRESSION_COLUMNS = ("request_id", "position")
 
 
 def read_cleared(rows: InputRows, features: Iterable[Feature]) -> npt.NDArray[np.void] | None:
-    """Return the attributes that each record clears (Batch.cleared), or None if no record clears any."""
+    """Return the attributes that each record clears (Batch.cleared), or None if there is no column CLEARED.
+
+    The result is a structured array with one entry per record, and a boolean field for each attribute feature.
+    """
     if not rows.has_typed_column(CLEARED):
         return None
     texts = as_strings(rows.column(CLEARED, CLEARED))[0].to_pylist()
     attributes = [feature for feature in features if feature.attribute_of]
-    masks = {
+    mask_by_text = {
         text: tuple(feature.columns[0] in (text or "").split("\t") for feature in attributes)
         for text in {*texts}
     }
-    return np.array([masks[text] for text in texts], [(f.name, np.bool_) for f in attributes])
+    return np.array(
+        [mask_by_text[text] for text in texts], [(f.name, np.bool_) for f in attributes]
+    )
 
 
 def read_marks(columns: pa.RecordBatch) -> F64:
@@ -69,6 +74,7 @@ class UpdateRule:
 
     An example that lacks its label by mistake does not match, because it has other features. It is rejected as invalid.
 
+    owners: The columns of each kind of update. An owner is a feature whose IDs the update describes.
     reads_marks: Whether a value in the column MARK overrides the test. Jobs with drawn negatives need this,
         because their clicks have no label, so a click without a user looks like an update.
     labels: The label columns. If one of them has a value in every record, matches() skips all other checks.
@@ -95,6 +101,7 @@ class UpdateRule:
         """
 
         def raw_columns(selected: Iterable[Feature]) -> frozenset[str]:
+            """Return the features' columns, with each computed column replaced by its inputs."""
             names = (name for feature in selected for name in feature.columns)
             return frozenset(column for name in names for column in computed.get(name, (name,)))
 
@@ -113,7 +120,8 @@ class UpdateRule:
             if owner.name == recommended:
                 # An item ID alone is an update. A record that also has a request ID or position is not, because it is
                 # an impression for an anonymous user.
-                owners.append(_OwnerColumns(ids, ids, others.union(labels, _IMPRESSION_COLUMNS)))
+                excluded = others.union(labels, _IMPRESSION_COLUMNS)
+                owners.append(_OwnerColumns(ids, attributes=ids, others=excluded))
         return cls(tuple(owners), missing, labels=tuple(labels)) if owners else None
 
     def with_feed_events(
@@ -123,7 +131,10 @@ class UpdateRule:
 
         Such an event has a value in the column `item` and in one of `users`, but in none of the columns `others`.
         """
-        events = _OwnerColumns(frozenset([item]), frozenset(users), frozenset(others))
+        events = _OwnerColumns(
+            ids=frozenset([item]), attributes=frozenset(users), others=frozenset(others)
+        )
+        # Empty `labels` turn off the shortcut in matches(), so that records with a label are tested too.
         return replace(self, owners=(*self.owners, events), labels=())
 
     def matches(self, columns: pa.RecordBatch) -> Bool:
@@ -170,4 +181,5 @@ class UpdateRule:
             return ~null_mask(column)
         values, failed = to_identifiers(column)
         has_value: Bool = column_fids(np.uint64(0), values, self.missing) != MISSING_IDENTITY
+        # A value that cannot be converted is invalid, but not missing.
         return has_value if failed is None else has_value | failed

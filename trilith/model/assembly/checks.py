@@ -30,7 +30,8 @@ class ColumnCheckSection:
 
     def apply(self, name: str, rows: InputRows) -> None:
         """Reject the rows that fail this check in column `name`. Raises FeatureError if it is missing."""
-        if self.min is not None or self.max is not None:
+        has_bounds = self.min is not None or self.max is not None
+        if has_bounds:
             numbers = rows.numeric_column(SUBJECT, name)
             if numbers.unreadable is not None:
                 rows.reject(numbers.unreadable, SUBJECT, name, phrases.NOT_A_NUMBER)
@@ -40,11 +41,9 @@ class ColumnCheckSection:
             if self.max is not None:
                 above = numbers.values > self.max
                 rows.reject(above, SUBJECT, name, f"is above {self.max:g}")
-            absent = numbers.missing_mask
+            if self.required:
+                rows.reject(numbers.missing_mask, SUBJECT, name, MISSING)
         elif self.required:
             column = rows.column(SUBJECT, name)
             is_null = column.is_null(nan_is_null=True).to_numpy(zero_copy_only=False)
-            absent = np.asarray(is_null, np.bool_)
-
-        if self.required:
-            rows.reject(absent, SUBJECT, name, MISSING)
+            rows.reject(np.asarray(is_null, np.bool_), SUBJECT, name, MISSING)

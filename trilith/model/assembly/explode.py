@@ -5,8 +5,8 @@ not shown, or lists of different lengths, invalidate the entire record.
 
 Three arrays relate the records to the examples. `sizes` has each record's number of examples, `records` has each
 example's record, and `places` has each example's position in its list. The sizes [2, 0, 3] give the records [0, 0, 2,
-2, 2] and the places [0, 1, 0, 1, 2]. `chosen` has each record's list of clicks, and `owners` has the record of each
-entry of those lists.
+2, 2] and the places [0, 1, 0, 1, 2]. `clicks` has each record's list of clicks, and `click_records` has the record of
+each entry of those lists.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ class ExplodedRecords(NamedTuple):
 class _ListSlices(NamedTuple):
     """A list column in which row i is values[starts[i] : starts[i] + lengths[i]] (both int64[n]).
 
-    closed: bool[n], True if the row's last value is empty, as after the trailing separator in "a|b|".
+    ends_empty: bool[n], True if the row's last value is empty, as after the trailing separator in "a|b|".
     """
 
     starts: I64
     lengths: I64
     values: Column
-    closed: Bool
+    ends_empty: Bool
 
 
 @section
@@ -151,13 +151,13 @@ class ExplodeSpec:
         if sum(map(bool, (self.positive_in, self.positive_at, self.label_after))) > 1:
             raise FeatureError(_SUBJECT, "set only one of positive_in, positive_at and label_after")
 
-        made = list(self.lists)
+        created = list(self.lists)
         if self.produces_label:
-            made.append(LABEL)
+            created.append(LABEL)
         if self.position is not None:
-            made.append(self.position)
-        for name in made:
-            if made.count(name) > 1:
+            created.append(self.position)
+        for name in created:
+            if created.count(name) > 1:
                 raise FeatureError(_SUBJECT, f"column {name!r} would be created twice")
 
     @property
@@ -177,7 +177,10 @@ class ExplodeSpec:
         return tuple(dict.fromkeys([*self.lists.values(), *marks, *self.repeated]))
 
     def sizes(self, columns: pa.RecordBatch) -> I64:
-        """Estimate the number of examples (at least 1) from each record, as int64[n]. This is deterministic."""
+        """Estimate the number of examples (at least 1) from each record, as int64[n]. This is deterministic.
+
+        A record with over `max_items` items counts as 1.
+        """
         column, _ = _decode_utf8(
             to_simplest_type(self._require_column(columns, self._items_column))
         )
@@ -221,10 +224,10 @@ class ExplodeSpec:
         for name in self.optional:
             if name in present and not pt.is_null(columns.column(name).type):
                 per_item = self._read_per_item_column(columns, name, sizes, rejections)
+                # A single value applies to all items of its record.
                 has_one = per_item.lengths == 1
-                outputs[name] = _take_values(
-                    per_item, records, np.where(has_one[records], 0, places)
-                )
+                value_places = np.where(has_one[records], 0, places)
+                outputs[name] = _take_values(per_item, records, value_places)
 
         examples = pa.RecordBatch.from_pydict(outputs)
         # Reading the label and the optional columns may have rejected more records.
@@ -241,7 +244,8 @@ class ExplodeSpec:
         """Return the lists by record column, and reject records whose list lengths do not match."""
         name = self._items_column
         items = self._read_as_lists(columns, name, rejections)
-        items = items._replace(lengths=items.lengths - items.closed)
+        # A trailing separator adds no item.
+        items = items._replace(lengths=items.lengths - items.ends_empty)
         sizes = items.lengths
         _reject_rows(rejections, sizes == 0, name, "holds no items")
         _reject_rows(
@@ -261,8 +265,10 @@ class ExplodeSpec:
         """Read a column with one value per item, and reject records whose list has the wrong length."""
         per_item = self._read_as_lists(columns, name, rejections)
         # An empty last value is dropped only if it is one too many. Otherwise it is the last item's missing value.
-        extra = per_item.closed & (per_item.lengths == sizes + 1)
+        extra = per_item.ends_empty & (per_item.lengths == sizes + 1)
         lengths = per_item.lengths - extra
+
+        # An empty list means null for all items. A record of size 0 is already rejected.
         differs = (lengths != sizes) & (lengths > 0) & (sizes > 0)
         if name in self.optional:
             differs &= lengths != 1
@@ -280,21 +286,23 @@ class ExplodeSpec:
         rejections: dict[int, Rejection],
     ) -> None:
         """Add the column "label" to the examples. sizes: int64[n], the number of examples per record."""
-        first = next(iter(self.lists))
+        item_output = next(iter(self.lists))
         if self.label_after is not None:
-            outputs[first], outputs[LABEL] = _split_item_and_label(outputs[first], self.label_after)
+            outputs[item_output], outputs[LABEL] = _split_item_and_label(
+                outputs[item_output], self.label_after
+            )
             return
 
         if self.positive_in is not None:
             name = self.positive_in
             problem = f"has an item that {self._items_column!r} lacks"
-            chosen = self._read_as_lists(columns, name, rejections)
-            positive, is_invalid = self._item_clicks(outputs[first], records, chosen)
+            clicks = self._read_as_lists(columns, name, rejections)
+            positive, is_invalid = self._item_clicks(outputs[item_output], records, clicks)
         else:
             name = self.positive_at or ""
             problem = f"is no place in {self._items_column!r}"
-            chosen = self._read_as_lists(columns, name, rejections)
-            positive, is_invalid = self._clicks_by_position(sizes, chosen)
+            clicks = self._read_as_lists(columns, name, rejections)
+            positive, is_invalid = self._clicks_by_position(sizes, clicks)
         _reject_rows(rejections, is_invalid, name, problem)
         outputs[LABEL] = pa.array(positive.astype(np.int8))
 
@@ -325,9 +333,9 @@ class ExplodeSpec:
         if failed.any():
             _reject_rows(rejections, _rows_containing(failed, offsets), name, NOT_TEXT)
 
-        closed = np.zeros(len(column), np.bool_)
+        ends_empty = np.zeros(len(column), np.bool_)
         if name in self.whole and is_list(column.type):
-            return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
+            return _ListSlices(offsets[:-1], np.diff(offsets), values, ends_empty)
 
         # Each step below splits the values further. Indexing the new offsets by the old ones gives each record's range
         # among the new values: the old offsets [0, 2, 3] and the new ones [0, 1, 4, 6] give [0, 4, 6].
@@ -348,9 +356,10 @@ class ExplodeSpec:
             )
             offsets = parts.offsets[offsets]
             values = trim_and_nullify_blanks(parts.values)
-            several = np.flatnonzero(np.diff(offsets) > 1)
-            closed[several] = null_mask(take_rows(values, offsets[several + 1] - 1))
-        return _ListSlices(offsets[:-1], np.diff(offsets), values, closed)
+            rows_with_several = np.flatnonzero(np.diff(offsets) > 1)
+            last_indexes = offsets[rows_with_several + 1] - 1
+            ends_empty[rows_with_several] = null_mask(take_rows(values, last_indexes))
+        return _ListSlices(offsets[:-1], np.diff(offsets), values, ends_empty)
 
     def _missing_mask(self, column: Column) -> Bool:
         """Return a mask of the strings that are blank or mean a missing value."""
@@ -359,35 +368,35 @@ class ExplodeSpec:
         missing: Bool = null_mask(bare) | np.asarray(spelled)
         return missing
 
-    def _clicks_by_position(self, sizes: I64, chosen: _ListSlices) -> tuple[Bool, Bool]:
+    def _clicks_by_position(self, sizes: I64, clicks: _ListSlices) -> tuple[Bool, Bool]:
         """Return masks of the examples at clicked positions and of the records with an invalid position."""
-        owners = np.repeat(np.arange(len(sizes)), chosen.lengths)
-        numbers = parse_numbers(chosen.values, self.missing)
+        click_records = np.repeat(np.arange(len(sizes)), clicks.lengths)
+        numbers = parse_numbers(clicks.values, self.missing)
         places = numbers.values - self.first_place
         # The number just before the first position means no click, as a missing value does.
         has_click = ~numbers.missing_mask & (places != -1)
-        owners = owners[has_click]
+        click_records = click_records[has_click]
         places = places[has_click]
 
-        exists = (places >= 0) & (places < sizes[owners]) & (places == np.floor(places))
+        exists = (places >= 0) & (places < sizes[click_records]) & (places == np.floor(places))
         is_invalid = np.zeros(len(sizes), np.bool_)
-        is_invalid[owners[~exists]] = True
+        is_invalid[click_records[~exists]] = True
 
         positive = np.zeros(int(sizes.sum()), np.bool_)
         first_examples = np.cumsum(sizes) - sizes
-        positive[first_examples[owners[exists]] + places[exists].astype(np.int64)] = True
+        positive[first_examples[click_records[exists]] + places[exists].astype(np.int64)] = True
         return positive, is_invalid
 
-    def _item_clicks(self, items: Column, records: I64, chosen: _ListSlices) -> tuple[Bool, Bool]:
+    def _item_clicks(self, items: Column, records: I64, clicks: _ListSlices) -> tuple[Bool, Bool]:
         """Return masks of the clicked examples and of the records whose clicked item was not shown."""
-        owners = np.repeat(np.arange(len(chosen.lengths)), chosen.lengths)
-        wanted = self._hash_values(chosen.values)
-        present = wanted != MISSING_IDENTITY
-        owners = owners[present]
-        wanted = wanted[present]
+        click_records = np.repeat(np.arange(len(clicks.lengths)), clicks.lengths)
+        clicked_items = self._hash_values(clicks.values)
+        present = clicked_items != MISSING_IDENTITY
+        click_records = click_records[present]
+        clicked_items = clicked_items[present]
 
-        distinct, chosen_codes = np.unique(wanted, return_inverse=True)
-        is_invalid = np.zeros(len(chosen.lengths), np.bool_)
+        distinct, click_codes = np.unique(clicked_items, return_inverse=True)
+        is_invalid = np.zeros(len(clicks.lengths), np.bool_)
         is_clicked = np.zeros(len(records), np.bool_)
         if not len(distinct):
             return is_clicked, is_invalid
@@ -398,10 +407,10 @@ class ExplodeSpec:
         matched = np.flatnonzero(distinct[shown_codes] == shown)
 
         # Encode each (record, item) pair as one integer.
-        pairs = records[matched] * len(distinct) + shown_codes[matched]
-        chosen_pairs = owners * len(distinct) + chosen_codes
-        is_clicked[matched[np.isin(pairs, chosen_pairs)]] = True
-        is_invalid[owners[~np.isin(chosen_pairs, pairs)]] = True
+        shown_pairs = records[matched] * len(distinct) + shown_codes[matched]
+        click_pairs = click_records * len(distinct) + click_codes
+        is_clicked[matched[np.isin(shown_pairs, click_pairs)]] = True
+        is_invalid[click_records[~np.isin(click_pairs, shown_pairs)]] = True
         return is_clicked, is_invalid
 
     def _hash_values(self, column: Column) -> U64:
@@ -417,8 +426,8 @@ def _reject_rows(rejections: dict[int, Rejection], bad: Bool, column: str, probl
 
 def _rows_containing(marked: Bool, offsets: I64) -> Bool:
     """Return a mask of the lists that contain a marked value."""
-    owners = np.searchsorted(offsets, np.flatnonzero(marked), side="right") - 1
-    return np.isin(np.arange(len(offsets) - 1), owners)
+    marked_rows = np.searchsorted(offsets, np.flatnonzero(marked), side="right") - 1
+    return np.isin(np.arange(len(offsets) - 1), marked_rows)
 
 
 def _decode_utf8(column: Column) -> tuple[Column, Bool]:
@@ -430,6 +439,7 @@ def _decode_utf8(column: Column) -> tuple[Column, Bool]:
 
 
 def _take_values(lists: _ListSlices, records: I64, places: I64) -> Column:
+    """Return the value at each example's place in its record's list, or null if that list is empty."""
     absent = lists.lengths[records] == 0
     index: Any = pa.array(lists.starts[records] + places, mask=absent)
     taken: Column = lists.values.take(index)

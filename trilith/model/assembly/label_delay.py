@@ -48,7 +48,11 @@ class LabelDelay:
     def arrival_times(
         self, columns: pa.RecordBatch, event_ts_us: I64
     ) -> tuple[I64, dict[int, str]]:
-        """Return each label's arrival time in microseconds, and the reasons for rejecting rows, by row."""
+        """Return each label's arrival time in microseconds, and the reasons for rejecting rows, by row.
+
+        A row is rejected if its time in the column is unreadable or before its event. A missing time is rejected
+        only if there is no fixed delay to use instead.
+        """
         after_delay = event_ts_us + (self.delay_us or 0)
         if self.known_at is None or not columns.num_rows:
             return after_delay, {}
@@ -80,9 +84,13 @@ class LabelDelay:
 
 
 def _undo_rounding(known_us: I64, event_ts_us: I64, zone: str | None) -> I64:
-    """Move each time that was rounded down to the second, minute or day of its event to the end of that period."""
+    """Move each time that was rounded down to the second, minute or day of its event to the end of that period.
+
+    For example, an event at 10:15:42 may have its label logged at 10:15:00, which becomes 10:16:00.
+    """
     for unit_us in _ROUNDED_TO_US:
         rounded_us = known_us // unit_us * unit_us
+        # A logged time counts as rounded if it equals one of these starts of a period.
         starts = [rounded_us, rounded_us + unit_us]
         if zone is not None and unit_us == _DAY_US:
             # A local midnight belongs to the UTC date, or to the next one.

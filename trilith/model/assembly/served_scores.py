@@ -42,20 +42,23 @@ class ServedScores:
     def extract(self, columns: pa.RecordBatch, labels: F32, spans: Spans) -> F32:
         """Return this model's logged predictions, shaped like `labels`, with NaN if there is none."""
         served = np.full(labels.shape, np.nan, np.float32)
-        stage = parse_stage_partition(spans[0].partition) if spans else None
+        # A source that reads history before live data prefixes each partition's name with its stage.
+        name_parts = parse_stage_partition(spans[0].partition) if spans else None
+        stage = "live" if name_parts is None else name_parts[0]
         # Historical data does not come from the joiner, so its columns may mean anything.
-        is_live = stage is None or stage[0] == "live"
-        if is_live and self.score_column in columns.schema.names:
+        if stage == "live" and self.score_column in columns.schema.names:
             first_label = served if served.ndim == 1 else served[:, 0]
             first_label[:] = self._parse_scores(columns)
         return served
 
     def _parse_scores(self, columns: pa.RecordBatch) -> F32:
+        """Return the logged scores (float32[n]), with NaN for those that are invalid or not this model's."""
         with np.errstate(over="ignore"):
             numbers = parse_numbers(to_simplest_type(columns.column(self.score_column)))
             scores = numbers.values.astype(np.float32)
         is_valid = np.isfinite(scores) if self.of_numbers else (scores >= 0) & (scores <= 1)
 
+        # Row i was scored by the model names[codes[i]]. The name is empty if none was logged.
         names = np.array([""], object)
         codes = np.zeros(len(scores), np.int64)
         if self.model_column in columns.schema.names:
@@ -66,12 +69,12 @@ class ServedScores:
         is_this_model = (names == self.model)[codes]
         is_unnamed = (names == "")[codes]
         # A client may log no model name. If its scores are on another scale, they are not this model's.
-        if (is_valid | np.isnan(scores))[is_unnamed].all():
+        is_valid_or_absent = is_valid | np.isnan(scores)
+        if is_valid_or_absent[is_unnamed].all():
             is_this_model |= is_unnamed
 
         for name, value in self.assumed:
             if name in columns.schema.names:
-                is_this_model &= (
-                    parse_numbers(to_simplest_type(columns.column(name))).values == value
-                )
+                logged = parse_numbers(to_simplest_type(columns.column(name))).values
+                is_this_model &= logged == value
         return np.where(is_this_model & is_valid, scores, np.float32(np.nan))
