@@ -37,7 +37,12 @@ _MISSING = np.uint64(MISSING_IDENTITY)
 
 
 class _Projection(NamedTuple):
-    """The random projection of one generation of context features. `directions` are those of its numbers."""
+    """The random projection of one generation of context features.
+
+    ids: The names of its ID features. A kernel derives each ID's direction from the ID itself.
+    directions: float32[dense_width, size], a direction for each of its numeric inputs, and zeros for other inputs.
+    scale: 1 / sqrt(number of peers).
+    """
 
     ids: list[str]
     directions: F32
@@ -57,7 +62,8 @@ class Encoder:
 
     Each of the three parts has a norm of about 1.
 
-    parts: The part to which each entry of the context vector belongs, int64[size]. edges: The parts' bounds.
+    parts: The part to which each entry of the context vector belongs, int64[size].
+    edges: int64[4]. Part p has the entries edges[p] : edges[p + 1].
     attributes: The names of the columns of shared_head_multipliers(), after the first.
     """
 
@@ -76,10 +82,12 @@ class Encoder:
         self._projections = _context_projections(layout, options, ids, numeric)
         has_context = bool(ids or numeric)
 
-        # A cosine has a mean square of one half, hence the 2. Without a context, only the constant remains.
+        # Each entry is divided by the root of its part's size. A cosine has a mean square of one half, hence the 2.
+        # Without a context, only the constant remains.
         squared_factors = np.array([1, 1, 2] if has_context else [1, 0, 0]) / sizes
         self._norms = np.sqrt(squared_factors)[self.parts].astype(np.float32)
-        self._phases = (2 * np.pi * np.array(_hashed_uniforms("", fourier_size))).astype(np.float32)
+        turns = np.array(_hashed_uniforms(key="", count=fourier_size))
+        self._phases = (2 * np.pi * turns).astype(np.float32)
 
         attributes = []
         if has_context:
@@ -93,6 +101,8 @@ class Encoder:
         vectors = self._projections[0].apply(batch, numbers)
         for later in self._projections[1:]:
             vectors += later.apply(batch, numbers)
+
+        # The first entry becomes the constant, the linear part stays as it is, and the rest become cosines.
         vectors[:, 0] = 1
         vectors[:, self._fourier_start :] = np.cos(vectors[:, self._fourier_start :] + self._phases)
         vectors *= self._norms
@@ -120,7 +130,10 @@ def concatenated_offsets(batch: Batch, names: Sequence[str], more: int = 0) -> I
 def _project_attributes(
     layout: FeatureLayout, options: BanditSettings, features: Sequence[str]
 ) -> tuple[list[str], F32]:
-    """Return the names of the heads of numeric attributes, and the matrix that maps dense inputs to their multipliers."""
+    """Return the names of the heads of numeric attributes, and the matrix that maps dense inputs to their multipliers.
+
+    The matrix is float32[dense_width, heads]. With at most _MOST_ATTRIBUTES numbers, it selects one for each head.
+    """
     numbers = [number for name in features for number in layout.numbers[layout.dense_slices[name]]]
     if len(numbers) <= _MOST_ATTRIBUTES:
         one_hot = [[name == number for number in numbers] for name in layout.numbers]
@@ -166,4 +179,5 @@ def _random_directions(
 
 def _hashed_uniforms(key: str, count: int) -> list[float]:
     """Return pseudorandom numbers strictly between 0 and 1, which depend only on `key`."""
-    return [((xxh3_64_intdigest(key.encode(), seed) >> 32) + 0.5) / 2**32 for seed in range(count)]
+    high_halves = [xxh3_64_intdigest(key.encode(), seed) >> 32 for seed in range(count)]
+    return [(bits + 0.5) / 2**32 for bits in high_halves]

@@ -5,6 +5,9 @@ accumulator that scales its steps.
 
 The pairs lie side by side, in one row per field (a feature or number). A field of single weights has one pair. A head,
 which is a vector of weights for the context vector, has one for each of its three parts.
+
+Fields divide an initial variance by their number of *peers*. These are the fields that share the variance, and that
+were added to the model in the same generation or earlier (model.bandit.generations).
 """
 
 from __future__ import annotations
@@ -86,6 +89,8 @@ def head_precisions(variable: F32, initial_variances: F32) -> F32:
 def prior_gradients(slopes: F64, variable: F32, *, has_fake_negatives: bool) -> F32:
     """Return the negated changes of a variable of priors. `slopes` has a row for each variance.
 
+    The result is negated because shards subtract it, by SGD at rate 1.
+
     This is AdaGrad with the Fisher information as its accumulator. Squared gradients would slow the heads'
     priors down, because the gradients of fake negatives and of their corrections cancel only across batches.
     """
@@ -96,9 +101,12 @@ def prior_gradients(slopes: F64, variable: F32, *, has_fake_negatives: bool) -> 
 
     # A step stops at a bound. A logarithm that is already beyond one moves no further out.
     lowest = _LOWEST_WITH_FAKES if has_fake_negatives else _LOWEST
-    steps = np.clip(steps, np.minimum(lowest - logarithms, 0), np.maximum(_HIGHEST - logarithms, 0))
+    least_steps = np.minimum(lowest - logarithms, 0)
+    greatest_steps = np.maximum(_HIGHEST - logarithms, 0)
+    steps = np.clip(steps, least_steps, greatest_steps)
 
-    changes = np.stack([steps, information * (accumulated < _MOST_INFORMATION)], axis=1)
+    is_accumulating = accumulated < _MOST_INFORMATION
+    changes = np.stack([steps, information * is_accumulating], axis=1)
     return -changes.astype(np.float32).reshape(variable.shape)
 
 

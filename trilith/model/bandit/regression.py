@@ -4,8 +4,11 @@ Each ID, each numeric input and the bias has a weight. A head is a vector of wei
 have a head in the table HEADS. All items share the context head, and one head for each numeric attribute. A field is
 one feature or number. The kernels get the rows of a table and those of the matching dense variable as one array.
 
-Rows hold sums of evidence. The "gradients" are the negated changes of those sums, which shards apply by SGD at
-rate 1. A batch is filtered one example at a time inside the worker, so the number of shards does not matter.
+Rows hold sums of evidence, which are a precision and an information (precision times mean), without the prior.
+Solving a head turns its evidence and prior into a posterior mean and covariance.
+
+The "gradients" are the negated changes of those sums, which shards apply by SGD at rate 1. The worker updates the posterior
+one example at a time within a batch, so the number of shards does not matter.
 
 A term is one summand of an example's logit: a row of that array, times a multiplier. Terms are ordered by field and
 then by example. With n examples, those of field f and example i are at offsets[f * n + i] : offsets[f * n + i + 1] in
@@ -49,7 +52,8 @@ _CONSTANT = ""
 # The weights of these roles add the same to all candidates of a request.
 _COMMON_ROLES = ("bias", "offset", "context")
 # The rows of the result of predict().
-_LOGITS, _TOTAL_DEVIATIONS, _CANDIDATE_DEVIATIONS, _PREDICTED_ROWS = range(4)
+_PREDICTED_ROWS = 3
+_LOGITS, _TOTAL_DEVIATIONS, _CANDIDATE_DEVIATIONS = range(_PREDICTED_ROWS)
 
 # The largest share of a row that one batch removes, so that concurrent batches cannot remove all of it.
 _MOST_FADED = 1 / 32
@@ -65,8 +69,8 @@ class _KernelArguments(NamedTuple):
     heads: Terms
     solved: F32  # [heads, 1 + d, d]: each head's posterior mean and covariance
     contexts: F32  # [n, d]
-    blocks: F64  # scratch
-    gains: F32  # scratch
+    blocks: F64  # scratch, [BLOCK_ROWS, most terms of one example]
+    gains: F32  # scratch, [most head terms of one example, d]
 
 
 class _WeightFields:
@@ -99,6 +103,7 @@ class _WeightFields:
         )
 
     def terms(self, inputs: Inputs, numbers: F32) -> Terms:
+        """Return the terms of a batch's single weights. The bias has the multiplier 1."""
         multipliers = np.ones((inputs.batch.size, len(self.dense_names)), np.float32)
         multipliers[:, 1:] = numbers[:, self._columns]
         precisions = priors.weight_precisions(inputs.dense[WEIGHT_PRIORS], self._initial_variances)
@@ -204,7 +209,10 @@ class BayesianRegression:
         heads = np.concatenate(_head_rows(inputs))
         trained_sums = arguments.sums.copy()
         head_evidence = np.zeros_like(heads)
-        slopes = np.zeros((len(self._weights.names) + self._heads.initial_variances.size, 2))
+        # `slopes` has a row for each prior variance, first of the weights and then of the heads' parts. Its columns are
+        # priors.DERIVATIVE and priors.INFORMATION.
+        prior_count = len(self._weights.names) + self._heads.initial_variances.size
+        slopes = np.zeros((prior_count, 2))
         train_examples(
             *arguments._replace(sums=trained_sums, solved=arguments.solved[cache_slots]),
             np.array(batch.labels),
@@ -240,6 +248,7 @@ class BayesianRegression:
         return Gradients({table: by_table[table] for table in inputs.lookups}, by_variable)
 
     def _prior_gradients(self, slopes: F64, dense: Mapping[str, F32]) -> dict[str, F32]:
+        """Return the gradients of the two variables of priors. This modifies `slopes`."""
         weight_slopes = slopes[: len(self._weights.names)]
         head_slopes = slopes[len(self._weights.names) :]
 
@@ -295,6 +304,7 @@ def _dense_shape(names: Sequence[str], width: int) -> DenseShape:
 
 
 def _head_rows(inputs: Inputs) -> list[F32]:
+    """Return the batch's rows of the table HEADS, which may be none, and the rows of the shared heads."""
     shared = inputs.dense[SHARED_HEADS]
     return [inputs.rows.get(HEADS, shared[:0]), shared]
 
@@ -302,13 +312,20 @@ def _head_rows(inputs: Inputs) -> list[F32]:
 def _build_terms(
     inputs: Inputs, fields: Sequence[FidField], numbers: F32, precisions: F32, candidate_mask: F32
 ) -> Terms:
-    """Return the terms of some fields of one table, and of numbers whose rows follow those of that table."""
+    """Return the terms of some fields of one table, and of numbers whose rows follow those of that table.
+
+    numbers: float32[n, dense fields], the multipliers of the dense variable's rows.
+    precisions, candidate_mask: One row for each of `fields`, and then for each dense field.
+    """
     n, dense_fields = numbers.shape
     offsets = concatenated_offsets(inputs.batch, [field.name for field in fields], dense_fields)
     table_rows = len(inputs.rows[fields[0].table]) if fields else 0
-    places = [inputs.lookups[field.table].inverse[field.name] for field in fields]
-    rows = np.concatenate([*places, np.arange(table_rows, table_rows + dense_fields).repeat(n)])
+    id_rows = [inputs.lookups[field.table].inverse[field.name] for field in fields]
+    # All n examples use the same row for a dense field.
+    dense_rows = np.arange(table_rows, table_rows + dense_fields).repeat(n)
+    rows = np.concatenate([*id_rows, dense_rows])
 
+    # An ID's multiplier is 1, divided by its list's pooling divisor if it is in a list.
     values = np.ones(len(rows), np.float32)
     values[len(rows) - n * dense_fields :] = numbers.T.reshape(-1)
     for index, field in enumerate(fields):
@@ -321,7 +338,9 @@ def _build_terms(
 
 def _max_terms_per_example(terms: Terms, n: int) -> int:
     lengths = terms.offsets[1:] - terms.offsets[:-1]
-    return int(lengths.reshape(len(terms.own), n).sum(axis=0).max(initial=0))
+    field_count = len(terms.own)
+    terms_per_example = lengths.reshape(field_count, n).sum(axis=0)
+    return int(terms_per_example.max(initial=0))
 
 
 def _evidence_gradients(

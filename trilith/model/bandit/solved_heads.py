@@ -21,7 +21,7 @@ _MOST_FLOATS = 1 << 25
 class SolvedHeadCache:
     """The means and covariances of recently used heads. The cache never changes a result. Not thread-safe.
 
-    solved: float32[slots, 1 + size, size]; see kernels.posterior.
+    solved: float32[slots, 1 + size, size]. A slot has a head's mean, followed by the rows of its covariance.
     """
 
     def __init__(self, size: int) -> None:
@@ -33,7 +33,9 @@ class SolvedHeadCache:
     def solve_heads(self, keys: Sequence[int], parts: Sequence[F32], priors: F32) -> I64:
         """Solve the heads that have changed, and return the index of each head in `solved`.
 
-        keys: A distinct key for each head. parts: Their rows, in consecutive arrays. priors: float32[u, size].
+        keys: A distinct key for each head.
+        parts: The heads' rows of evidence, in the order of `keys`, split over consecutive arrays.
+        priors: The heads' prior precisions, float32[len(keys), size].
         """
         slot_by_key = self._slots
         capacity = max(_MOST_FLOATS // self._size**2, len(keys))
@@ -53,6 +55,8 @@ class SolvedHeadCache:
         return slots
 
     def _allocate(self, slots: int) -> None:
+        """Replace the arrays with empty ones, so that every head is solved again on its next use."""
         self.solved: F32 = np.empty((slots, 1 + self._size, self._size), np.float32)
-        # The kernel compares a slot's tag with a head's row and prior, to see whether the head has changed.
+        # The kernel compares a slot's tag with a head's row and prior, to see whether the head has changed. A tag has
+        # the first 2 * size floats of the row, and then the prior. Priors are positive, so a new tag matches no head.
         self._tags: F32 = np.zeros((slots, 3 * self._size), np.float32)

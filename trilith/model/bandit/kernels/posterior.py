@@ -6,6 +6,9 @@ A block is a single weight, or a head with d weights. Rows hold only evidence, w
 - A head: its information vector, and then the upper triangle of its precision matrix, row by row.
 
 A solved head is float32[1 + d, d]: the posterior mean, and then the covariance.
+
+An example's logit is a sum of terms, one for each block that it uses, so the logit has a mean and a variance. A field
+is one feature or number. The *own* variance counts only the fields that differ between the candidates of a request.
 """
 
 from __future__ import annotations
@@ -22,15 +25,17 @@ from trilith.base.jit.decorators import inlined, kernel, out_of_line, with_signa
 _PROBIT = math.pi / 8
 # The fixed-point iterations that undo a fake negative.
 _ROUNDS = 12
-# The attempts to solve a head, each with a stronger prior.
+# The attempts to solve a head. Each multiplies the prior precision of the last one by _RIDGE_GROWTH.
 _ATTEMPTS = 20
+_RIDGE_GROWTH = 4.0
 # The limit on the precision that one weighted example adds, which keeps float32 covariances definite.
 _MOST_PRECISION = 100.0
 # No example moves its prediction beyond these log odds, however large its weight is.
 _LARGEST_LOGIT = 12.0
 # Corrections of fake negatives have no curvature that would stop a burst of them, so their limit is lower.
 _LARGEST_CORRECTED = 5.0
-# The rows of the scratch array `blocks`, which has a column for each block of an example.
+# The rows of the scratch array `blocks`, which has a column for each block of an example. They hold the mean and the
+# variance of the block's term, and a ratio that is 1 unless _undo_negative() sets it.
 BLOCK_ROWS = 3
 _MEAN, _VARIANCE, _RATIO = range(BLOCK_ROWS)
 
@@ -40,7 +45,7 @@ _DERIVATIVE, _FISHER = range(2)
 
 
 class Terms(NamedTuple):
-    """The blocks of n examples. Example i has the entries from offsets[f * n + i] on in field f.
+    """The blocks of n examples. In field f, example i has the entries offsets[f * n + i] : offsets[f * n + i + 1].
 
     rows, values: The block of each entry, and its multiplier.
     priors: The prior precisions of each field: one for a weight, or d for a head.
@@ -73,8 +78,9 @@ def _dot(left: F32, right: F32) -> float:
 def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work: F64) -> None:
     """Write the posterior of head i to solved[slots[i]], unless the slot's tag shows that it is there already.
 
-    priors: float32[u, d].
-    tags: float32[slots, 3 d], initially zero.
+    priors: float32[heads, d], the diagonal of each head's prior precision.
+    tags: float32[slots, 3 d], initially zero. A tag has the information, the first row of the precision matrix and
+        the prior of the head that was last solved in its slot.
     work: float64[d + 1, d + 1], scratch.
     """
     d = priors.shape[1]
@@ -92,7 +98,7 @@ def solve_heads(rows: F32, priors: F32, slots: I64, tags: F32, solved: F32, work
 
         # A row that expired between a pull and its push can be indefinite, until more evidence arrives.
         for attempt in range(_ATTEMPTS if changes else 0):
-            if _invert_precision(row, prior, 4.0**attempt, solved[slots[head]], work):
+            if _invert_precision(row, prior, _RIDGE_GROWTH**attempt, solved[slots[head]], work):
                 break
 
 
@@ -105,7 +111,8 @@ def _invert_precision(row: F32, prior: F32, ridge: float, out: F32, work: F64) -
     is_definite = True
 
     # Unpack the row into the augmented matrix [precision | information].
-    d = at = len(prior)
+    d = len(prior)
+    at = d  # the triangle follows the information vector
     for i in range(d):
         for j in range(i, d):
             work[i, j] = work[j, i] = row[at]
@@ -114,16 +121,18 @@ def _invert_precision(row: F32, prior: F32, ridge: float, out: F32, work: F64) -
         work[i, d] = row[i]
 
     # Eliminate in place, which leaves [covariance | mean]. With valid evidence, a pivot is at least its
-    # prior.
+    # prior. The extra last row of `work` holds a copy of the pivot's row.
     pivot_row = work[d]
     for k in range(d):
         is_definite &= work[k, k] > ridge * prior[k] / 2
-        inverse, work[k, k] = 1 / work[k, k], 1.0
+        inverse = 1 / work[k, k]
+        work[k, k] = 1.0
         for j in range(d + 1):
             pivot_row[j] = work[k, j] = work[k, j] * inverse
         for i in range(d):
             if i != k and work[i, k]:
-                factor, work[i, k] = work[i, k], 0.0
+                factor = work[i, k]
+                work[i, k] = 0.0
                 _add_scaled(work[i], -factor, pivot_row)
 
     for i in range(d):
@@ -174,10 +183,8 @@ def _load_example(
             row = weights.rows[at]
             value = weights.values[at]
             weight_gain = value / (weights.priors[f] + max(sums[row, _PRECISION], 0.0))
-            blocks[_MEAN, count], blocks[_VARIANCE, count] = (
-                weight_gain * sums[row, _INFORMATION],
-                weight_gain * value,
-            )
+            blocks[_MEAN, count] = weight_gain * sums[row, _INFORMATION]
+            blocks[_VARIANCE, count] = weight_gain * value
             own_variance += weights.own[f] * blocks[_VARIANCE, count]
             count += 1
 
@@ -214,15 +221,16 @@ def predict(
         )
         shrink = 1 / math.sqrt(1 + _PROBIT * variance)
         out[0, i] = shrink * mean
-        out[1, i], out[2, i] = shrink * math.sqrt(variance), shrink * math.sqrt(own_variance)
+        out[1, i] = shrink * math.sqrt(variance)
+        out[2, i] = shrink * math.sqrt(own_variance)
 
 
 @inlined
 def _shrunk_prediction(mean: float, variance: float) -> tuple[float, float, float]:
     """Return the factor by which uncertainty shrinks the logit, the prediction, and the loss's curvature."""
     shrink = 1 / math.sqrt(1 + _PROBIT * variance)
-    chance = 1 / (1 + math.exp(-shrink * mean))
-    return shrink, chance, shrink * shrink * chance * (1 - chance)
+    probability = 1 / (1 + math.exp(-shrink * mean))
+    return shrink, probability, shrink * shrink * probability * (1 - probability)
 
 
 @inlined
@@ -231,17 +239,17 @@ def _undo_negative(mean: float, variance: float, blocks: F64, count: int) -> tup
 
     Sets each block's _RATIO to its variance before that label, divided by its current variance.
     A label turns a block's variance v into v * (1 - curvature * v), and a negative one lowers the mean by
-    variance * shrink * chance. Both depend on the earlier state, so this iterates to a fixed point.
+    variance * shrink * probability. Both depend on the earlier state, so this iterates to a fixed point.
     """
     earlier_mean = mean
-    chance, curvature = _shrunk_prediction(mean, variance)[1:]
+    probability, curvature = _shrunk_prediction(mean, variance)[1:]
     for _ in range(_ROUNDS):
         variance = 0.0
         for k in range(count):
             blocks[_RATIO, k] = 1 / (1 - curvature * blocks[_VARIANCE, k] * blocks[_RATIO, k])
             variance += blocks[_VARIANCE, k] * blocks[_RATIO, k]
-        earlier_mean = mean + variance * chance / math.sqrt(1 + _PROBIT * variance)
-        chance, curvature = _shrunk_prediction(earlier_mean, variance)[1:]
+        earlier_mean = mean + variance * probability / math.sqrt(1 + _PROBIT * variance)
+        probability, curvature = _shrunk_prediction(earlier_mean, variance)[1:]
     return earlier_mean, variance
 
 
@@ -264,6 +272,7 @@ def train_examples(
 ) -> None:
     """Train `sums` and `solved` on each example in turn. The first arguments are those of predict().
 
+    importance: Each example's sample weight. Examples of weight 0 are skipped.
     added: The evidence of the heads is added to these rows.
     edges: The bounds of the parts of a head. The weights of a part have one prior variance.
     slopes: float64[priors, 2], for the fields of the weights and then for the parts of each field of heads.
@@ -294,25 +303,26 @@ def train_examples(
 
         # `error` is the log likelihood's derivative by the logit's mean. `by_variance` converts a change of
         # the variance into the change of the mean that has the same effect.
-        shrink, chance, curvature = _shrunk_prediction(mean, variance)
-        error = shrink * (labels[example] - chance)
+        shrink, probability, curvature = _shrunk_prediction(mean, variance)
+        error = shrink * (labels[example] - probability)
         limit = _LARGEST_LOGIT / shrink
         by_variance = -0.5 * _PROBIT * shrink * shrink * mean
         if is_correction:
             # Both labels have the same curvature, so only the difference of their errors remains.
             error = shrink
             curvature = 0.0
-            limit = _LARGEST_CORRECTED / shrink + variance * shrink * chance
-            by_variance += shrink * chance
+            limit = _LARGEST_CORRECTED / shrink + variance * shrink * probability
+            by_variance += shrink * probability
 
         # Apply the sample weight, with the diminishing effect of repeating the example.
-        power = min(importance[example], _MOST_PRECISION / max(curvature, 1e-6))
-        power /= 1 + (power - 1) * curvature * variance
+        effective_weight = min(importance[example], _MOST_PRECISION / max(curvature, 1e-6))
+        effective_weight /= 1 + (effective_weight - 1) * curvature * variance
 
         # The logit moves by error * variance, which must not take it beyond the limit.
-        largest_error = max(limit - (mean if error > 0 else -mean), 0.0) / variance
-        error = min(max(power * error, -largest_error), largest_error)
-        curvature = power * curvature
+        distance_to_limit = limit - (mean if error > 0 else -mean)
+        largest_error = max(distance_to_limit, 0.0) / variance
+        error = min(max(effective_weight * error, -largest_error), largest_error)
+        curvature = effective_weight * curvature
 
         # Update the heads. k counts the blocks in the order of _load_example().
         context = contexts[example]
@@ -326,17 +336,20 @@ def train_examples(
                 ratio = blocks[_RATIO, k]
                 value = heads.values[at]
 
-                for part in range(len(edges) - 1):
+                # Accumulate the slopes of the prior variance of each part of this head.
+                part_count = len(edges) - 1
+                for part in range(part_count):
                     sensitivity = 0.0
-                    slope = slopes[len(weights.own) + f * (len(edges) - 1) + part]
+                    slope = slopes[len(weights.own) + f * part_count + part]
                     for i in range(edges[part], edges[part + 1]):
                         share = heads.priors[f * d + i] * gain[i]
                         sensitivity += share * (head[0, i] + by_variance * ratio * gain[i])
                     slope[_DERIVATIVE] += step * sensitivity
                     slope[_FISHER] += curvature * sensitivity * sensitivity
 
+                # Update the mean and the information, and then the covariance and the precision, row by row.
                 scale = value / (1 - curvature * blocks[_VARIANCE, k])
-                triangle_at = d
+                triangle_at = d  # where row i of the precision's triangle starts in `row`
                 _add_scaled(head[0], np.float32(step), gain)
                 _add_scaled(row, np.float32(scale * (step + curvature * blocks[_MEAN, k])), context)
                 for i in range(d):
