@@ -33,9 +33,9 @@ def null_mask(column: Column) -> Bool:
 
 def to_int64_filled(column: Column) -> I64:
     """Convert an integer column to read-only int64[n], with 0 for null. uint64 values keep their bits."""
-    whole: Any = column.fill_null(0) if column.null_count else column
+    filled: Any = column.fill_null(0) if column.null_count else column
     unsigned = pt.is_unsigned_integer(column.type)
-    values: I64 = whole.to_numpy().astype(np.uint64 if unsigned else np.int64, copy=False)
+    values: I64 = filled.to_numpy().astype(np.uint64 if unsigned else np.int64, copy=False)
     words = np.ascontiguousarray(values).view(np.int64)
     words.flags.writeable = False
     return words
@@ -43,9 +43,9 @@ def to_int64_filled(column: Column) -> I64:
 
 def to_float64_filled(column: Column) -> F64:
     """Convert a numeric column to float64[n], with NaN for null. Do not modify it: it may be a view."""
-    whole: Any = column
+    untyped: Any = column
     if pt.is_integer(column.type) and not column.null_count:
-        numbers: F64 = whole.to_numpy().astype(np.float64)
+        numbers: F64 = untyped.to_numpy().astype(np.float64)
         return numbers
     wide: Any = column if pt.is_float64(column.type) else column.cast(pa.float64(), safe=False)
     values: F64 = wide.to_numpy(zero_copy_only=not column.null_count)
@@ -57,7 +57,7 @@ def text_buffers(column: Column) -> tuple[I32, U8]:
 
     Arrow buffers may or may not be writable, and numba would compile each kernel for both cases.
     """
-    buffers: list[Any] = column.buffers()
+    buffers: list[Any] = column.buffers()  # the validity bitmap, the offsets and the bytes
     starts = np.frombuffer(buffers[1], np.int32)[column.offset : column.offset + len(column) + 1]
     text = np.frombuffer(buffers[2] or b"", np.uint8)
     starts.flags.writeable = text.flags.writeable = False
@@ -92,19 +92,19 @@ def to_simplest_type(column: Column) -> Column:
     if pt.is_string(kind) or pt.is_integer(kind) or pt.is_floating(kind):
         return column
 
-    whole: Any = column
+    untyped: Any = column
     if pt.is_dictionary(kind):
-        return to_simplest_type(whole.cast(kind.value_type))
+        return to_simplest_type(untyped.cast(kind.value_type))
     if pt.is_run_end_encoded(kind):
         return to_simplest_type(pc.call_function("run_end_decode", [column]))
     if isinstance(kind, pa.UuidType):
         texts = [
             None if value is None else str(uuid.UUID(bytes=value))
-            for value in _storage_values(whole)
+            for value in _storage_values(untyped)
         ]
         return pa.array(texts, pa.string())
     if isinstance(kind, pa.BaseExtensionType):
-        return to_simplest_type(whole.storage)
+        return to_simplest_type(untyped.storage)
     if pt.is_large_string(kind) or pt.is_string_view(kind):
         text: Column = column.cast(pa.string())
         return text
@@ -147,17 +147,18 @@ def is_list(kind: pa.DataType) -> bool:
 def as_lists(column: Column) -> ListColumn:
     """Convert a column to lists. A scalar becomes a list of one value."""
     offsets = np.zeros(len(column) + 1, np.int64)
-    whole: Any = to_simplest_type(column)
-    if is_list(whole.type):
-        if pt.is_list(whole.type) and len(whole) and not whole.null_count:
-            starts = whole.offsets.to_numpy()
+    simplest: Any = to_simplest_type(column)
+    if is_list(simplest.type):
+        if pt.is_list(simplest.type) and len(simplest) and not simplest.null_count:
+            # The offsets of a sliced column need not start at 0, but flatten() returns only the slice's values.
+            starts = simplest.offsets.to_numpy()
             np.subtract(starts, starts[0], out=offsets)
         else:
-            lengths: Any = pc.call_function("list_value_length", [whole])
+            lengths: Any = pc.call_function("list_value_length", [simplest])
             np.cumsum(to_int64_filled(lengths), out=offsets[1:])
-        return ListColumn(offsets, to_simplest_type(whole.flatten()))
-    np.cumsum(~null_mask(whole), out=offsets[1:])
-    return ListColumn(offsets, whole.drop_null() if whole.null_count else whole)
+        return ListColumn(offsets, to_simplest_type(simplest.flatten()))
+    np.cumsum(~null_mask(simplest), out=offsets[1:])
+    return ListColumn(offsets, simplest.drop_null() if simplest.null_count else simplest)
 
 
 def empty_text_mask(column: Column) -> Bool:
@@ -185,14 +186,15 @@ def cast_or_null(column: Column, to: pa.DataType, pattern: str) -> tuple[Column,
     The mask is bool[n], or None if all values succeed, which takes a single cast. Otherwise, values that do
     not match `pattern` (RE2) fail at once and the rest are bisected, because failed casts are expensive.
     """
-    whole = _try_cast(column, to)
-    if whole is not None:
-        return whole, None
+    all_cast = _try_cast(column, to)
+    if all_cast is not None:
+        return all_cast, None
 
-    like: Any = pc.call_function(
+    matches_pattern: Any = pc.call_function(
         "match_substring_regex", [column], pc.MatchSubstringOptions(pattern)
     )
-    failed: Bool = ~like.fill_null(True).to_numpy(zero_copy_only=False)
+    # A null is not a failure.
+    failed: Bool = ~matches_pattern.fill_null(True).to_numpy(zero_copy_only=False)
     rest = nullify_where(column, failed)
     cast = _try_cast(rest, to)
     if cast is None:
@@ -210,7 +212,10 @@ def nullify_where(column: Column, mask: Bool) -> Column:
 
 
 def _mark_cast_failures(column: Column, to: pa.DataType, start: int, failed: Bool) -> None:
-    """Set `failed` for the values that cannot be cast. The column must contain at least one."""
+    """Set `failed` for the values that cannot be cast. The column must contain at least one.
+
+    start: The index in `failed` of the column's first value.
+    """
     n = len(column)
     if n <= _HALVE_ABOVE:
         for i in range(n):

@@ -26,12 +26,14 @@ import pyarrow as pa
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+# An integer without leading zeros (group 1), optionally followed by a point and zeros.
 _WHOLE = re.compile(r"(-?(?:0|[1-9][0-9]*))(?:\.0+)?")
 # Large floats as C, Python, Arrow and Java print them. Without a plus or a point, 12e5 is an ID.
 _EXPONENT = re.compile(r"-?[0-9](?:(?:\.[0-9]+)?e\+[0-9]{2,3}|\.[0-9]+E[0-9]{1,3})")
 # A decimal fraction, whose decimals are group 1, or a number with a negative exponent.
 FRACTION = re.compile(r"-?(?:(?:0|[1-9][0-9]{0,6})\.([0-9]+)|[1-9](?:\.[0-9]+)?[eE]-[0-3]?[0-9])")
-# A fraction with at most this many decimals, or of at least this size, may be a code whose digits all matter.
+# A code is an ID that looks like a fraction, such as 2401.12345, so all its digits matter. A fraction may be a code if
+# it has at most this many decimals, or at least this size.
 _CODE_DECIMALS = 6
 _LEAST_CODE = 100_000
 # From here on, float32 cannot hold every integer.
@@ -133,15 +135,18 @@ class FractionRules:
         return rounded
 
     def shorten(self, values: Any) -> Any:
-        """Replace fractions with their float32's shortest decimal, except for codes such as 2401.12345."""
+        """Replace fractions with their float32's shortest decimal, except for codes such as 2401.12345.
+
+        values: float64[n]. The result is a new array.
+        """
         values = values.copy()
-        # Clipping turns large numbers into integers, so that they never count as long.
+        # Clipping turns large numbers into integers, so that they never count as too long.
         clipped = values.clip(-_LEAST_CODE, _LEAST_CODE)
-        is_long = clipped.round(_CODE_DECIMALS) != clipped
+        is_too_long_for_code = clipped.round(_CODE_DECIMALS) != clipped
         was_float32 = self.round(values) == values
         is_fraction = (np.floor(values) < values) & (abs(values) < _FLOAT32_EXACT)
 
-        mask = is_fraction & (was_float32 | is_long)
+        mask = is_fraction & (was_float32 | is_too_long_for_code)
         if self.rounds_fractions and mask.any():
             shortest = pa.array(values[mask].astype(np.float32)).cast(pa.string())
             values[mask] = shortest.cast(pa.float64())
@@ -155,12 +160,13 @@ class FractionRules:
 
         value = float(text)
         rounded = np.float32(value)
-        decimals = match[1]
+        decimals = match[1]  # None if the text has an exponent
         is_long = (
             not decimals or len(decimals) > _CODE_DECIMALS or abs(value) < _LEAST_WITHOUT_EXPONENT
         )
-        is_no_code = is_long and abs(value) < _LEAST_CODE
-        if is_no_code or text == repr(float(rounded)):
+        is_too_long_for_code = is_long and abs(value) < _LEAST_CODE
+        # The second test matches a float32 that was printed as a float64.
+        if is_too_long_for_code or text == repr(float(rounded)):
             shortest = float(str(rounded)) + 0.0  # -0 becomes 0
             return repr(shortest).removesuffix(".0")
         return canonical_text(text)

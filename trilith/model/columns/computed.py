@@ -34,14 +34,16 @@ if TYPE_CHECKING:
     from trilith.model.columns.missing import MissingStrings
 
 # The number of rows computed twice to check that a function is deterministic.
-_REQUESTED_TWICE = 256
+_CHECKED_ROWS = 256
 # The subject reported when a row is rejected because a function raised.
 SUBJECT = "computed"
 # An error column holds the exception's type, this separator and the message for each failed row.
 _TYPE_SEPARATOR = ":"
 
-# How a function receives a column. number: float64[n], NaN if missing. text: a list of n strings, None if
-# missing. Both give lists of lists for a list column; numbers and texts do so for any column.
+# How a function receives a column of n rows:
+# - number: float64[n], with NaN if missing. For a list column, it is a list of n arrays.
+# - text: A list of n strings, with None if missing. For a list column, each row is a list of strings or None.
+# - numbers, texts: A list of n arrays or of n lists of strings, even if the column has scalars.
 Kind = Literal["number", "text", "numbers", "texts"]
 
 
@@ -66,10 +68,12 @@ class ComputedColumn:
         if self.error_column not in columns.schema.names:
             return {}
         reported = columns.column(self.error_column).to_pylist()
-        raised = np.array(
+        # A row that did not fail has None in place of the name of an exception type.
+        type_of_row = np.array(
             [text and text.partition(_TYPE_SEPARATOR)[0] for text in reported], object
         )
-        return {kind: raised == kind for kind in sorted(set(raised.tolist()) - {None})}
+        type_names = sorted(set(type_of_row.tolist()) - {None})
+        return {type_name: type_of_row == type_name for type_name in type_names}
 
     def compute(
         self, columns: Mapping[str, Column], size: int, missing: MissingStrings
@@ -92,15 +96,18 @@ class ComputedColumn:
     def _compute(
         self, arguments: Sequence[Any], size: int, parts: list[Column], failures: list[str | None]
     ) -> None:
-        """Append the values of `size` rows to `parts`, bisecting the rows if the function raises."""
+        """Append the values of `size` rows to `parts`, bisecting the rows if the function raises.
+
+        failures: Gets one entry per row, which is the row's error message or None. A failed row's value is null.
+        """
         try:
             result = self.function(*arguments)
             column: Any = result if isinstance(result, pa.Array) else pa.array(result)
         except Exception as error:  # noqa: BLE001  # any error in user code is reported per row
             if size > 1:
                 half = size // 2
-                self._compute([column[:half] for column in arguments], half, parts, failures)
-                self._compute([column[half:] for column in arguments], size - half, parts, failures)
+                self._compute([values[:half] for values in arguments], half, parts, failures)
+                self._compute([values[half:] for values in arguments], size - half, parts, failures)
                 return
             column = pa.nulls(size)
             failures.append(f"{type(error).__name__}{_TYPE_SEPARATOR} {error}")
@@ -137,8 +144,9 @@ def add_computed_columns(
             raise FeatureError(column.name, f"column {absent[0]!r} is missing")
 
         if shared is not None and all(name in shared_names for name in column.of):
-            result = column.compute({name: shared.column(name) for name in column.of}, 1, missing)
-            shared = _set_computed_column(shared, column, *result)
+            shared_inputs = {name: shared.column(name) for name in column.of}
+            values, failures = column.compute(shared_inputs, size=1, missing=missing)
+            shared = _set_computed_column(shared, column, values, failures)
             continue
 
         columns: dict[str, Any] = {}
@@ -147,9 +155,8 @@ def add_computed_columns(
                 columns[name] = batch.column(name)
             elif shared is not None:
                 columns[name] = shared.column(name)
-        batch = _set_computed_column(
-            batch, column, *column.compute(columns, batch.num_rows, missing)
-        )
+        values, failures = column.compute(columns, batch.num_rows, missing)
+        batch = _set_computed_column(batch, column, values, failures)
     return batch, shared
 
 
@@ -163,17 +170,18 @@ def nondeterministic_columns(
     Such a function is stateful, random or reads a clock. Errors are ignored here and reported elsewhere.
     """
     names: list[str] = []
-    rows = columns.slice(0, _REQUESTED_TWICE)
+    rows = columns.slice(0, _CHECKED_ROWS)
     for column in computed:
         if not rows.num_rows or any(name not in rows.schema.names for name in column.of):
             continue
         inputs = {name: rows.column(name) for name in column.of}
         with suppress(FeatureError):
-            first = column.compute(inputs, rows.num_rows, missing)
-            again = column.compute(inputs, rows.num_rows, missing)
-            if not _are_close(first[0].to_pylist(), again[0].to_pylist()):
+            first, failures = column.compute(inputs, rows.num_rows, missing)
+            again, _ = column.compute(inputs, rows.num_rows, missing)
+            if not _are_close(first.to_pylist(), again.to_pylist()):
                 names.append(column.name)
-            rows = _set_computed_column(rows, column, *first)
+            # A later function may read this column.
+            rows = _set_computed_column(rows, column, first, failures)
     return names
 
 

@@ -16,6 +16,7 @@ from trilith.model.columns.values import as_strings
 if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
 
+# Excel stores a date as a serial number of days. This is the number of 1970-01-01.
 _EXCEL_DAY_OF_1970 = 25_569
 
 
@@ -28,7 +29,10 @@ def dates_to_seconds(column: Column, pattern: str) -> Column:
 
 
 def date_seconds(text: str, pattern: str) -> int | None:
-    """Parse a date in a strptime pattern, ISO 8601 or RFC 2822, or a year. Return None for other text."""
+    """Parse a date in a strptime pattern, ISO 8601 or RFC 2822, or a year. Return None for other text.
+
+    The result is in seconds since 1970. The pattern "excel" also accepts Excel's serial days, if they have five digits.
+    """
     text = text.strip().removesuffix(" UTC")
     if pattern == "excel" and re.fullmatch(r"\d{5}(\.\d+)?", text):
         return round((float(text) - _EXCEL_DAY_OF_1970) * 86_400)

@@ -31,14 +31,15 @@ _CODES = (
 CURRENCY = f"^(?:[{_CURRENCIES}] ?|(?:{_CODES}) )|[ \u00a0]?(?:[{_CURRENCIES}]|{_CODES})$"
 # No two parts of a pattern can match the same digit, which prevents quadratic backtracking.
 _PLAIN = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?")
+# A decimal digit that is not ASCII.
 _OTHER_DIGITS = re.compile(r"[^\D0-9]")
-# If both separators occur, the last one is the decimal separator.
+# If both separators occur, the last one is the decimal separator, as in 1,234.5 and 1.234,5.
 _DOT_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}\.\d*")
 _COMMA_LAST = re.compile(r"[+-]?[1-9]\d{0,2}(?:\.\d{3})+,\d*")
 # Ambiguous numbers, such as 1,234 or 12 345 or (5).
-_DOUBTFUL = re.compile(r"\(?[+-]?\d+(?:[,' _\u00a0\u202f]\d+)*(?:\.\d*)?[-)]?")
-# The setting that reads numbers with a unit, such as "#,###.# km". Its groups are the prefix, any decimal comma,
-# and the suffix.
+_AMBIGUOUS = re.compile(r"\(?[+-]?\d+(?:[,' _\u00a0\u202f]\d+)*(?:\.\d*)?[-)]?")
+# The setting that reads numbers with a unit, such as "#,###.# km" or "€#.###,#". Its groups are the prefix, the
+# decimal comma if there is one, and the suffix.
 NUMBER_FORMAT = re.compile(r"([^#]*)#(?:,###\.|\.###(,))#([^#]*)")
 # A number with a unit before it (group 1) or after it (group 2). Letters directly before digits, as in "u12", make an ID.
 _WITH_UNIT = re.compile(
@@ -93,7 +94,7 @@ def parse_formatted_number(text: str) -> float | None:
 def is_ambiguous_number(text: str) -> bool:
     """Return whether a string that parse_formatted_number() rejected looks like an ambiguous number."""
     plain = _to_ascii_digits(text).strip("%" + _CURRENCIES).strip()
-    return _DOUBTFUL.fullmatch(plain) is not None
+    return _AMBIGUOUS.fullmatch(plain) is not None
 
 
 def _to_ascii_digits(text: str) -> str:
@@ -119,7 +120,8 @@ def infer_number_format(texts: Collection[str]) -> str | None:
     if match is None or not any(match.groups()):
         return None
 
-    # If both formats fit, three digits follow every separator, so it separates thousands. That reading comes first.
+    # If both formats fit, three digits follow every separator, so it separates thousands. That reading comes first:
+    # "1,234 km" gets the format with a decimal point, and "1.234 km" the one with a decimal comma.
     prefix, suffix = match.groups(default="")
     formats = [f"{prefix}#,###.#{suffix}", f"{prefix}#.###,#{suffix}"]
     if any(re.search(r"\d\.\d", text) for text in texts):
@@ -142,4 +144,5 @@ def _remove_unit(text: str, number_format: str) -> str | None:
         digits = digits.translate(str.maketrans(",.", ".,"))
     if not _NUMBER.fullmatch(digits):
         return None
+    # A unit without any digits is a missing value.
     return re.sub(r"[,'\s]", "", digits or "nan")

@@ -93,7 +93,10 @@ def split_values(
 def parse_lists(
     column: Column, separator: str | None, *, in_lists: bool = False
 ) -> ParsedLists | None:
-    """Parse strings such as "['a', 'b']" into lists. Return None if no string looks like a list."""
+    """Parse strings such as "['a', 'b']" into lists. Return None if no string looks like a list.
+
+    The arguments are those of split_values(). A string that is not a bracketed list becomes a list of one value.
+    """
     data = _column_bytes(column)
     if not any(bracket in data for bracket in _BRACKETS):
         return None
@@ -137,7 +140,8 @@ def _column_bytes(column: Column) -> bytes:
 def _split_on_separator(column: Column, separator: str) -> ListColumn:
     parts = as_lists(pc.split_pattern(column, separator))
     # As a signed byte, every ASCII blank and every part of a non-ASCII character is at most a space.
-    if (np.frombuffer(_column_bytes(column), np.int8) > ord(" ")).all():
+    has_no_whitespace = (np.frombuffer(_column_bytes(column), np.int8) > ord(" ")).all()
+    if has_no_whitespace:
         return parts
     trimmed: Column = pc.call_function("utf8_trim_whitespace", [parts.values])
     return ListColumn(parts.offsets, trimmed)
@@ -174,7 +178,14 @@ def _parse_lists(
 
 
 def parse_bracketed_list(text: str, separator: str | None) -> Sequence[str | None] | None:
-    """Parse a bracketed list. Return (text,) if it is not a list, or None if it is a malformed list."""
+    """Parse a bracketed list. There are three kinds of result:
+
+    - A list gives its values, with None for nulls: "['a', None]" gives ["a", None], and "[]" gives no values.
+    - Any other string is a single value, and gives (text,). Examples are "light" and "(1995)".
+    - A malformed list gives None. Examples are the truncated "['a', 'b" and "[1, ..., 9]".
+
+    A map such as '{"a": 1}' is a single value if `separator` is None, and malformed otherwise.
+    """
     bare = text.strip()
     while wrapped := _WRAPPER.fullmatch(bare):
         bare = wrapped[1].strip()
@@ -212,13 +223,14 @@ def _parse_unquoted_list(
     """Finish parse_bracketed_list() for brackets around unquoted words."""
     if opening == "{" and '"' in inside:  # PostgreSQL quotes only the values that need it
         return _parse_unquoted(inside, ",")
-    if inside.startswith(_QUOTES):
+    if inside.startswith(_QUOTES):  # _parse_quoted_values() has already failed on it
         return None
 
-    splits_like_a_list = separator is not None and separator.strip() in ("", ",")
-    if opening == "(" or not splits_like_a_list:
+    is_comma_or_whitespace = separator is not None and separator.strip() in ("", ",")
+    if opening == "(" or not is_comma_or_whitespace:
         return (text,)
 
+    # PostgreSQL always writes commas, even if the job's separator is whitespace.
     if opening == "{" or not separator:
         separator = ","
     return _parse_unquoted(inside, separator) or (text,)
@@ -245,7 +257,10 @@ def _flatten_nested_lists(text: str) -> list[str | None] | None:
 
 
 def _parse_quoted_values(inside: str) -> list[str | None] | None:
-    """Parse list contents made of quoted strings, numbers and null words. Return None otherwise."""
+    """Parse list contents made of quoted strings, numbers, dates and null words. Return None otherwise.
+
+    An ellipsis is kept as a value, so that the caller can reject the list.
+    """
     values: list[str | None] = []
     position = 0
     while position < len(inside):
@@ -271,7 +286,10 @@ def _parse_quoted_values(inside: str) -> list[str | None] | None:
 
 
 def _parse_unquoted(inside: str, separator: str) -> list[str | None] | None:
-    """Parse list contents whose values are quoted only if necessary. Return None if they are malformed."""
+    """Parse list contents whose values are quoted only if necessary. Return None if they are malformed.
+
+    separator: Whitespace splits at whitespace, and any other value splits at commas.
+    """
     if not separator.strip():
         words = [word.strip(",") for word in inside.split()]
         return None if re.search(r"[\[\]{}]", inside) else [*words]

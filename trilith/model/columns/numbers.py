@@ -96,7 +96,7 @@ def _parse_string_column(column: Column, missing: MissingStrings) -> NumericColu
     values = np.empty(n, np.float64)
     is_irregular = np.empty(n, np.bool_)
     irregular_count = parse_decimals(*text_buffers(column), values, is_irregular)
-    if irregular_count == n:
+    if irregular_count == n:  # the kernel may have stopped early, without filling the arrays
         return _parse_irregular_strings(column, missing)
 
     if column.null_count:  # the text buffer of a null need not be empty
@@ -117,6 +117,10 @@ def _parse_string_column(column: Column, missing: MissingStrings) -> NumericColu
 
 
 def _parse_irregular_strings(column: Column, missing: MissingStrings) -> NumericColumn:
+    """Parse strings with Arrow. If that fails, clean them up and retry, and then try the special words.
+
+    The cleanup decodes bytes, trims whitespace and replaces missing-value markers with null.
+    """
     failed = None
     try:
         numbers: Column = empty_as_null(column).cast(pa.float64())
@@ -132,7 +136,10 @@ def _parse_irregular_strings(column: Column, missing: MissingStrings) -> Numeric
 def _parse_special_words(
     column: Column, values: F64, failed: Bool, undecodable: Bool | None
 ) -> NumericColumn:
-    """Retry the `failed` strings as true or false, and then as formatted numbers such as "12%"."""
+    """Retry the `failed` strings as true or false, and then as formatted numbers such as "12%".
+
+    values: The numbers parsed so far. undecodable: The values that are not UTF-8, or None. They stay unreadable.
+    """
     lower: Any = pc.call_function("utf8_lower", [trim_and_nullify_blanks(column)])
     for word, number in (("true", 1.0), ("false", 0.0)):
         matches: Any = pc.equal(lower, pa.scalar(word)).fill_null(False)
@@ -158,5 +165,7 @@ def _missing_value_strings(missing: MissingStrings) -> Column:
 def missing_numbers(missing: MissingStrings) -> tuple[float, ...]:
     """Return the numbers configured as missing values. By default there are none."""
     numbers, _ = cast_or_null(_missing_value_strings(missing), pa.float64(), _NUMBER)
+    # `value == value` leaves out NaN.
     markers = [value for value in numbers.to_pylist() if value is not None and value == value]
+    # A marker that is a fraction must also match in a float32 column, if fractions are rounded.
     return tuple({*markers, *missing.round(markers)})

@@ -54,20 +54,22 @@ def unpack_column(column: Column, width: int) -> tuple[F32, Bool]:
     if not size or column.type not in (pa.binary(), pa.large_binary()):
         return np.empty((0, width), np.float32), np.zeros(size, np.bool_)
 
-    buffers: Any = column.buffers()
-    kind = np.int32 if column.type == pa.binary() else np.int64
-    offsets: Any = np.frombuffer(buffers[1], kind, size + 1, column.offset * kind().itemsize)
+    buffers: Any = column.buffers()  # the validity bitmap, the offsets and the bytes
+    offset_type = np.int32 if column.type == pa.binary() else np.int64
+    skipped_bytes = column.offset * offset_type().itemsize  # the column may be a slice
+    offsets: Any = np.frombuffer(buffers[1], offset_type, size + 1, skipped_bytes)
     is_valid = offsets[1:] - offsets[:-1] == width * _FLOAT.itemsize
     if column.null_count:
         is_valid &= column.is_valid().to_numpy(zero_copy_only=False)
 
-    count = int(np.count_nonzero(is_valid)) * width
-    if not count:
+    float_count = int(np.count_nonzero(is_valid)) * width
+    if not float_count:
         return np.empty((0, width), np.float32), is_valid
     # If invalid rows take up bytes between the valid ones, drop them first.
-    if offsets[-1] - offsets[0] != count * _FLOAT.itemsize:
+    if offsets[-1] - offsets[0] != float_count * _FLOAT.itemsize:
         return unpack_column(column.filter(pa.array(is_valid)), width)[0], is_valid
-    return np.frombuffer(buffers[2], _FLOAT, count, int(offsets[0])).reshape(-1, width), is_valid
+    values = np.frombuffer(buffers[2], _FLOAT, float_count, int(offsets[0]))
+    return values.reshape(-1, width), is_valid
 
 
 def unpack_statistic(name: str, column: Column, member: str) -> Column:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
     from trilith.model.columns.missing import MissingStrings
 
-_US = 1e6
+_US_PER_SECOND = 1e6
 _SECONDS_OF_DAY = 86_400
 
 
@@ -52,7 +52,8 @@ def column_to_numbers(column: Column, missing: MissingStrings) -> Any:
     """Return a column as float64[n] with NaN for null, or as a list of such arrays for a list column.
 
     Dates and timestamps become seconds since 1970, times of day seconds since midnight, and durations
-    seconds.
+    seconds. Strings that are ISO 8601 times become seconds too, and other unreadable values become NaN.
+    missing.shorten() makes a fraction's 32-bit and 64-bit forms equal, if the job rounds fractions.
     """
     column = to_simplest_type(column)
     kind: Any = column.type
@@ -69,7 +70,7 @@ def column_to_numbers(column: Column, missing: MissingStrings) -> Any:
     rows = np.flatnonzero(numbers.unreadable)
     times = parse_times(take_rows(column, rows), ISO)
     values = missing.shorten(numbers.values)
-    values[rows] = np.where((times >= 0) & (times < LIMIT_US), times / _US, np.nan)
+    values[rows] = np.where((times >= 0) & (times < LIMIT_US), times / _US_PER_SECOND, np.nan)
     return values
 
 
@@ -85,10 +86,10 @@ def _to_seconds(column: Any) -> F64:
     if pt.is_date(kind):
         days = column.cast(pa.date32()).cast(pa.int32()).cast(pa.float64())
         return np.asarray(days.to_numpy(zero_copy_only=False) * _SECONDS_OF_DAY)
-    per_s = {"s": 1, "ms": 1e3, "us": 1e6, "ns": 1e9}[kind.unit]
-    wide = pa.int32() if pt.is_time32(kind) else pa.int64()
-    counts = column.cast(wide).cast(pa.float64(), safe=False)
-    return np.asarray(counts.to_numpy(zero_copy_only=False) / per_s)
+    units_per_second = {"s": 1, "ms": 1e3, "us": 1e6, "ns": 1e9}[kind.unit]
+    storage_type = pa.int32() if pt.is_time32(kind) else pa.int64()
+    counts = column.cast(storage_type).cast(pa.float64(), safe=False)
+    return np.asarray(counts.to_numpy(zero_copy_only=False) / units_per_second)
 
 
 def _to_json(value: Any) -> str:

@@ -6,7 +6,7 @@ import re
 from datetime import UTC, datetime
 from functools import cache
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -77,6 +77,13 @@ _DAY_US = 86_400_000_000
 _FIRST_DAYS = 4
 
 
+class _Token(NamedTuple):
+    """A directive, such as the letter "Y" for %Y, or literal text. The other field is empty."""
+
+    letter: str = ""
+    text: str = ""
+
+
 class TimePattern:
     """A compiled strptime pattern that parses string columns. Thread-safe."""
 
@@ -84,16 +91,18 @@ class TimePattern:
         """Compile a strptime pattern. Raises ValueError if it is invalid or lacks a year."""
         self._tokens = list(_tokenize_pattern(pattern))
         # A final literal Z is read as the UTC offset %z.
-        if self._tokens[-1:] == [("", "Z")]:
-            self._tokens[-1] = ("z", "")
+        if self._tokens[-1:] == [_Token(text="Z")]:
+            self._tokens[-1] = _Token(letter="z")
         letters = [letter for letter, _ in self._tokens if letter and letter != "%"]
         self._validate_directives(pattern, letters)
 
         self._letters = frozenset(letters)
+        # The pattern without flags and compound directives, for Arrow's and Python's strptime.
         self._plain = "".join(f"%{letter}" if letter else text for letter, text in self._tokens)
         form = "".join(_token_regex(letter, text) for letter, text in self._tokens)
         self._regex = rf"(?i)^\s*{form}\s*$"
-        # An all-digit pattern may arrive as a number that has lost its leading zeros.
+        # An all-digit pattern may arrive as a number that has lost its leading zeros, so read() pads it to
+        # this width. The width is 0 for other patterns.
         is_number = all(letter in _DIGITS for letter, _ in self._tokens)
         self._width = sum(_DIGITS[letter] for letter in letters) if is_number else 0
 
@@ -111,11 +120,11 @@ class TimePattern:
 
         # Parse with Arrow, and then check with the regex the rows that failed (day 1 below) or fell on the first days
         # of a month, which may be overflows such as February 30.
-        read: Any = pc.strptime(texts, format=self._plain, unit="us", error_is_null=True)
-        times = to_int64_filled(read.cast(pa.int64()))
-        day_of_month = np.asarray(pc.day(read).fill_null(1).to_numpy(zero_copy_only=False))
+        parsed: Any = pc.strptime(texts, format=self._plain, unit="us", error_is_null=True)
+        times = to_int64_filled(parsed.cast(pa.int64()))
+        day_of_month = np.asarray(pc.day(parsed).fill_null(1).to_numpy(zero_copy_only=False))
         doubtful = np.flatnonzero((day_of_month <= _FIRST_DAYS) & ~null_mask(texts))
-        times = self._local_to_utc(np.where(null_mask(read), np.int64(UNREADABLE), times), zone)
+        times = self._local_to_utc(np.where(null_mask(parsed), np.int64(UNREADABLE), times), zone)
         if len(doubtful):
             times[doubtful] = self._parse_with_regex(take_rows(texts, doubtful), zone)
         return times
@@ -126,10 +135,11 @@ class TimePattern:
         return np.where(times == UNREADABLE, times, zone.to_utc_us(times))
 
     def _parse_with_strptime(self, text: str) -> int:
-        when = datetime.strptime(text.strip(), self._plain)  # noqa: DTZ007  # below
+        when = datetime.strptime(text.strip(), self._plain)  # noqa: DTZ007  # read() applies the zone
         return timestamp_us(when)
 
     def _parse_with_regex(self, texts: Column, zone: Zone | None) -> I64:
+        """Do the work of read() with the regex, which has a group named after each directive's letter."""
         matches: Any = pc.extract_regex(texts, self._regex)
         is_valid = ~null_mask(matches)
         fields: dict[str, Any] = dict(
@@ -142,54 +152,58 @@ class TimePattern:
             digits: Any = pc.utf8_trim_whitespace(fields[letter])
             return to_int64_filled(pc.if_else(pa.array(is_valid), digits, "0").cast(pa.int64()))
 
-        date, is_day = self._days_since_epoch(field_values, fields)
+        days, is_valid_date = self._days_since_epoch(field_values, fields)
         hours = field_values("H")
         minutes = field_values("M")
         seconds = field_values("S")
-        is_valid &= is_day & (hours < 24) & (minutes < 60) & (seconds <= 60)
+        # Second 60 is a leap second.
+        is_valid &= is_valid_date & (hours < 24) & (minutes < 60) & (seconds <= 60)
         if "I" in fields:
             clock_hours = field_values("I")
             is_valid &= (clock_hours >= 1) & (clock_hours <= 12)
             is_pm = pc.starts_with(pc.utf8_lower(fields["p"]), "p").fill_null(False)
             hours = clock_hours % 12 + 12 * is_pm.to_numpy(zero_copy_only=False).astype(np.int64)
 
-        times = date * _DAY_US + ((hours * 60 + minutes) * 60 + seconds) * _SECOND_US
+        times = days * _DAY_US + ((hours * 60 + minutes) * 60 + seconds) * _SECOND_US
         if "f" in fields:
+            # Pad or cut the fraction to six digits, which are its microseconds.
             fraction: Any = pc.utf8_slice_codeunits(pc.utf8_rpad(fields["f"], 6, "0"), 0, 6)
             times = times + to_int64_filled(fraction.cast(pa.int64()))
 
-        named = fields.get("z", fields.get("Z"))
-        if named is not None:
-            times = _named_zones_to_utc(times, named, zone)
+        zone_names = fields.get("z", fields.get("Z"))
+        if zone_names is not None:
+            times = _named_zones_to_utc(times, zone_names, zone)
         elif zone is not None:
             times = zone.to_utc_us(times)
         return np.where(is_valid, times, np.int64(UNREADABLE))
 
     def _days_since_epoch(
-        self, number: Callable[..., I64], fields: Mapping[str, Any]
+        self, field_values: Callable[..., I64], fields: Mapping[str, Any]
     ) -> tuple[I64, Bool]:
         """Return the days since 1970, and a mask of the valid dates.
 
-        number: Returns the integers of a directive, or its second argument (default 0) if the pattern lacks it.
+        field_values: Returns the integers of a directive, or its second argument (default 0) if the pattern lacks it.
         fields: The matched strings, by the letter of their directive.
         """
-        years = number("Y")
+        years = field_values("Y")
         if "y" in fields:  # as in POSIX, 69 to 99 mean 1969 to 1999
-            years = number("y")
-            century = number("C") * 100 if "C" in fields else np.where(years < 69, 2_000, 1_900)
+            years = field_values("y")
+            century = (
+                field_values("C") * 100 if "C" in fields else np.where(years < 69, 2_000, 1_900)
+            )
             years = years + century
 
         names = fields.get("b", fields.get("B"))
-        months = number("m", 1) if names is None else _month_numbers(names)
+        months = field_values("m", 1) if names is None else _month_numbers(names)
         is_valid = (years > 0) & (months >= 1) & (months <= 12)
         # M8[M] counts months since 1970, and M8[D] days. A day that the month lacks lands in another month.
         month = ((np.where(is_valid, years, 1970) - 1970) * 12 + months - 1).astype("M8[M]")
 
-        days = number("d", 1)
+        days = field_values("d", 1)
         date = month.astype("M8[D]") + (days - 1)
         is_valid &= (days >= 1) & (date.astype("M8[M]") == month)
-        if "j" in fields:
-            days = number("j")
+        if "j" in fields:  # the day of the year
+            days = field_values("j")
             date = month.astype("M8[Y]").astype("M8[D]") + (days - 1)
             is_valid &= (days >= 1) & (date.astype("M8[Y]") == month.astype("M8[Y]"))
         return date.astype(np.int64), is_valid
@@ -224,13 +238,13 @@ def compile_time_pattern(pattern: str) -> TimePattern:
     return TimePattern(pattern)
 
 
-def _tokenize_pattern(pattern: str) -> Iterator[tuple[str, str]]:
-    """Split a pattern into (letter, "") for directives and ("", text) for literal text."""
+def _tokenize_pattern(pattern: str) -> Iterator[_Token]:
+    """Split a pattern into directives and literal text. Flags are dropped, and compound directives are expanded."""
     for _, letter, text in _TOKEN.findall(pattern):
         if letter in _EXPANSIONS:
             yield from _tokenize_pattern(_EXPANSIONS[letter])
         else:
-            yield ("", "%%") if letter == "%" else (letter, text)
+            yield _Token(text="%%") if letter == "%" else _Token(letter, text)
 
 
 def _token_regex(letter: str, text: str) -> str:
@@ -244,6 +258,7 @@ def _month_numbers(names: Any) -> I64:
     """Convert English month names to month numbers, with 0 for unknown names."""
     lower = pc.utf8_rtrim(pc.utf8_lower(names), ".")
     places: Any = pc.index_in(lower, pa.array(_MONTH_NAMES))
+    # An unknown name gets the index -1, which the `+ 1` below turns into the leading 0.
     numbers = np.array([0, *_MONTH_NAMES.values()], np.int64)
     return numbers[to_int64_filled(places.fill_null(-1).cast(pa.int64())) + 1]
 
@@ -251,10 +266,10 @@ def _month_numbers(names: Any) -> I64:
 def _named_zones_to_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
     """Convert local times to UTC, using the zone name of each row."""
     encoded: Any = names.dictionary_encode()
-    rows = to_int64_filled(encoded.indices.cast(pa.int64()).fill_null(-1))
+    codes = to_int64_filled(encoded.indices.cast(pa.int64()).fill_null(-1))
     times = local_us.copy()
-    for number, name in enumerate(encoded.dictionary.to_pylist()):
-        in_zone = rows == number
+    for code, name in enumerate(encoded.dictionary.to_pylist()):
+        in_zone = codes == code
         tz = find_zone(name, zone)
         times[in_zone] = UNKNOWN_ZONE if tz is None else tz.to_utc_us(local_us[in_zone])
     return times

@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 # Table rows store their last-seen second in 32 bits, which covers 1970 to 2106.
 LIMIT_US = (1 << 32) * 1_000_000
+# The result for a missing or invalid time. It must equal time_patterns.UNREADABLE. A time with an ambiguous zone name
+# gives UNKNOWN_ZONE instead, which is negative too.
 NO_TIME = -1
 AUTO = "auto"
 ISO = "iso"
@@ -54,13 +56,13 @@ UNITS: Mapping[str, tuple[int, int]] = MappingProxyType(
         "d": (86_400_000_000, 1),
     }
 )
-# Excel counts days from the end of 1899, and has a 29 February 1900.
+# Excel counts days from the end of 1899, and has a 29 February 1900. This is its number for 1970-01-01.
 _EXCEL_1970 = 25_569
 _MS_OF_DAY = 86_400_000
-_DAY_US = (86_400_000_000, 1)
 # From 1973 on, milliseconds have 12 digits or more, microseconds 15 and nanoseconds 18; seconds have
 # 11 at most until the year 5138.
 _LEAST_MS = 10**11
+# Each entry has an inclusive lower bound, an exclusive upper bound, and the unit that AUTO gives such numbers.
 _UNIT_RANGES = (
     (0, _LEAST_MS, "s"),
     (_LEAST_MS, 10**14, "ms"),
@@ -111,7 +113,7 @@ def parse_times(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I
     column = to_simplest_type(column)
     kind = column.type
     if pt.is_date32(kind):
-        return _local_to_utc(_parse_int_times(column.view(pa.int32()), _DAY_US), zone)
+        return _local_to_utc(_parse_int_times(column.view(pa.int32()), UNITS["d"]), zone)
     if pt.is_date64(kind):
         return _local_to_utc(_parse_int_times(column.view(pa.int64()), UNITS["ms"]), zone)
     if isinstance(kind, pa.TimestampType):
@@ -132,7 +134,10 @@ def parse_times(column: Column, unit: str = AUTO, zone: Zone | None = None) -> I
 
 
 def scalar_time_us(value: object, unit: str) -> int | None:
-    """Convert whole seconds or milliseconds, or a datetime, like parse_times(). Return None for other values."""
+    """Convert whole seconds or milliseconds, or a datetime, like parse_times(). Return None for other values.
+
+    None does not mean that the value is invalid. For example, parse_times() may read a number up to _LAST_DAY as a date.
+    """
     time_us = NO_TIME
     if isinstance(value, datetime):
         # `unit` may also be a strptime pattern, which this function does not handle.
@@ -159,9 +164,9 @@ def _parse_excel_times(column: Column, zone: Zone | None) -> I64:
     days = parse_numbers(column).values
     times = parse_times(column, ISO, zone)
     # Excel cells are only precise to about a millisecond.
-    since_1970 = np.rint((days - _EXCEL_1970) * _MS_OF_DAY)
-    rows = np.flatnonzero((since_1970 >= 0) & (since_1970 < LIMIT_US // 1_000))
-    times[rows] = _local_to_utc(since_1970[rows].astype(np.int64) * 1_000, zone)
+    ms_since_1970 = np.rint((days - _EXCEL_1970) * _MS_OF_DAY)
+    rows = np.flatnonzero((ms_since_1970 >= 0) & (ms_since_1970 < LIMIT_US // 1_000))
+    times[rows] = _local_to_utc(ms_since_1970[rows].astype(np.int64) * 1_000, zone)
     return times
 
 
@@ -170,45 +175,49 @@ def _local_to_utc(times: I64, zone: Zone | None) -> I64:
 
 
 def _parse_int_times(column: Column, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
-    words = to_int64_filled(column)
+    integers = to_int64_filled(column)
     if pt.is_uint64(column.type):  # large ones would be negative
-        words = np.where(words < 0, np.int64(NO_TIME), words)
-    return _mask_nulls(_integers_to_us(words, unit, zone), column)
+        integers = np.where(integers < 0, np.int64(NO_TIME), integers)
+    return _mask_nulls(_integers_to_us(integers, unit, zone), column)
 
 
 def _mask_nulls(times: I64, column: Column) -> I64:
     return np.where(null_mask(column), np.int64(NO_TIME), times) if column.null_count else times
 
 
-def _integers_to_us(words: I64, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
-    """Convert integers (int64[n]) in the given unit to microseconds."""
+def _integers_to_us(integers: I64, unit: str | tuple[int, int], zone: Zone | None = None) -> I64:
+    """Convert integers (int64[n]) in the given unit to microseconds, with NO_TIME if out of range.
+
+    unit: AUTO, a key of UNITS, or a value of UNITS.
+    zone: Applies only to the integers that AUTO reads as dates, such as 20240103.
+    """
     if isinstance(unit, str):
         if unit == AUTO:
-            return _auto_unit_to_us(words, zone)
+            return _auto_unit_to_us(integers, zone)
         unit = UNITS[unit]
 
     numerator, denominator = unit
-    in_range = (words >= 0) & (words < LIMIT_US // numerator * denominator)
+    in_range = (integers >= 0) & (integers < LIMIT_US // numerator * denominator)
     if in_range.all():
-        return words * numerator // denominator if denominator > 1 else words * numerator
-    return np.where(
-        in_range, np.where(in_range, words, 0) * numerator // denominator, np.int64(NO_TIME)
-    )
+        return integers * numerator // denominator if denominator > 1 else integers * numerator
+    without_overflows = np.where(in_range, integers, 0)
+    return np.where(in_range, without_overflows * numerator // denominator, np.int64(NO_TIME))
 
 
-def _auto_unit_to_us(words: I64, zone: Zone | None) -> I64:
-    if not len(words):
-        return words
-    low = int(words.min())
-    high = int(words.max())
+def _auto_unit_to_us(integers: I64, zone: Zone | None) -> I64:
+    """Convert integers to microseconds, each in the unit that its size suggests, or as the date that it spells."""
+    if not len(integers):
+        return integers
+    low = int(integers.min())
+    high = int(integers.max())
     are_all_seconds = low > _LAST_DAY and high < _LEAST_MS
     if are_all_seconds:
-        return _integers_to_us(words, "s")
+        return _integers_to_us(integers, "s")
 
-    times = np.full(len(words), NO_TIME, np.int64)
-    for unit, has_unit in _split_by_unit(words, AUTO):
-        times[has_unit] = _integers_to_us(words[has_unit], unit)
-    return _apply_yyyymmdd_dates(words, times, zone)
+    times = np.full(len(integers), NO_TIME, np.int64)
+    for unit, has_unit in _split_by_unit(integers, AUTO):
+        times[has_unit] = _integers_to_us(integers[has_unit], unit)
+    return _apply_yyyymmdd_dates(integers, times, zone)
 
 
 def _split_by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
@@ -220,10 +229,10 @@ def _split_by_unit(numbers: I64 | F64, unit: str) -> Iterator[tuple[str, Bool]]:
         yield name, (numbers >= least) & (numbers < below)
 
 
-def _apply_yyyymmdd_dates(words: I64, times: I64, zone: Zone | None) -> I64:
+def _apply_yyyymmdd_dates(integers: I64, times: I64, zone: Zone | None) -> I64:
     """Replace the times of integers that spell a date, such as 20240103."""
-    has_clock = words >= _FIRST_DAY * _CLOCK_FACTOR
-    days = np.where(has_clock, words // _CLOCK_FACTOR, words)
+    has_clock = integers >= _FIRST_DAY * _CLOCK_FACTOR
+    days = np.where(has_clock, integers // _CLOCK_FACTOR, integers)
     rows = np.flatnonzero((days >= _FIRST_DAY) & (days <= _LAST_DAY))
     if not len(rows):
         return times
@@ -231,12 +240,13 @@ def _apply_yyyymmdd_dates(words: I64, times: I64, zone: Zone | None) -> I64:
     year = days[rows] // 10_000
     month = days[rows] // 100 % 100
     day = days[rows] % 100
+    # M8[M] counts months since 1970, and M8[D] days.
     month_start = ((year - 1970) * 12 + month - 1).astype("M8[M]")
     date = month_start.astype("M8[D]") + (day - 1)
     # A day that the month does not have lands in another month.
     is_date = (month >= 1) & (month <= 12) & (date.astype("M8[M]") == month_start)
 
-    clock = np.where(has_clock[rows], words[rows] % _CLOCK_FACTOR, 0)
+    clock = np.where(has_clock[rows], integers[rows] % _CLOCK_FACTOR, 0)
     hours = clock // 10_000
     minutes = clock // 100 % 100
     seconds = clock % 100
@@ -249,6 +259,7 @@ def _apply_yyyymmdd_dates(words: I64, times: I64, zone: Zone | None) -> I64:
 
 
 def _parse_float_times(column: Column, unit: str, zone: Zone | None = None) -> I64:
+    """Convert floats in AUTO or one of UNITS to microseconds, with NO_TIME if null or out of range."""
     wide: Any = column.cast(pa.float64())
     values: F64 = wide.to_numpy(zero_copy_only=False)
     # AUTO gets the ratio 1, and so skips the fast path, which is only for units above a microsecond.
@@ -281,12 +292,12 @@ def _parse_float_times(column: Column, unit: str, zone: Zone | None = None) -> I
 def _parse_string_times(column: Column, unit: str, zone: Zone | None) -> I64:
     """Parse strings as integers, then as decimals, and the remaining ones as dates."""
     times = np.full(len(column), NO_TIME, np.int64)
-    rows = np.arange(len(column))
+    rows = np.arange(len(column))  # the rows that are not parsed yet
     if unit != ISO and len(column):
-        words = np.empty(len(column), np.int64)
+        integers = np.empty(len(column), np.int64)
         is_unparsed = np.empty(len(column), np.bool_)
-        non_integers = parse_integers(*text_buffers(column), words, is_unparsed)
-        times = np.where(is_unparsed, np.int64(NO_TIME), _integers_to_us(words, unit, zone))
+        non_integers = parse_integers(*text_buffers(column), integers, is_unparsed)
+        times = np.where(is_unparsed, np.int64(NO_TIME), _integers_to_us(integers, unit, zone))
         if not non_integers:
             return _mask_nulls(times, column)
 
@@ -307,6 +318,7 @@ def _parse_string_times(column: Column, unit: str, zone: Zone | None) -> I64:
 
 def _parse_formatted_times(column: Column, unit: str, zone: Zone | None) -> I64:
     """Parse strings that are not integers, trying each format on those still unparsed."""
+    # All strings may be numbers that the kernels do not parse, such as 1.7e9.
     if unit != ISO:
         try:
             return _parse_float_times(column.cast(pa.float64()), unit, zone)
@@ -320,6 +332,7 @@ def _parse_formatted_times(column: Column, unit: str, zone: Zone | None) -> I64:
         times[unparsed] = _parse_float_times(numbers, unit, zone)
         unparsed = unparsed[times[unparsed] == NO_TIME]
 
+    # Rewrite common spellings as ISO 8601. Python then parses the strings that Arrow still rejects.
     if len(unparsed):
         respelled: Any = take_rows(column, unparsed)
         for pattern, replacement in _SPELLINGS:
@@ -358,11 +371,12 @@ def _parse_iso_times(column: Column, zone: Zone | None) -> I64:
 
 def _parse_time_string(text: str, zone: Zone | None) -> int:
     """Parse one ISO 8601 or email date, optionally followed by a zone name, using Python."""
-    named = None if _AM_OR_PM.fullmatch(text) else _NAMED_ZONE.fullmatch(text)
-    tz = find_zone(named[2], zone) if named else zone
-    if named and tz is None:
+    # AM and PM are not zone names. In a match, group 1 is the time, and group 2 is the zone's name.
+    zone_match = None if _AM_OR_PM.fullmatch(text) else _NAMED_ZONE.fullmatch(text)
+    tz = find_zone(zone_match[2], zone) if zone_match else zone
+    if zone_match and tz is None:
         return UNKNOWN_ZONE
-    text = named[1] if named else text
+    text = zone_match[1] if zone_match else text
 
     try:
         when = (

@@ -36,7 +36,7 @@ _NO_TEXT = b"\xff"
 SHOWN_CHARS = 100
 _FIRST_BEYOND_ASCII = 128
 # Above this many values, scanning for non-ASCII bytes is cheaper than Arrow's validation.
-_MANY = 700
+_SCAN_ABOVE = 700
 _TIMESTAMPS = (pa.timestamp("ns"), pa.timestamp("us"), pa.timestamp("ms"), pa.timestamp("s"))
 
 
@@ -102,6 +102,7 @@ def unify_types(columns: Sequence[Column]) -> list[Column]:
     if any(is_list(column.type) for column in columns):
         return _unify_as_lists(columns)
 
+    # A column of the null type can be cast to any type, so it does not affect the choice.
     kinds = {column.type for column in columns if not pt.is_null(column.type)}
     if len(kinds) > 1:
         kind = _common_type(kinds, columns)
@@ -131,7 +132,7 @@ def _common_type(kinds: set[pa.DataType], columns: Sequence[Column]) -> pa.DataT
 
 
 def _can_cast_exactly(column: Column, kind: pa.DataType) -> bool:
-    if pt.is_floating(column.type):
+    if pt.is_floating(column.type):  # _common_type() casts floats only to float64
         return True
     try:
         column.cast(kind)
@@ -169,9 +170,8 @@ def _singletons_to_strings(column: Column) -> tuple[Column, Bool | None]:
     """Convert one-element lists to strings. Also return a mask of the longer or invalid lists, or None."""
     lists = as_lists(column)
     lengths = np.diff(lists.offsets)
-    strings, failed = as_strings(
-        take_rows(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
-    )
+    indexes = np.where(lengths == 1, lists.offsets[:-1], -1)  # -1 selects null
+    strings, failed = as_strings(take_rows(lists.values, indexes))
     failed = lengths > 1 if failed is None else failed | (lengths > 1)
     return strings, failed if failed.any() else None
 
@@ -188,10 +188,10 @@ def _floats_to_identifiers(column: Column) -> Column:
     return whole
 
 
-def _format_each(column: Column, text: Callable[[Any], str | None]) -> Column:
-    """Convert a column to strings, calling `text` once per distinct value."""
+def _format_each(column: Column, to_text: Callable[[Any], str | None]) -> Column:
+    """Convert a column to strings, calling `to_text` once per distinct value."""
     encoded: Any = column.dictionary_encode()
-    distinct = pa.array([text(value) for value in encoded.dictionary.to_pylist()], pa.string())
+    distinct = pa.array([to_text(value) for value in encoded.dictionary.to_pylist()], pa.string())
     written: Column = distinct.take(encoded.indices)
     return written
 
@@ -201,6 +201,7 @@ def _format_times(column: Column) -> tuple[Column, Bool | None]:
     if pt.is_timestamp(column.type):
         column = column.cast(pa.timestamp(column.type.unit))
     written: Any = column.cast(pa.string())
+    # Arrow prints such a value as "<value out of range: ...>".
     failed = np.asarray(pc.starts_with(written, "<").fill_null(False))
 
     # Drop trailing zeros of the seconds, then a trailing point, and then the time of a midnight.
@@ -240,7 +241,7 @@ def format_scalar(value: Any) -> str:
 
 def is_utf8(column: Column) -> bool:
     """Return whether every value of a string column is valid UTF-8."""
-    if len(column) > _MANY:
+    if len(column) > _SCAN_ABOVE:
         starts, text = text_buffers(column)
         used = text[starts[0] : starts[-1]]
         if not len(used) or used.max() < _FIRST_BEYOND_ASCII:
