@@ -36,12 +36,16 @@ class Tower:
     """
 
     def __init__(self, spec: ModuleSpec, module: Any, method: str, allowed: set[str]) -> None:
-        """Try the method on synthetic inputs. Raises ModelOptionsError."""
+        """Try the method on synthetic inputs. Raises ModelOptionsError.
+
+        allowed: The names of the features that the method may read.
+        """
         self.spec = spec
         self._module = module
         self._method = method
         self._allowed = allowed
 
+        # The first batch has no empty history. In the second, all histories of the first example are empty.
         vectors = self._check(spec.synthetic_inputs(_CHECKED_EXAMPLES, empty=()))
         with_empty = self._check(spec.synthetic_inputs(_CHECKED_EXAMPLES))
         if vectors.isfinite().all() and not with_empty.isfinite().all():
@@ -65,11 +69,13 @@ class Tower:
         x = ContextInputs(self.spec.inputs(tensors, is_synthetic=is_synthetic), method)
         with self.spec.translate_errors(f"failed in {method}()"), torch.no_grad():
             vectors = getattr(self._module, method)(x)
-        if others := x.read - self._allowed:
-            raise self.spec.make_error(f"reads {min(others)} in {method}(), {_ADVICE[method]}")
+        # ContextInputs records the features that the method has read.
+        if forbidden := x.read - self._allowed:
+            raise self.spec.make_error(f"reads {min(forbidden)} in {method}(), {_ADVICE[method]}")
 
+        # For a result that is not a tensor, the message shows its type instead, and the test below fails.
         shape = [*vectors.shape] if torch.is_tensor(vectors) else type(vectors).__name__
-        is_matrix_of_vectors = shape[:-1] == [n] and shape[-1]
+        is_matrix_of_vectors = shape[:-1] == [n] and shape[-1] != 0
         if not is_matrix_of_vectors:
             raise self.spec.make_error(
                 f"returned {shape} from {method}() for {n} examples; return a tensor of shape [{n}, size]"

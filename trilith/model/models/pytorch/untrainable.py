@@ -1,4 +1,9 @@
-"""Find the layers of a PyTorch module that can never train (docs/reference/modeling.md#layers-that-never-train)."""
+"""Find the layers of a PyTorch module that can never train (docs/reference/modeling.md#layers-that-never-train).
+
+The check runs two training passes on a synthetic batch, and records which tensors get a gradient. It reports trained
+tensors that are not registered as parameters, and parameters that get no gradient in either pass. If the module may
+branch on its data, a parameter is reported only with further evidence: its gradient is blocked, or no source line reads it.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +70,7 @@ class _Usage:
     may_branch: bool = False
 
     def record_call(self, function: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Run an intercepted PyTorch function, and record its use of leaf tensors."""
         result = function(*args, **kwargs)
         self.may_branch |= _reveals_values(function.__name__, args, kwargs)
         if not _tensors_in(result):  # the call reads a shape or a device, for example
@@ -151,7 +157,8 @@ def _python_state(module: nn.Module) -> object:
 
 
 def _reveals_values(function: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-    if function == "__getitem__":
+    """Return whether a call lets Python code branch on a tensor's values."""
+    if function == "__getitem__":  # the shape of the result reveals a boolean mask
         return any(index.dtype == import_torch().bool for index in _tensors_in(args[1:]))
     if function == "where":  # with only a condition, it is nonzero()
         return len(args) + len(kwargs) == 1

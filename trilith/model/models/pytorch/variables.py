@@ -38,7 +38,10 @@ class ModuleVariables:
         self._buffers = buffers
 
     def shapes(self) -> Mapping[str, DenseShape]:
-        """Return the shape and the initial values of each dense variable."""
+        """Return the shape and the initial values of each dense variable.
+
+        A scalar parameter gets the shape (1,), and an empty one gets no variable.
+        """
         shapes = {
             name: DenseShape(array.shape or (1,), initial=array)
             for name, array in self._parameters.items()
@@ -50,7 +53,13 @@ class ModuleVariables:
         return shapes
 
     def attach_to(self, shard: ShardSpec, stored: ModelDescription | None) -> ShardSpec:
-        """Return a shard spec with the module's trace and revision, and the function that plans its changes."""
+        """Return a shard spec with the module's trace and revision, and the function that plans its changes.
+
+        The revision rises if the module's code has changed in a way that the features and shapes do not show. It is
+        appended to the model's identity, so that servers with the stored code do not use the new weights.
+
+        stored: The description of the checkpoint's model, if there is one.
+        """
         shapes = {name: variable.shape for name, variable in self.shapes().items()}
         converter = ModuleConverter(self.spec, shapes)
         shard = replace(shard, trace=record_trace(self.spec), plan_change=converter.plan)

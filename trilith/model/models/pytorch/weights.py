@@ -33,8 +33,9 @@ _WRITES = re.compile(
     r"|__i(add|sub|mul|\w*div|mod|pow)__"  # operators such as +=
 )
 _may_write = cache(_WRITES.fullmatch)
+# The keyword arguments that make a function write into a tensor, unless they are None or False.
 _WRITING_OPTIONS = ("out", "inplace", "max_norm")
-# A process creates several models from one job. They share their initial weights, by shape and digest.
+# A process creates several models from one job. They share their initial weights, by name, shape and digest.
 _initial_arrays: WeakValueDictionary[object, F32] = WeakValueDictionary()
 
 
@@ -52,7 +53,8 @@ class ModuleWeights:
         self.size = sum(parameter.numel() for parameter in self._parameters.values())
         # The names of the parameters that point at the loaded arrays. All other parameters get copies.
         self._borrowed = self._find_borrowable() if self.size >= _LEAST_BORROWED else set()
-        # The parameter that borrowed each address.
+        # The parameter that borrowed each address. An entry stays when _move_view() copies its parameter, so that
+        # writes to other views of that address are guarded too. Each load() and release() rebuilds this map.
         self._borrowers: dict[int, str] = {}
 
         self.initial: dict[str, F32] = {}
@@ -108,6 +110,7 @@ class ModuleWeights:
             if parameter.requires_grad and parameter.numel()
         }
         tensors = [*leaves, *trained.values()]
+        # The first entry is the output of grad(), and the others are its inputs.
         ends = [objective, *tensors]
         if self._borrowers:  # given tensors, grad() would run backward hooks outside the guard
             ends = [*map(autograd.graph.get_gradient_edge, ends)]
@@ -115,17 +118,18 @@ class ModuleWeights:
             gradients = autograd.grad(ends[:1], ends[1:], allow_unused=True)
 
         arrays = []
-        seen = set()
+        used_addresses = set()
         for tensor, gradient in zip(tensors, gradients, strict=True):
             dense = self._torch.zeros(tensor.shape) if gradient is None else gradient.to_dense()
             dense = dense.contiguous().cpu()
-            if _address(dense) in seen:  # the terms of a sum share one gradient
+            if _address(dense) in used_addresses:  # the terms of a sum share one gradient
                 dense = dense.clone()
-            seen.add(_address(dense))
+            used_addresses.add(_address(dense))
             arrays.append(np.atleast_1d(dense.numpy(force=True)))
         return arrays[: len(leaves)], dict(zip(trained, arrays[len(leaves) :], strict=True))
 
     def _set_parameters(self, arrays: Iterable[tuple[str, F32]]) -> None:
+        """Point the borrowed parameters at their arrays, and copy the arrays of the other parameters."""
         self._borrowers = {}
         for name, array in arrays:
             values = self._torch.from_numpy(as_kernel_input(array))
@@ -152,12 +156,17 @@ class ModuleWeights:
 
         # A parameter itself counts once, through its layer's dict of parameters. Any other tensor there is a view.
         tensors_at_address = Counter(map(_address, set(filter(torch.is_tensor, kept))))
-        matrices = {n: p for n, p in self._parameters.items() if p.ndim > 1 and p.numel()}
+        matrices = {
+            name: parameter
+            for name, parameter in self._parameters.items()
+            if parameter.ndim > 1 and parameter.numel()
+        }
         return {
             name for name, matrix in matrices.items() if tensors_at_address[_address(matrix)] == 1
         }
 
     def _call_guarded(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Run an intercepted PyTorch function. If it may write, first copy the borrowed tensors among its arguments."""
         options = map(kwargs.get, _WRITING_OPTIONS)
         if _may_write(func.__name__) or any(
             option is not None and option is not False for option in options

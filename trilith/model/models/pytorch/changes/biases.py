@@ -33,7 +33,7 @@ def bias_shifts(
     A feature of zeros can still give a layer a constant, such as the bias of that feature's own layer.
 
     silent: The removed features.
-    removed_inputs: Their indexes along the last axis of stored variables.
+    removed_inputs: For each stored variable, the indexes along its last axis that belong to the removed features.
     stored: The stored weights. A variable that is reset may be missing.
     """
     weights = _copy_weights(trace, stored)
@@ -49,15 +49,16 @@ def bias_shifts(
         # nn.Linear calls addmm(self=bias, mat1=inputs, mat2=weight.T).
         if call.arguments.keys() != {"self", "mat1", "mat2"}:
             return
-        bias = names_by_address.get(call.arguments["self"].data_ptr(), "")
-        weight = names_by_address.get(call.arguments["mat2"].data_ptr(), "")
+        bias_name = names_by_address.get(call.arguments["self"].data_ptr(), "")
+        weight_name = names_by_address.get(call.arguments["mat2"].data_ptr(), "")
         is_transposed = call.arguments["mat2"].stride(0) == 1
 
-        if bias and weight in removed_inputs and is_transposed:
-            columns = removed_inputs[weight]
+        if bias_name and weight_name in removed_inputs and is_transposed:
+            columns = removed_inputs[weight_name]
             inputs = call.arguments["mat1"].numpy()[:, columns]
             is_constant = np.isclose(inputs, inputs[0]).all(0) & np.isfinite(inputs[0])
-            shifts[bias] = weights[weight][:, columns] @ np.where(is_constant, inputs[0], 0)
+            constants = np.where(is_constant, inputs[0], 0)
+            shifts[bias_name] = weights[weight_name][:, columns] @ constants
 
     try:
         run_trace(trace, example_inputs(trace.inputs, silent), weights, observe)
@@ -68,6 +69,7 @@ def bias_shifts(
 
 
 def _copy_weights(trace: Trace, stored: Mapping[str, F32]) -> dict[str, F32]:
+    """Return a copy of each of the trace's variables in its tensor's shape, with zeros if it is not stored."""
     weights = {}
     for name, shape in trace.variables.items():
         values = stored.get(name, np.zeros(shape, np.float32))

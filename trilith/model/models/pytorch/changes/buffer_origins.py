@@ -76,21 +76,29 @@ def is_batch_norm_buffer(name: str) -> bool:
 
 
 def _apparent_origin(values: NDArray[Any]) -> BufferOrigin:
-    """Classify values by their looks. Those of NumPy's seeded generators cannot be redrawn, but are irregular."""
+    """Classify a buffer by its values alone.
+
+    It is "filled" if all values are equal, "irregular" if they are unsorted floats of which hardly any repeat, and
+    otherwise "computed". mark_random_buffers() cannot redraw the values of NumPy's seeded generators, so "irregular" is
+    the only sign that those are random.
+    """
     if (values == values.flat[0]).all():
         return "filled"
     if values.dtype.kind != "f":
         return "computed"
 
-    first = values.flat[:_INSPECTED_VALUES]
-    are_distinct = len(np.unique(first)) >= _LEAST_DISTINCT_SHARE * len(first)
-    rises = first[1:] > first[:-1]
+    sample = values.flat[:_INSPECTED_VALUES]
+    are_distinct = len(np.unique(sample)) >= _LEAST_DISTINCT_SHARE * len(sample)
+    rises = sample[1:] > sample[:-1]
     is_sorted = rises.all() or not rises.any()
     return "irregular" if are_distinct and not is_sorted else "computed"
 
 
 def _draw_twice(operator: Operator, args: Sequence[object], kwargs: dict[str, object]) -> object:
-    """Give a random operator other results. Another seed would not affect a module that sets its own."""
+    """Run a random operator twice, so that it gives other results.
+
+    Another seed would not affect a module that sets its own.
+    """
     if import_torch().Tag.nondeterministic_seeded in operator.tags:
         operator(*args, **kwargs)
     return operator(*args, **kwargs)

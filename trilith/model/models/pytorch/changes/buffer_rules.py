@@ -30,15 +30,22 @@ def random_float_buffers(*traces: Trace) -> set[str]:
 
 
 def irregular_buffers(old: Trace, new: Trace, edit: JobEdit) -> set[str]:
-    """Return the buffers that look random, if added or removed features may have redrawn them."""
-    if not edit.silent or edit.resized:
+    """Return the buffers that look random, if added or removed features may have redrawn them.
+
+    The result is empty if a feature has changed its shape.
+    """
+    has_added_or_removed_features = bool(edit.silent)  # a reset feature counts as both
+    if not has_added_or_removed_features or edit.resized:
         return set()
     buffers = [*old.buffers.items(), *new.buffers.items()]
     return {name for name, buffer in buffers if buffer.origin == "irregular"}
 
 
 def follows_job(old: Buffer, new: Buffer, edit: JobEdit) -> bool:
-    """Return whether a buffer must take the code's values, because they follow from the features or labels."""
+    """Return whether a buffer must take the code's values, because they follow from the features or labels.
+
+    This is assumed if its shape has changed, or if its initial values have changed together with the features or labels.
+    """
     return old.shape != new.shape or (not edit.is_empty and new.is_edited(old))
 
 
@@ -47,10 +54,11 @@ def kept_buffers(
 ) -> dict[str, str]:
     """Return the stored name of each buffer that keeps its values. This leaves out the traces' variables.
 
-    sources: The stored names that are known so far. A buffer follows the variables of its layer.
+    sources: The stored name for each of the job's names that is matched so far. If a layer's variables are matched
+        with those of a stored layer, its buffers are first looked for in that stored layer.
     """
     pairs = {name: sources[name] for name in new.constant_buffers if name in sources}
-    layers = {
+    stored_layer_of = {
         VariableName.parse(name).layer: VariableName.parse(source).layer
         for name, source in sources.items()
     }
@@ -58,9 +66,9 @@ def kept_buffers(
     old_names = {name: VariableName.parse(name) for name in old.constant_buffers}
     new_names = {name: VariableName.parse(name) for name in new.constant_buffers}
     in_stored_layers = {
-        name: parts._replace(layer=layers[parts.layer])
+        name: parts._replace(layer=stored_layer_of[parts.layer])
         for name, parts in new_names.items()
-        if parts.layer in layers
+        if parts.layer in stored_layer_of
     }
     # Each call pairs only the remaining buffers: by name within paired layers, then by full name, and then by use.
     pairs = match_equal_keys(old_names, in_stored_layers, pairs)

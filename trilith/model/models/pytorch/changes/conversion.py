@@ -4,6 +4,9 @@ The planner compares two traces, which record the operations of the stored modul
 *move* for each tensor: the stored variable that supplies its values (None if it starts fresh), and the matching
 indexes. A parameter's dense variable has the parameter's shape. A buffer's is flat: a marker, and then the values. If
 float32 cannot hold a buffer, a second variable with the suffix BYTES holds its bytes.
+
+An earlier release left the dense variables of some buffers empty, as all zeros. Such a buffer is *recovered*: its
+initial values are added to the stored zeros before the variable moves.
 """
 
 from __future__ import annotations
@@ -61,8 +64,8 @@ class ModuleConverter:
             return ModuleChange(is_changed=is_new, untrained=untrained, has_other_layers=is_new)
 
         is_changed = self._differs(stored, job) or not set(reset).isdisjoint(feature_names(job))
-        resets_bytes = any(name + BYTES in self.shapes for name in reset)
-        if not (is_changed or resets_bytes or may_lack_buffers(stored)):
+        resets_buffer_with_bytes = any(name + BYTES in self.shapes for name in reset)
+        if not (is_changed or resets_buffer_with_bytes or may_lack_buffers(stored)):
             return ModuleChange()
 
         old = read_stored_module(self.spec, stored, job)
@@ -72,13 +75,14 @@ class ModuleConverter:
             old.trace.encode(), job.trace, tuple(renamed.items()), labels, frozenset(reset)
         )
 
-        # An embedding of zeros and a weight of zero would never train each other.
+        # An embedding of zeros and a weight of zero would never train each other, so no weight is zeroed then.
         tables = (job.tables[field.table] for field in self.spec.layout.fields)
         if any(table.initializer == "zeros" for table in tables):
             moves = {name: move._replace(zeroed=()) for name, move in change.moves.items()}
             change = change._replace(moves=moves)
 
-        change = _DensePlan(old, Trace.decode(job.trace), stored_shapes, self.shapes).of(change)
+        dense_plan = _DensePlan(old, Trace.decode(job.trace), stored_shapes, self.shapes)
+        change = dense_plan.translate(change)
         if is_changed:
             return change._replace(is_changed=True)
         # The module is the same, so the moves only apply resets and fill in buffers that were not stored.
@@ -90,7 +94,7 @@ class ModuleConverter:
         if feature_names(stored) != feature_names(job) or module_shapes(stored) != self.shapes:
             return False
 
-        change = self.plan(stored, job, ())
+        change = self.plan(stored, job, reset=())
         if not change.is_changed:
             return False
         if change.moves or change.difference or not stored.trace:
@@ -102,9 +106,11 @@ class ModuleConverter:
         return old.torch_version == new.torch_version and not serves_same_steps(old, new)
 
     def _differs(self, stored: ModelDescription, job: ModelDescription) -> bool:
-        # The warm-up saves and loads only one shard.
+        """Return whether the shapes, the labels or the traces differ. Without a stored trace, compare the features."""
+        # The warm-up saves and loads only one shard, so a checkpoint may have only the variables that `job` describes.
         accepted = without_bytes(self.shapes), without_bytes(module_shapes(job))
-        if without_bytes(module_shapes(stored)) not in accepted or _find_label_edit(stored, job):
+        has_other_shapes = without_bytes(module_shapes(stored)) not in accepted
+        if has_other_shapes or _find_label_edit(stored, job):
             return True
 
         if stored.trace:
@@ -115,6 +121,7 @@ class ModuleConverter:
 def _find_label_edit(stored: ModelDescription, job: ModelDescription) -> LabelEdit | None:
     """Return how the labels have changed, or None if they are the same or are not recorded."""
     sources = label_sources(stored, job)
+    # `sources` has the stored position of each of the job's labels, or None for a new label.
     if not sources or not stored.labels or sources == tuple(range(len(stored.labels))):
         return None
     return LabelEdit(sources, len(stored.labels))
@@ -140,7 +147,7 @@ class _DensePlan:
         for name, values in old.initial_buffers.items():
             self._recovered |= encode_buffer(name, values)
 
-    def of(self, change: ModuleChange) -> ModuleChange:
+    def translate(self, change: ModuleChange) -> ModuleChange:
         """Return the change for dense variables, without the moves that would leave a variable as it is."""
         moves = {}
         unfit = dict(change.unfit)
@@ -228,6 +235,7 @@ class _DensePlan:
         return notes
 
     def _describe_effects(self, change: ModuleChange) -> list[str]:
+        """Return notes about buffers whose edited initial values are ignored, and about changed predictions."""
         notes: list[str] = []
         for name, buffer in self._new.buffers.items():
             source = change.moves[name].source
@@ -243,7 +251,9 @@ class _DensePlan:
 
 def _flat_indexes(axes: Sequence[I64], shape: Shape) -> I64:
     """Return the indexes of a buffer's marker and of some of its elements in its dense variable."""
-    return np.append(0, 1 + np.ravel_multi_index(np.ix_(*axes), shape or (1,)))
+    elements = np.ravel_multi_index(np.ix_(*axes), shape or (1,))
+    # The marker has the index 0, so each element comes one later.
+    return np.append(0, 1 + elements)
 
 
 def _shifts_with_recovery(
