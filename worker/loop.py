@@ -15,6 +15,7 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.backoff import RetryDelays
 from trilith.base.errors import (
     CorruptMessageError,
     NotLeadingError,
@@ -61,8 +62,7 @@ STATE_EVERY_S = 0.5
 # How often an idle worker checks for a stop request. A new desired state wakes it immediately.
 _POLL_S = 0.1
 # The exponential backoff after a shard failure.
-_FIRST_PAUSE_S = 0.02
-_LAST_PAUSE_S = 1.0
+_BACKOFF = RetryDelays(first_s=0.02, max_s=1.0)
 # The worker fails after this many consecutive pushes are rejected as out of order or corrupt.
 _MOST_REJECTED_PUSHES = 20
 # The number of batches between two reports of the example count. A report takes a lock, which would slow small batches.
@@ -370,8 +370,8 @@ class WorkerLoop:
         if has_progressed:
             self._attempts = self._rejected_pushes = 0
         self._batches_at_failure = stream.batches
-        pause_s = min(_LAST_PAUSE_S, _FIRST_PAUSE_S * 2**self._attempts)
         self._attempts += 1
+        pause_s = _BACKOFF.delay_after(self._attempts)
 
         self._snapshot_state()
         self._heartbeats.set_phase(seen, "waiting", suspects=suspects)

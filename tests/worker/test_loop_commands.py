@@ -14,6 +14,7 @@ from tests.worker.command import Command, make_open_stream, running_workers, wor
 from tests.worker.counts import BATCH, assert_counted_once, reported_examples, shards_of
 from tests.worker.elsewhere import TIMEOUT_S, Shards
 from tests.worker.record_ids import ONE_ID, Ids
+from trilith.base.backoff import RetryDelays
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PositionGapError, ShardUnavailableError
 from trilith.cluster.fleet.local.run import LocalRun
@@ -227,7 +228,8 @@ def test_source_failure_is_reported_after_earlier_records_are_trained_on() -> No
 def test_worker_fails_if_a_shard_keeps_reporting_a_position_gap(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("trilith.worker.loop._LAST_PAUSE_S", 0.02)  # between twenty attempts
+    # Keep the pauses between the twenty attempts short.
+    monkeypatch.setattr("trilith.worker.loop._BACKOFF", RetryDelays(first_s=0.02, max_s=0.02))
 
     class Deaf(Shard):
         def push(self, push: Push) -> PushReceipt:
