@@ -41,6 +41,7 @@ def test_any_change_of_the_sources_changes_the_hash(tmp_path: Path) -> None:
         "as it is": files,
         "a byte": {**files, "ps/a.py": "x = 2\n"},
         "a file more": {**files, "serving/d.py": ""},
+        "a top-level file": {**files, "versioning.py": ""},
         "a file less": {name: text for name, text in files.items() if name != "ps/deep/b.py"},
         "a name": {
             "ps/z.py": "x = 1\n",

@@ -28,10 +28,13 @@ def code_fingerprint() -> str:
 
 
 def sources_hash(root: Path) -> str:
-    """Hash the paths and contents of the packages' .py files under `root` to 16 hex digits."""
+    """Hash the paths and contents of the .py files under `root` to 16 hex digits."""
     digest = xxhash.xxh3_64()
-    for package in sorted(root.iterdir()):
-        for path in _iter_source_files(str(package)):
+    # The entries are walked one by one, because os.walk(root) would skip the packages that are symbolic links.
+    for entry in sorted(root.iterdir()):
+        is_module = entry.suffix == ".py" and entry.is_file()
+        paths = [str(entry)] if is_module else _iter_source_files(str(entry))
+        for path in paths:
             with open(path, "rb", buffering=0) as file:  # noqa: PTH123  pathlib takes twice as long
                 source = file.read()
             # Include the length, so that the boundary between paths and contents is unambiguous.
