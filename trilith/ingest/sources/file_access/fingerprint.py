@@ -197,7 +197,10 @@ def salvage_bytes(raw: BinaryIO, codec: Codec, skip: int, most: int) -> bytes:
         raw.seek(0)
         stream = open_decompressed(raw, codec)
         while skip > 0:
-            skip -= len(stream.read(min(skip, most)))
+            skipped = stream.read(min(skip, most))
+            if not skipped:  # the file has become shorter since the first read
+                return b""
+            skip -= len(skipped)
         while len(rest) < most and (byte := stream.read(1)):
             rest += byte
     return bytes(rest)
