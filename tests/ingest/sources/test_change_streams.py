@@ -75,3 +75,14 @@ def test_action_named_delete_is_an_ordinary_event(tmp_path: Path) -> None:
     path.write_text('{"type": "delete", "op": "d", "data": {"clicked": 1}}\n' * 2)
     [chunk] = files(path, JsonLinesReader(select=["data.clicked"])).read("x.jsonl", 0)
     assert chunk.offsets.tolist() == [0, 1]
+
+
+@pytest.mark.parametrize("stream", STREAMS)
+def test_reading_a_type_column_keeps_only_the_deletes_that_it_marks(
+    tmp_path: Path, stream: str
+) -> None:
+    row, gone, column = STREAMS[stream]
+    path = tmp_path / "x.jsonl"
+    path.write_text("".join(json.dumps({"type": "view"} | record) + "\n" for record in (row, gone)))
+    [chunk] = files(path, JsonLinesReader(select=[column, "type"])).read("x.jsonl", 0)
+    assert chunk.offsets.tolist() == ([0, 1] if stream == "maxwell" else [0])

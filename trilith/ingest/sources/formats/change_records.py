@@ -33,7 +33,10 @@ class _CdcEnvelope(msgspec.Struct, gc=False):
 
 _decode = msgspec.json.Decoder(_CdcEnvelope).decode
 # The members that hold the operation. A job that reads one of them also trains on deletes.
-_OPERATION_MEMBERS = {"op", "payload.op", "__deleted", "operationType", "eventName", "type"}
+_OPERATION_MEMBERS = {"op", "payload.op", "__deleted", "operationType", "eventName"}
+# Maxwell and Canal have the operation in this member. In other streams it is an ordinary column, so a job that reads it
+# trains only on the deletes of those two.
+TYPE_MEMBER = "type"
 _TELLTALE_PATTERN = re.compile(rb'"(op|__deleted|operationType|eventName|database)"')
 # Debezium's operations without a row: delete, truncate and message.
 _ROWLESS_OPERATIONS = ("d", "t", "m")
@@ -62,22 +65,27 @@ def are_cdc_lines(data: bytes) -> bool:
     return _TELLTALE_PATTERN.search(data, 0, end) is not None
 
 
-def is_cdc_delete(text: bytes) -> bool:
-    """Return whether a JSON text is a change-data-capture record for a deleted row."""
+def is_cdc_delete(text: bytes, *, reads_type: bool) -> bool:
+    """Return whether a JSON text is a change-data-capture record for a deleted row.
+
+    reads_type: Whether the job reads TYPE_MEMBER. If so, the deletes of Maxwell and Canal do not count.
+    """
     try:
         change = _decode(text)
     except (msgspec.MsgspecError, UnicodeError, RecursionError):
         return False
-    return _is_delete_envelope(change)
+    return _is_delete_envelope(change, reads_type=reads_type)
 
 
-def is_delete_object(value: dict[str, Any]) -> bool:
+def is_delete_object(value: dict[str, Any], *, reads_type: bool) -> bool:
+    """Like is_cdc_delete(), for a decoded object."""
     if value.keys().isdisjoint(_TELLTALE_MEMBERS):
         return False
-    return _is_delete_envelope(_CdcEnvelope(*map(value.get, ENVELOPE_MEMBERS)))
+    change = _CdcEnvelope(*map(value.get, ENVELOPE_MEMBERS))
+    return _is_delete_envelope(change, reads_type=reads_type)
 
 
-def _is_delete_envelope(change: _CdcEnvelope) -> bool:
+def _is_delete_envelope(change: _CdcEnvelope, *, reads_type: bool) -> bool:
     if isinstance(change.payload, dict) and "op" in change.payload:
         inner = change.payload
         return inner["op"] in _ROWLESS_OPERATIONS and inner.get("after") is None
@@ -88,7 +96,8 @@ def _is_delete_envelope(change: _CdcEnvelope) -> bool:
         or (change.operation_type == "delete" and change.full_document is None)  # MongoDB
         or (change.event_name == "REMOVE" and change.dynamodb is not None)
         or (  # Maxwell and Canal
-            change.type in ("delete", "DELETE")
+            not reads_type
+            and change.type in ("delete", "DELETE")
             and change.database is not None
             and change.table is not None
         )

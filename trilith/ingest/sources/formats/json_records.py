@@ -13,6 +13,7 @@ import pyarrow as pa
 from trilith.base import phrases
 from trilith.ingest.sources.formats.change_records import (
     ENVELOPE_MEMBERS,
+    TYPE_MEMBER,
     are_cdc_lines,
     are_cdc_records,
     is_cdc_delete,
@@ -70,6 +71,7 @@ class ObjectParser:
         self._skips_deletes = (
             select is not None and encoding == "json" and not should_keep_deletes(select)
         )
+        self._reads_type = select is not None and TYPE_MEMBER in select
 
         # The top-level members that are used, or None for all.
         self.members: Collection[str] | None = None
@@ -91,7 +93,11 @@ class ObjectParser:
         """Parse JSON objects into columns. `rejected` lists the invalid records in the offset range `span`."""
         count = len(offsets) + len(rejected)
         if self._skips_deletes and are_cdc_records(objects):
-            kept = [i for i, record in enumerate(objects) if not is_cdc_delete(record)]
+            kept = [
+                i
+                for i, record in enumerate(objects)
+                if not is_cdc_delete(record, reads_type=self._reads_type)
+            ]
             objects = [objects[i] for i in kept]
             offsets = offsets[kept]
 
@@ -137,7 +143,11 @@ class ObjectParser:
     ) -> EventChunk:
         """Build a chunk from decoded objects. Offsets in `span` that are not listed count as skipped."""
         if self._skips_deletes:
-            kept = [i for i, record in enumerate(objects) if not is_delete_object(record)]
+            kept = [
+                i
+                for i, record in enumerate(objects)
+                if not is_delete_object(record, reads_type=self._reads_type)
+            ]
             if len(kept) < len(objects):
                 objects = [objects[i] for i in kept]
                 offsets = offsets[kept]
