@@ -104,6 +104,8 @@ def line_chart(chart: LineChart) -> str:
     if all(y is None for series in chart.series for y in series.ys):
         return _NO_DATA
 
+    # The page pairs "series" and "data" by position, so both must omit the same empty series.
+    plotted = [series for series in chart.series if len(series.xs)]
     return _chart_placeholder(
         chart.label,
         {
@@ -118,12 +120,10 @@ def line_chart(chart: LineChart) -> str:
             "levels": [{"y": level.y, "label": level.label} for level in chart.levels],
             "series": [
                 {"name": series.name, "color": series.color, "dashed": series.dashed}
-                for series in chart.series
+                for series in plotted
             ],
             "data": [
-                [_round_for_display(series.xs), _round_for_display(series.ys)]
-                for series in chart.series
-                if len(series.xs)
+                [_round_for_display(series.xs), _round_for_display(series.ys)] for series in plotted
             ],
         },
     )
