@@ -144,7 +144,9 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             return handler
         token = bearer_token(handler_call_details.invocation_metadata)
         rejection = self._tokens.rejection_reason(token)  # step 1
-        return handler if rejection is None else self._rejection_handler(path, rejection)
+        if rejection is None:
+            return handler
+        return self._rejection_handler(path.rpartition("/")[2], rejection)
 
     def check_timeouts(self) -> None:
         """Time out stalled clients and adjust the stream limits of connections. Call this periodically."""
