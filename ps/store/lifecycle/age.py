@@ -42,8 +42,10 @@ class CheckpointAges:
     """A tracker of checkpoint ages that is not affected by changes to the wall clock.
 
     Checkpoints written by this process are timed with the monotonic clock. For earlier checkpoints, the gaps
-    between timestamps are added up, ignoring gaps above the age limit. record() is thread-safe, but ages() is
-    not.
+    between timestamps are added up, ignoring gaps above the age limit.
+
+    Any thread may call the methods, because a dry run of pruning takes no lock. Each access to `_created_s` is
+    therefore a single dict operation that tolerates a missing key.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -68,7 +70,7 @@ class CheckpointAges:
         for at in list(self._created_s):
             # Checkpoints written after the listing are not in it yet.
             if at not in kept and age_sort_key(at) < newest:
-                del self._created_s[at]
+                self._created_s.pop(at, None)  # a concurrent dry run may have dropped it
 
     def ages(self, newest_first: Sequence[Manifest], limit_s: float) -> Mapping[Cursor, float]:
         """Return the checkpoints' ages in seconds. limit_s is the retention policy's age limit."""

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from tests.ps.store.manifests import make_manifest
 from trilith.ps.store.inventory import Inventory
+from trilith.ps.store.lifecycle import age
 from trilith.ps.store.lifecycle.age import CheckpointAges, ages_from_times
 from trilith.ps.store.lifecycle.retention import plan_pruning
 from trilith.ps.store.settings import KeepSection
@@ -127,3 +128,23 @@ def test_offline_pruning_uses_checkpoint_timestamps_unless_inconsistent() -> Non
     clock.step_wall_clock(-YEAR_S)
     assert epochs_to_prune(manifests, clock, None) == ([], 4)
     assert ages_from_times(manifests, clock.now_us()) is None
+
+
+def test_a_dry_run_and_a_pruning_may_drop_the_same_checkpoint(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    deleted, newest = make_manifest(1, []), make_manifest(2, [])
+    ages = CheckpointAges(SteppingClock())
+    ages.record(deleted)
+    ages.record(newest)
+    sort_key = age.age_sort_key
+
+    def sort_key_with_concurrent_drop(at):
+        if at == deleted.at:
+            monkeypatch.setattr(age, "age_sort_key", sort_key)
+            ages.drop_missing([newest])
+        return sort_key(at)
+
+    monkeypatch.setattr(age, "age_sort_key", sort_key_with_concurrent_drop)
+    ages.drop_missing([newest])
+    assert len(ages) == 1
