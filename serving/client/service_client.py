@@ -156,9 +156,10 @@ class ServiceClient(CloseOnExit):
     def _finish_call(self, begun: InFlightCall) -> Any:
         """Wait for the response to a request from _start_call(), trying other servers if needed."""
         if begun.call is not None:
+            # Without hedging, the delay is the whole timeout.
+            delay_s = self._timeout_s if self._hedge_after_s is None else self._hedge_after_s
             try:
-                # Without hedging, the delay is the whole timeout.
-                response = self._wait_with_hedging(begun, self._hedge_after_s or self._timeout_s)
+                response = self._wait_with_hedging(begun, delay_s)
             except FAILOVER_ERRORS:
                 if self._remaining_s(begun.deadline_s) <= 0.0:
                     raise
