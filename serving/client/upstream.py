@@ -184,6 +184,10 @@ class Upstream:
             failure = self.translate_error(error)
             if isinstance(failure, BusyError | RequestRefusedError):
                 receipt = None  # the server computed no response
+        except ValueError:
+            receipt = None  # the request was not sent
+            self._raise_if_closed()
+            raise
         else:
             return response
         finally:
@@ -199,7 +203,15 @@ class Upstream:
         """
         self._begin_request()
         receipt, metadata = self._new_receipt_metadata(method)
-        call = self._calls[method].future(request, timeout=max(timeout_s, 0.0), metadata=metadata)
+        try:
+            call = self._calls[method].future(
+                request, timeout=max(timeout_s, 0.0), metadata=metadata
+            )
+        except ValueError:
+            self._end_request()
+            self._raise_if_closed()
+            raise
+
         if self._receipts is not None and method in _LOGGED_METHODS:
             # The request counts as in flight until its receipt is queued, so that retire() does not close too early.
             self._unsettled[call] = receipt
@@ -300,6 +312,11 @@ class Upstream:
                     "the server was removed from the client's list of servers", self.target
                 )
             self._in_flight += 1
+
+    def _raise_if_closed(self) -> None:
+        """Raise NoReplicaError in place of gRPC's ValueError, if close() has overtaken a request."""
+        if self._closing.is_set():
+            raise NoReplicaError("the client was closed", self.target)
 
     def _end_request(self) -> None:
         """Count a request as finished, and close a retired connection after its last one."""
