@@ -204,11 +204,19 @@ class ServedModelSet:
         return has_new
 
     def _run_retry_loop(self) -> None:
-        while self.faults and not self._job.lifecycle.stopped.wait(_RETRY_S):
-            if self._reload_failed_models():
-                try:
-                    # The record is unchanged, but its new version makes replicas fetch the model that is now
-                    # readable.
-                    self.update_models(lambda record: record)
-                except PsError as error:
+        """Retry until every model is readable and the replicas' list includes it, or until the job stops."""
+        has_save_failed = False
+        while (self.faults or has_save_failed) and not self._job.lifecycle.stopped.wait(_RETRY_S):
+            has_new = self._reload_failed_models()
+            if not has_new and not has_save_failed:
+                continue
+
+            try:
+                # The record is unchanged, but its new version makes replicas fetch the model that is now readable.
+                self.update_models(lambda record: record)
+            except PsError as error:
+                if not has_save_failed:
                     self._job.notify(f"cannot save the list of served models: {error}")
+                has_save_failed = True
+            else:
+                has_save_failed = False

@@ -282,6 +282,26 @@ def test_an_unchanged_serving_record_is_written_only_after_a_failed_write():
     assert write.call_count == 2
 
 
+def test_a_model_that_becomes_readable_is_served_after_failed_writes(scheduler):
+    job = Job(scheduler)
+    job.fleet.replicas = 1
+    model = SimpleNamespace(name="other", shares_replica=True)
+    down = StoreUnavailableError("down")
+    job.plan.follow_model = Mock(side_effect=[down, model])
+    job.store.read_serving_record = lambda: ServingRecord(1, sources=(ModelSource("other", ""),))
+    job.store.save_serving_record = Mock(side_effect=[down, down, None])
+
+    choice = ServedModelSet(job)
+    choice.load()
+    choice.start_serving()
+    scheduler.sleep(60.0)
+
+    served = choice.models_for_replica(Mock(version=0))
+    assert (served.version, served.followed) == (2, (model,))
+    assert job.store.save_serving_record.call_count == 3
+    assert sum("cannot save" in message for message in job.messages) == 1
+
+
 @pytest.mark.parametrize(
     ("columns", "store", "new_columns", "why"),
     [
