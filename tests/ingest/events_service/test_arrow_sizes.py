@@ -76,6 +76,26 @@ def test_small_stream_that_expands_to_gigabytes_is_rejected(
     assert pa.total_allocated_bytes() - before < 4 << 20
 
 
+@pytest.mark.parametrize(
+    "nest",
+    [
+        lambda values: pa.ListArray.from_arrays([0, len(values)], values),
+        lambda values: pa.FixedSizeListArray.from_arrays(values, 2),
+        lambda values: pa.StructArray.from_arrays([values], ["b"]),
+        lambda values: pa.ExtensionArray.from_storage(pa.opaque(values.type, "a", "b"), values),
+    ],
+    ids=["list", "fixed-size list", "struct", "extension"],
+)
+def test_size_limit_applies_to_nested_dictionaries(nest: Any) -> None:
+    def nested_stream(rows: int) -> bytes:
+        values = pa.DictionaryArray.from_arrays(np.zeros(rows, np.int32), [LONG])
+        return stream(batch_of(nest(values)))
+
+    assert read(nested_stream(2)).num_rows
+    with pytest.raises(RecordsError, match="field 'a' expand to 300,000,000 bytes"):
+        read(nested_stream(300))
+
+
 @given(
     texts=st.lists(st.one_of(st.none(), st.text(max_size=9)), min_size=1, max_size=30),
     compression=st.sampled_from([None, "lz4", "zstd"]),

@@ -63,8 +63,10 @@ def check_batch(batch: pa.RecordBatch) -> None:
 
 
 def _text_bytes(column: Any) -> int:
-    """Return the decoded size of a column whose encoding can repeat values, or 0 for any other column."""
+    """Return the decoded size of the values whose encoding can repeat them, including nested ones."""
     kind = column.type
+    if isinstance(kind, pa.BaseExtensionType):
+        return _text_bytes(column.storage)
     if pt.is_string_view(kind) or pt.is_binary_view(kind):
         # Each view is 16 bytes and starts with its length.
         views = np.frombuffer(column.buffers()[1] or b"", np.int32)[::4]
@@ -75,6 +77,10 @@ def _text_bytes(column: Any) -> int:
     if pt.is_run_end_encoded(kind):
         runs = np.diff(column.run_ends.to_numpy().astype(np.int64), prepend=0)
         return int((runs * _value_lengths(column.values)).sum())
+    if pt.is_struct(kind) or pt.is_union(kind):
+        return sum(_text_bytes(column.field(index)) for index in range(kind.num_fields))
+    if pt.is_nested(kind):  # a list or a map
+        return _text_bytes(column.values)
     return 0
 
 
