@@ -56,9 +56,11 @@ def find_renames(old: Trace, new: Trace) -> dict[str, str] | None:
     # If only names differ, both traces read their variables in the same order. The last line verifies this.
     sources = dict(zip(new_order, old_order, strict=True))
 
-    # The variables that no step reads keep their names, or else their order.
+    # A variable that neither trace reads keeps its name.
     unread = (old.variables.keys() - old_order) & (new.variables.keys() - new_order)
     sources |= {name: name for name in unread}
+
+    # The remaining variables are unread and renamed. Those of equal kind and shape are paired in order.
     old_forms = _variable_forms(old)
     new_forms = _variable_forms(new)
     sources = match_equal_keys(old_forms, new_forms, sources)
@@ -115,6 +117,11 @@ class _Comparer:
 
 
 def _have_same_values(old: Constant, new: Constant) -> bool:
+    """Return whether two constants of one dtype and shape are equal, up to the rounding of another CPU.
+
+    A checksum of floats matches within a tolerance, so unequal values get a second comparison by checksum. Only a large
+    constant has a stored checksum. If just one side has one, the placeholder in its `values` is compared instead.
+    """
     if old.checksum and new.checksum:
         return old.checksum.matches(new.checksum)
     if old.values == new.values:

@@ -84,7 +84,8 @@ class Flow:
 
     links: In the order of the steps.
     logits: The IDs of the output, [examples, labels].
-    count: The number of IDs that are not negative.
+    count: The number of IDs that are not negative, which is also the next free ID.
+    unite: A function that returns the elementwise union of two arrays of owner sets.
     omissions: The errors of operators after the prediction, whose links are missing.
     """
 
@@ -99,6 +100,7 @@ class Flow:
 
         self._torch = import_torch()
         self._bits = bits
+        # The owners of each ID that is not negative. Entry 0 is the empty set of the constants.
         self._owners: OwnerSets = np.zeros(1, object)
         # For the id() of each tensor, a tensor of the same shape with its elements' IDs.
         self._ids: dict[int, Tensor] = {}
@@ -119,8 +121,9 @@ class Flow:
         """Return the owners of these elements, in a shape that broadcasts to theirs."""
         # For speed, a large array of weights counts as one variable: that of its first element.
         ids = np.atleast_1d(ids.flat[0] if is_large_variable(ids) else ids)
-        owners: OwnerSets = self._owners[ids.clip(0)]
 
+        # Weights first get the empty set of ID 0, and then the set of their variable.
+        owners: OwnerSets = self._owners[ids.clip(0)]
         is_variable = ids < 0
         owners[is_variable] = self._variable_sets[self._variable_numbers(ids[is_variable])]
         return owners
@@ -156,12 +159,14 @@ class Flow:
             else:
                 self._follow_computation(call)
         except Exception as error:
-            if call.number <= self.trace.logits:
+            is_in_prediction = call.number <= self.trace.logits
+            if is_in_prediction:
                 raise
             # An unusual operator in the loss must not cost the owners of the prediction.
             self.omissions.append(f"{call.operator} cannot be traced ({describe_error(error)})")
 
     def _follow_move(self, call: Call) -> None:
+        """Run the operator on IDs in place of values, which gives the IDs of its results."""
         arguments = {
             key: self._ids_of(value) if key in _MOVED_ARGUMENTS else value
             for key, value in call.arguments.items()
@@ -172,6 +177,7 @@ class Flow:
             self._ids[id(tensor)] = ids
 
     def _follow_computation(self, call: Call) -> None:
+        """Give the results new IDs and owners, and link the operands to them."""
         operands = [self._ids_of(tensor).numpy() for tensor in call.operands if tensor.numel()]
         if call.is_in_place:  # the result's IDs will overwrite those of an operand
             operands = [operand.copy() for operand in operands]
@@ -201,11 +207,12 @@ class Flow:
                 factor = intersect_to(self.owners_of(other), operand.shape)
                 links.append(Link(operand, result[..., None, :], factor, tensor))
 
+        # Of a matrix product, only the bias is left in `operands`.
         for operand in operands:
             if _can_broadcast(operand, result):
-                links.append(Link(np.atleast_1d(operand), result, 0, tensor))
+                links.append(Link(np.atleast_1d(operand), result, factor=0, tensor=tensor))
             else:  # each element of the result may read all of the operand
-                links.append(Link(operand.reshape(-1), result[..., None], 0, tensor))
+                links.append(Link(operand.reshape(-1), result[..., None], factor=0, tensor=tensor))
         return links
 
     def _result_owners(self, operator: str, links: Sequence[Link]) -> OwnerSets:
@@ -229,11 +236,12 @@ class Flow:
         varying = [owners for owners in map(intersection, terms) if owners & VARIES]
         if not varying:
             return 0
-        unshared: OwnerSet = reduce(or_, varying) & ~reduce(and_, varying)
-        return unshared & self._bits.every("feature")
+        in_any_term: OwnerSet = reduce(or_, varying)
+        in_all_terms: OwnerSet = reduce(and_, varying)
+        return in_any_term & ~in_all_terms & self._bits.every("feature")
 
     def _ids_of(self, value: Tensor) -> Tensor:
-        """Return the IDs of a tensor, or of each tensor in a list."""
+        """Return the IDs of a tensor, or of each tensor in a list. An unknown tensor is a constant, with the ID 0."""
         if isinstance(value, list):
             return [self._ids_of(tensor) for tensor in value]
         if id(value) not in self._ids:

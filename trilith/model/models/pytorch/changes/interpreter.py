@@ -56,7 +56,8 @@ def run_trace(
     observe: Is called after each step.
     substitutes: Tensors that replace the results of some steps, by the step's index.
     ends_at_logits: Whether to skip the towers and the loss.
-    Raises any exception of an operator.
+
+    Raises any exception of an operator. After the logits, a RuntimeError or IndexError only ends the list early.
     """
     torch = import_torch()
     tensors = [*inputs, *(torch.from_numpy(weights[name]) for name in trace.variables)]

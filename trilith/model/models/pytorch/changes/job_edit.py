@@ -38,6 +38,8 @@ class JobEdit:
     reset: The features and variables that start fresh.
     silent: The names of the added, removed and reset features, which are zero when logits are compared.
     stored_labels, job_labels: The owner of each output. Both are empty if the labels are the same.
+    kept_labels, added_labels: The job's labels that are also stored, and its others. Both are 0 if the labels are the same.
+    features_and_labels: All features of both traces, and the owners of their outputs.
     changed: The silent features, and the added and removed labels.
     resized: The features with another shape, such as a sequence with another `last`.
     is_rearranged: Whether features or labels were added, removed or reordered.
@@ -55,9 +57,10 @@ class JobEdit:
         self.reset = reset
         self.bits = OwnerBits()
 
-        before = {self.name_in_job(entry.feature): entry.shape for entry in old.inputs}
-        now = {entry.feature: entry.shape for entry in new.inputs}
-        resized = [name for name in now if name in before and before[name] != now[name]]
+        stored_shapes = {self.name_in_job(entry.feature): entry.shape for entry in old.inputs}
+        job_shapes = {entry.feature: entry.shape for entry in new.inputs}
+        kept_features = [name for name in job_shapes if name in stored_shapes]
+        resized = [name for name in kept_features if stored_shapes[name] != job_shapes[name]]
 
         self.stored_labels: list[OwnerSet] = []
         self.job_labels: list[OwnerSet] = []
@@ -67,12 +70,14 @@ class JobEdit:
         self.added_labels = sum(self.job_labels) & ~self.kept_labels
         all_labels = self.bits.every("label")
 
-        self.features_and_labels = self.bits.several("feature", before | now) | all_labels
-        self.silent = before.keys() ^ now.keys()
+        self.features_and_labels = (
+            self.bits.several("feature", stored_shapes | job_shapes) | all_labels
+        )
+        self.silent = stored_shapes.keys() ^ job_shapes.keys()
         self.changed = self.bits.several("feature", self.silent) | (all_labels & ~self.kept_labels)
         self.resized = self.bits.several("feature", resized)
 
-        has_same_features = [name.removesuffix(_RESET) for name in before] == [*now]
+        has_same_features = [name.removesuffix(_RESET) for name in stored_shapes] == [*job_shapes]
         self.is_rearranged = labels is not None or not has_same_features
 
     @property
@@ -84,6 +89,12 @@ class JobEdit:
         """Return the labels that own a weight, given those that it affects.
 
         A shared weight must have the same owners in both modules, so it belongs to no added or removed label.
+
+        If the weight affects                             its owners are
+        all kept labels                                   none
+        only some kept labels                             those kept labels
+        no kept label, but all labels of one module       none
+        no kept label, and not all labels of one module   the labels that it affects
         """
         if kept := affected & self.kept_labels:
             return 0 if kept == self.kept_labels else kept

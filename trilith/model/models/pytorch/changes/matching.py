@@ -52,7 +52,10 @@ def match_variable(
         is_gone = (before[dropped] & gone) != 0
 
         # A new index with the owners of a kept one is a further unit of a layer, and no new input.
-        repeated = set(np.delete(now, match.new)) & set(now[match.new])
+        # A resized feature is the exception, because its added inputs have the owners of its kept ones.
+        added_owners = set(np.delete(now, match.new))
+        kept_owners = set(now[match.new])
+        repeated = added_owners & kept_owners
         is_wider = any(not owners & edit.resized for owners in repeated)
         if is_wider or not is_gone.all():
             is_explained = False
@@ -105,6 +108,7 @@ def _match_axis(before: OwnerSets, now: OwnerSets, edit: JobEdit) -> dict[int, i
     new_features = dict(enumerate(now & edit.features_and_labels))
     matches = match_equal_keys(old_features, new_features, matches)
 
+    # Each remaining index takes the first free stored index whose features contain its own, or are among them.
     free = _unmatched(old_features, matches.values(), edit)
     for index in _unmatched(new_features, matches.keys(), edit):
         for stored in free:

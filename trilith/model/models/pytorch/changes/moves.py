@@ -68,8 +68,9 @@ class MovePlanner:
         removed_inputs = self._removed_inputs()
         trial = Trial(self._old, self._new, edit, moves)
         zeroed, difference, unweighted = trial.run(removed_inputs)
-        unfit = doubts.unfit + doubts.guessed if difference else doubts.unfit
+        unfit = (doubts.unfit + doubts.guessed) if difference else doubts.unfit
 
+        # Apply the zeros that the trial chose. An "other" layer is one that no changed feature or label owns.
         for name, indexes in zeroed.items():
             # If the logits change anyway, a new layer of zeros might cut off all inputs.
             is_other_layer = name in self._added and not self._new.owners_of(name) & edit.changed
@@ -80,7 +81,8 @@ class MovePlanner:
         new_layers = self._other_layers(self._new, fresh)
         removed_layers = self._other_layers(self._old, self._dropped)
         if edit.silent and not difference:
-            # Zeros hide these layers, as they do one that reads several added features.
+            # The logits are the same, so zeros hide the new layers whose owners are known. Such a layer may read
+            # several added features, none of which owns all of it, so it is not reported.
             new_layers = [name for name in new_layers if name not in self._new.known]
 
         shifts = partial(bias_shifts, self._old.trace, edit.silent, removed_inputs)
@@ -108,6 +110,7 @@ class MovePlanner:
         return doubts
 
     def _match_variables(self) -> dict[str, VariableMatch]:
+        """Match the indexes of each paired variable. The keys are the job's names."""
         edit = self._edit
 
         # Variables are owners too, so the stored sets need the job's names. A dropped name may be in use again.
@@ -144,12 +147,14 @@ class MovePlanner:
 
             # A layer in a branch that was not traced may read the inputs that moved elsewhere.
             shape = self._new.trace.variables[name]
-            may_shift = name not in self._new.known and not shifted_sizes.isdisjoint(shape)
+            has_axis_of_shifted_size = not shifted_sizes.isdisjoint(shape)
+            may_shift = name not in self._new.known and has_axis_of_shifted_size
             if (may_shift or not fits) and name not in self._edit.reset:
                 yield name
 
     def _shifted_axis_sizes(self) -> set[int]:
         """Return the sizes of the axes along which rearranged inputs have added or moved an index."""
+        # If the inputs kept their order, any of these changes explains the moved indexes, so no input has shifted.
         has_other_cause = self._has_unpaired or self._edit.reset or self._edit.resized
         if has_other_cause and not self._edit.is_rearranged:
             return set()
@@ -184,5 +189,7 @@ class MovePlanner:
             shape = self._new.trace.variables[name]
             problem = f"shape is {[*shape]} in the job, {[*stored_shape]} in the store"
 
-        causes = [] if self._is_traced(name) else self._new.omissions or self._old.omissions
+        # If a trace does not read the variable, the first gap in the tracing may be the cause.
+        omissions = self._new.omissions or self._old.omissions
+        causes = [] if self._is_traced(name) else omissions
         return "; ".join([problem, _DECLARE, *causes[:1]])

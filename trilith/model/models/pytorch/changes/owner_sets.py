@@ -36,7 +36,7 @@ class OwnerBits:
     def one(self, kind: OwnerKind, name: str) -> OwnerSet:
         """Return the set of one owner."""
         if (kind, name) not in self._bits:
-            bit = VARIES << (1 + len(self._bits))
+            bit = VARIES << (1 + len(self._bits))  # the lowest bit is VARIES itself
             self._bits[kind, name] = bit
             self._kinds[kind] = self.every(kind) | bit
         return self._bits[kind, name]
@@ -84,4 +84,5 @@ def intersect_to(sets: OwnerSets, shape: Sequence[int]) -> OwnerSets:
 
 def are_nested(first: OwnerSet, second: OwnerSet) -> bool:
     """Return whether one set contains the other."""
-    return first & second in (first, second)
+    shared = first & second
+    return shared in (first, second)

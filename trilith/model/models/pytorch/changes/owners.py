@@ -48,7 +48,10 @@ class VariableOwners(NamedTuple):
 
 
 def infer_owners(flow: Flow, features: OwnerSet) -> VariableOwners:
-    """Visit the links from the last to the first, and pass owners from results to operands."""
+    """Visit the links from the last to the first, and pass owners from results to operands.
+
+    features: The set of all features.
+    """
     axes: dict[str, list[OwnerSets]] = {}
     first_results: dict[str, int] = {}
     # For each computed element, the owners that all its later uses share.
@@ -70,7 +73,9 @@ def infer_owners(flow: Flow, features: OwnerSet) -> VariableOwners:
                 first_results[name] = link.tensor
 
             # A mix of features, such as a hidden layer, does not belong to a feature that all of it meets.
-            is_mix = union(flow.owners_of(ids)) & (features | VARIES) == VARIES
+            # Such an operand depends on the inputs, but no feature owns any of its elements.
+            operand_owners = union(flow.owners_of(ids))
+            is_mix = operand_owners & VARIES and not operand_owners & features
             if is_mix:
                 owners &= ~intersection(owners)
             np.bitwise_and.at(uses, ids.clip(0), owners)
@@ -88,7 +93,7 @@ def infer_labels(flow: Flow, labels: Sequence[OwnerSet]) -> dict[str, list[Owner
 
     axes: dict[str, list[OwnerSets]] = {}
     for link in reversed(flow.links):
-        if link.tensor > flow.trace.logits:
+        if link.tensor > flow.trace.logits:  # it belongs to a tower or to the loss
             continue
         shared = intersect_to(unaffected[link.result], link.operand.shape)
         for ids, sets in _sample_elements(link.operand, shared):
@@ -103,7 +108,8 @@ def _is_weight_penalty(flow: Flow, link: Link, uses: OwnerSets) -> bool:
     # A penalty ends in one number, and depends on no input. Skipping that last link leaves its operand UNREAD, so the
     # second condition then skips the links that lead up to it.
     is_total = link.result.size == 1 and link.operand.size > 1
-    if is_total or (uses[link.result] == UNREAD).all():
+    may_be_penalty = is_total or (uses[link.result] == UNREAD).all()
+    if may_be_penalty:
         return not union(flow.owners_of(link.result)) & VARIES
     return False
 

@@ -47,6 +47,7 @@ def pair_by_name(
     if old.first_results and new.first_results:
         sources = match_equal_keys(_name_keys(old, edit), _name_keys(new, edit), sources)
 
+    # Pair the remaining variables whose parsed names are equal.
     free = {VariableName.parse(name): name for name in old.axes.keys() - sources.values()}
     for name in new.axes:
         source = free.get(VariableName.parse(name))
@@ -56,8 +57,10 @@ def pair_by_name(
         # The name may have passed to another kind of layer, or to the layer of another feature.
         before = old.owners_of(source)
         now = new.owners_of(name)
-        has_other_owner = (before | now) & edit.changed and not are_nested(before, now)
-        if len(old.axes[source]) == len(new.axes[name]) and not has_other_owner:
+        has_changed_owner = (before | now) & edit.changed
+        has_other_owner = has_changed_owner and not are_nested(before, now)
+        has_same_rank = len(old.axes[source]) == len(new.axes[name])
+        if has_same_rank and not has_other_owner:
             sources[name] = source
     return sources
 
@@ -83,7 +86,8 @@ def pair_by_use(
         new_keys = _use_keys(new_uses, criterion, sources)
         sources = match_equal_keys(with_counts(old_keys), with_counts(new_keys), sources)
 
-    # If layers were also added or removed, the groups differ in size.
+    # The passes above pair only groups of equal size. If layers were also added or removed, the groups differ in size,
+    # so this last pass pairs the variables with identical uses in order, however many there are.
     return match_equal_keys(old_uses, new_uses, sources)
 
 

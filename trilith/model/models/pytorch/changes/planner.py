@@ -60,7 +60,8 @@ def plan_change(
     """
     old = Trace.decode(stored)
     new = Trace.decode(job)
-    edit = JobEdit(old, new, {before: now for now, before in renamed}, labels, reset)
+    new_names = {stored_name: job_name for job_name, stored_name in renamed}
+    edit = JobEdit(old, new, new_names, labels, reset)
     old = old.with_feature_names(edit.name_in_job)
 
     sources = find_renames(old, new) if edit.is_empty else None
@@ -154,7 +155,10 @@ def _with_buffers(change: ModuleChange, new: Trace, kept: Mapping[str, str]) -> 
 def _without_derived_buffers(
     change: ModuleChange, old: Trace, new: Trace, edit: JobEdit
 ) -> ModuleChange:
-    """Let masks follow the features also in a module with its own statistics, where they count as variables."""
+    """Start a computed buffer fresh if its values follow from the job, as those of a mask over the features do.
+
+    In a module with its own statistics, such a buffer counts as a variable, so the plan may have given it stored values.
+    """
     moves = dict(change.moves)
     unfit = dict(change.unfit)
     for name, buffer in new.buffers.items():
@@ -166,6 +170,7 @@ def _without_derived_buffers(
 
 
 def _with_resets(change: ModuleChange, new: Trace, reset: frozenset[str]) -> ModuleChange:
+    """Start the variables fresh whose name or stored name is in `reset`, and list their parameters as untrained."""
     names = [name for name, move in change.moves.items() if name in reset or move.source in reset]
     untrained = {name for name in names if new.may_serve(name) and not name.startswith(BUFFER)}
     return change._replace(

@@ -104,6 +104,7 @@ def describe_inputs(spec: ModuleSpec) -> list[Input]:
         inputs.append(Input(name, kind, (shapes.vectors.get(name, 1),)))
 
     for name, last in shapes.histories.items():
+        # `last` is the greatest length of the sequence. An input of lengths has their bounds in place of a shape.
         least = int(name in spec.never_empty)
         inputs.append(Input(name, "sequence", (last, shapes.dims[name])))
         inputs.append(Input(name, "lengths", (least, last)))
@@ -207,7 +208,7 @@ def _run_loss(spec: ModuleSpec, module: Module, tensors: list[Tensor]) -> list[s
     if not spec.has_loss or spec.has_own_statistics:
         return []
 
-    # Dropout and batch norm have no sublayers, so they stay in eval() mode.
+    # Only layers with sublayers enter training mode. Dropout and batch norm have none, so they stay in eval() mode.
     for layer in module.modules():
         layer.training = bool([*layer.children()])
     try:
@@ -218,6 +219,7 @@ def _run_loss(spec: ModuleSpec, module: Module, tensors: list[Tensor]) -> list[s
 
 
 def _call_loss(spec: ModuleSpec, module: Module, tensors: list[Tensor]) -> None:
+    """Call loss() with labels and weights of 1, and all examples in one slate. It gets the keywords that it accepts."""
     logits, extras = spec.outputs(module, tensors)
     ones = logits.new_ones(logits.shape)
 
@@ -227,11 +229,8 @@ def _call_loss(spec: ModuleSpec, module: Module, tensors: list[Tensor]) -> None:
     items = ModuleItems(ids, histories, ids, -ones[:, 0], lambda: spec.inputs(tensors))
 
     offered = {"extras": extras, "weights": ones, "slates": 0 * ids, "items": items}
-    module.loss(
-        logits,
-        ones,
-        **{key: offered[key] for key in loss_arguments(type(uncompiled(module))) or ()},
-    )
+    accepted = loss_arguments(type(uncompiled(module))) or ()
+    module.loss(logits, ones, **{key: offered[key] for key in accepted})
 
 
 class _Recorder:
@@ -247,6 +246,7 @@ class _Recorder:
         self._buffer_names = {id(tensor): name for name, tensor in buffers.items()}
         # The list keeps the tensors alive, so that no id() is used twice.
         self._tensors: list[Tensor] = []
+        # These map an id() to the tensor's latest number, and an address to the first tensor with that memory.
         self._numbers: dict[int, int] = {}
         self._numbers_by_memory: dict[int, int] = {}
         for tensor in tensors:
@@ -265,7 +265,7 @@ class _Recorder:
         # Given the number of classes, one_hot() reads values only to reject invalid ones.
         if function.__name__ == "one_hot":
             classes = args[1] if len(args) > 1 else kwargs.get("num_classes", -1)
-            self._is_checking_range = classes != -1
+            self._is_checking_range = classes != -1  # -1 makes one_hot() infer the number
         try:
             return function(*args, **kwargs)
         finally:
@@ -286,6 +286,7 @@ class _Recorder:
         if results:
             self.steps.append(step)
         elif isinstance(output, int | float | complex) and not self._is_checking_range:
+            # The operator gives Python a number, as item() does.
             for tensor in tensors_in(args):
                 self._note_read(tensor)
 

@@ -62,6 +62,7 @@ class TracedModel:
         self._spec = spec
         self._has_heads = has_heads
         self._arrays = InputArrays(spec)
+        # A row has a linear weight, which starts at zero, and then an embedding.
         self.row_width = 1 + spec.dim
         self.leading_zeros = 1
 
@@ -74,7 +75,7 @@ class TracedModel:
                 continue
 
             size = math.prod(shape)
-            shapes[name] = buffer_shape(1 + size)
+            shapes[name] = buffer_shape(1 + size)  # a marker precedes the values
             buffer = self._trace.buffers.get(name)
             if buffer and buffer.has_bytes:
                 shapes[name + BYTES] = buffer_shape(size * np.dtype(buffer.dtype).itemsize)
@@ -132,8 +133,10 @@ class Replay:
 
         # A group needs the memory of all tensors except the weights. Views have the same address, so they count once.
         sizes = {memory_of(tensor): tensor.untyped_storage().nbytes() for tensor in tensors}
-        weights = {values.ctypes.data for values in self._weights.values()}
-        group_bytes = sum(size for address, size in sizes.items() if address not in weights)
+        weight_addresses = {values.ctypes.data for values in self._weights.values()}
+        group_bytes = sum(
+            size for address, size in sizes.items() if address not in weight_addresses
+        )
         self.chunk_size = EXAMPLES * max(1, _CHUNK_BYTES // group_bytes)
 
     def predict(self, arrays: Sequence[NDArray[Any]]) -> F32:
@@ -162,8 +165,9 @@ class Replay:
         """Copy the inputs of one group of rows, or of several if `rows` is a matrix."""
         spec = self._spec
         selected = [self._torch.from_numpy(array[rows.ravel()]) for array in arrays]
-        _, linear, _, *sequences = selected
+        _embeddings, linear, _numbers, *sequences = selected
 
+        # The trace has one input for each ID and numeric feature, while ModuleSpec's list joins them.
         names = [*spec.shapes.ids, *spec.layout.dense_slices]
         features = [spec.feature_arrays(selected, name)[0] for name in names]
         inputs = [tensor.unflatten(0, rows.shape) for tensor in (*features, *sequences)]
@@ -197,7 +201,10 @@ def _vectorizable_steps(steps: Sequence[Step], calls: Sequence[Call]) -> list[St
 
 
 def _read_weights(trace: Trace, dense: Mapping[str, F32]) -> dict[str, NDArray[Any]]:
-    """Return copies of the stored parameters and buffers, because a step may modify them."""
+    """Return copies of the stored parameters and buffers, because a step may modify them.
+
+    A constant buffer without stored values is left out, so the steps use the values in the trace. Raises ReplayError.
+    """
     for name in dense.keys() - trace.shapes.keys():
         is_own_buffer = name.startswith(BUFFER) and not is_batch_norm_buffer(name)
         if is_own_buffer and not trace.has_details and has_values(dense[name]):

@@ -50,6 +50,7 @@ def find_obstacle(
     # Earlier releases did not record such reads, but they leave marks in the steps.
     if not trace.has_details and (_has_unused_scalar(calls, varying) or _cuts_padding(calls)):
         return _READS_VALUES
+
     return _READS_VALUES if _depends_on_order(trace, weights, tensors[trace.logits]) else ""
 
 
@@ -98,6 +99,7 @@ def _has_unused_scalar(calls: Sequence[Call], varying: set[int]) -> bool:
 
 def _cuts_padding(calls: Sequence[Call]) -> bool:
     """Return whether a step may cut sequences to the longest traced length."""
+    # A batch of sequences has at least three axes: examples, positions and the embedding.
     return any(
         call.arguments.get("end") == max(LENGTHS) and call.results[0].ndim > 2
         for call in calls

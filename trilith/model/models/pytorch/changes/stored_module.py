@@ -70,7 +70,8 @@ def read_stored_module(
     """Return a checkpoint's module. `spec` and `job` describe the current one."""
     job_trace = Trace.decode(job.trace)
     trace = Trace.decode(stored.trace) if stored.trace else None
-    lacks_declarations = trace is None or job_trace.declared.keys() - trace.declared.keys()
+    # The job may declare feature_axes for variables that had none in the stored trace.
+    lacks_declarations = trace is None or not job_trace.declared.keys() <= trace.declared.keys()
     if trace and trace.has_details and not lacks_declarations:
         return StoredModule(trace)
 
@@ -81,10 +82,12 @@ def read_stored_module(
     has_stored_features = rebuilt_spec != spec or feature_names(stored) == feature_names(job)
 
     if has_stored_features and _has_variables(rebuilt, shapes):
-        # Without a version, the trace counts as lacking details, so its buffers are recovered below.
+        # The rebuilt trace stands in for a missing one. Without a torch_version, it counts as lacking details, so its
+        # buffers are recovered below.
         trace = trace or replace(rebuilt, torch_version="")
         trace = replace(trace, declared={**rebuilt.declared, **trace.declared})
     elif trace is None:
+        # The current code does not reproduce the stored module, so the result is a trace without steps.
         inputs = job_trace.inputs if feature_names(stored) == feature_names(job) else []
         trace = Trace(inputs, _guess_variables(shapes, job_trace), steps=[], logits=0, declared={})
 
@@ -125,12 +128,14 @@ def _with_stored_features(
         # A feature with a slot has IDs. The others are numeric: still in the job, a removed vector or a removed
         # number.
         if feature.slot is not None:
-            last = 1 if feature.kind in ("history", "sequence") else None  # it is not stored
+            # The checkpoint lacks the length of a removed sequence, so 1 stands in for it.
+            last = 1 if feature.kind in ("history", "sequence") else None
             removed = FidField(name, feature.slot, feature.table or "", longest=last)
             fields.append(job_fields.get(name, removed))
         elif name in job_features:
             numbers += layout.numbers[layout.dense_slices.get(name, slice(0))]
         elif size := int(dict(feature.settings).get("size", 0)):
+            # The vector's first number has its name, and each other one also has its index.
             numbers += [name, *(f"{index}\t{name}" for index in range(1, size))]
             vectors.add(name)
         else:
@@ -155,6 +160,7 @@ def without_bytes(shapes: Mapping[str, Shape]) -> dict[str, Shape]:
 
 
 def _dense_shapes(trace: Trace) -> dict[str, Shape]:
+    """Return the shapes as they are stored: a buffer is flat with a marker, and a scalar has the shape (1,)."""
     return {
         name: (1 + math.prod(shape),) if name.startswith(BUFFER) else shape or (1,)
         for name, shape in trace.shapes.items()
@@ -174,7 +180,7 @@ def _guess_variables(stored: Mapping[str, Shape], job: Trace) -> dict[str, Shape
         elif not name.startswith(BUFFER):
             variables[name] = shape
         elif name in job.variables or "running_" in name:
-            variables[name] = (shape[0] - 1,)
+            variables[name] = (shape[0] - 1,)  # without the marker
     return variables
 
 
@@ -199,7 +205,11 @@ def _recover_buffers(
     rebuilt: Trace,
     rebuilt_values: Mapping[str, NDArray[Any]],
 ) -> StoredModule:
-    """Describe the buffers of an earlier release's trace, by comparing it with that of the current code."""
+    """Describe the buffers of an earlier release's trace, by comparing it with that of the current code.
+
+    shapes: The shapes of the stored dense variables.
+    rebuilt_values: The initial values that the current code gives its buffers, except for those of batch norms.
+    """
     stored_names = _pair_buffers(trace, shapes, rebuilt)
     trace = _name_constants(trace, rebuilt, stored_names)
     recorded = {constant.buffer: constant for constant in trace.constants() if constant.has_values}
@@ -209,7 +219,7 @@ def _recover_buffers(
 
     buffers = {}
     values = {}
-    redrawn = []
+    redrawn = []  # the random buffers whose values only the current code supplies
     for name, stored_name in stored_names.items():
         buffer = rebuilt.buffers[name]
         # Prefer the values in the stored trace. They also show whether the current code draws the same numbers.
@@ -233,6 +243,7 @@ def _pair_buffers(trace: Trace, stored: Mapping[str, Shape], rebuilt: Trace) -> 
     rebuilt_shapes = _dense_shapes(rebuilt)
     pairs = {name: name for name in rebuilt.buffers if stored.get(name) == rebuilt_shapes[name]}
 
+    # Pair renamed buffers in order: first by the last word of their names and their size, and then by size alone.
     old = {name: shape for name, shape in stored.items() if name not in trace.variables}
     new = {name: rebuilt_shapes[name] for name in rebuilt.constant_buffers}
     pairs = match_equal_keys(_with_attributes(old), _with_attributes(new), pairs)
@@ -244,7 +255,7 @@ def _with_attributes(shapes: Mapping[str, Shape]) -> dict[str, Hashable]:
 
 
 def _name_constants(trace: Trace, rebuilt: Trace, stored_names: Mapping[str, str]) -> Trace:
-    """Mark the constants that are buffers, if both traces read constants of their form equally often."""
+    """Mark the constants that are buffers, if both traces read constants of their dtype and shape equally often."""
     stored_reads = _reads_by_form(trace)
     reads = {
         form: names
@@ -257,7 +268,8 @@ def _name_constants(trace: Trace, rebuilt: Trace, stored_names: Mapping[str, str
             return argument
         # Constants are visited in order, so the nth stored read of a form takes the name of the nth rebuilt read.
         names = reads.get((argument.dtype, argument.shape))
-        return replace(argument, buffer=stored_names.get(names.popleft(), "") if names else "")
+        buffer = stored_names.get(names.popleft(), "") if names else ""
+        return replace(argument, buffer=buffer)
 
     return trace.with_arguments(convert)
 

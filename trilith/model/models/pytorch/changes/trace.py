@@ -25,7 +25,10 @@ BufferOrigin: TypeAlias = Literal["filled", "random", "irregular", "computed"]
 
 
 class VariableName(NamedTuple):
-    """The parts of a name such as `module.mlp.0.weight`, without the prefixes of torch.compile."""
+    """The parts of a name such as `module.mlp.0.weight`, without the prefixes of torch.compile.
+
+    That name has the kind "module", the layer ("mlp", "0") and the attribute "weight". Buffers have another kind.
+    """
 
     kind: str
     layer: tuple[str, ...]
@@ -79,6 +82,7 @@ class Constant:
 
     @property
     def has_values(self) -> bool:
+        """Whether `values` suffices to rebuild the tensor. Large and complex tensors have only a placeholder."""
         is_scalar = not self.shape and not self.dtype.startswith("complex")
         return isinstance(self.values, list) or is_scalar or 0 in self.shape
 
@@ -98,7 +102,10 @@ class Step(NamedTuple):
 
 
 class Buffer(NamedTuple):
-    """A persistent buffer with its initial values. See model.models.pytorch.buffers for `has_bytes`."""
+    """A persistent buffer with the checksum of its initial values.
+
+    has_bytes: Whether a second dense variable stores its bytes, because float32 cannot hold its values exactly.
+    """
 
     shape: Shape
     dtype: str
@@ -220,6 +227,7 @@ class Trace:
 
     @property
     def has_details(self) -> bool:
+        """Whether the trace has the fields from `torch_version` on, which earlier releases did not record."""
         return bool(self.torch_version)
 
     @cached_property
@@ -302,6 +310,7 @@ class Trace:
     def with_variables(self, buffers: Collection[str]) -> Trace:
         """Return an equivalent trace in which these buffers are variables instead of constants."""
         added = [name for name in self.constant_buffers if name in buffers]
+        # The added variables take the numbers after the present ones, so the numbers of all results shift up.
         first_result = len(self.inputs) + len(self.variables)
 
         def renumber(number: int) -> int:

@@ -64,7 +64,10 @@ class Trial:
         self._zeroed: dict[str, list[AxisIndexes]] = {}
 
     def run(self, removed_inputs: Mapping[str, I64]) -> Outcome:
-        """Convert the weights and compare the logits. See bias_shifts() for the argument."""
+        """Convert the weights and compare the logits.
+
+        removed_inputs: The indexes of the removed inputs along the last axis of stored variables.
+        """
         for trace in (self._new.trace, self._old.trace):
             if not trace.steps:
                 return Outcome({}, trace.describe_failure())
@@ -151,6 +154,7 @@ class Trial:
 
         move = self._moves[name]
         shape = self._new.trace.variables[name] or (1,)
+        # A new variable has no matched axes. It may start at zero as a whole if features were added, removed or reset.
         if move.source is None and self._edit.silent:
             yield AxisIndexes(0, np.arange(shape[0]))
 
@@ -160,10 +164,12 @@ class Trial:
                 yield AxisIndexes(axis, indexes)
 
     def _compare_logits(self) -> str:
+        """Return why the converted module's logits differ from the stored module's, or "" if they agree."""
         silent = self._edit.silent
         expected = self._logits(self._old, silent)
 
-        # A term without weights, as in an FM, sees an added feature unless that is silent too.
+        # The first attempt gives added features random values, which the zeroed weights should block. A term without
+        # weights, as in an FM, still sees them, so the second attempt makes them silent too.
         attempts = (self._logits(self._new, features) for features in ((), silent))
         if not any(_are_close(expected, logits) for logits in attempts):
             difference = self._locate_difference()
@@ -183,13 +189,16 @@ class Trial:
 
         for name, number in self._new.first_results.items():
             move = self._moves[name]
-            stored_number = self._old.first_results.get(move.source or "", len(old_tensors))
+            stored_number = self._old.first_results.get(move.source or "")
+            if stored_number is None:
+                continue  # the layer is new, or the stored trace does not read it
             if number >= len(new_tensors) or stored_number >= len(old_tensors):
-                continue  # one of the two predictions does not use the layer
+                continue  # one of the two traces reads the layer only after its logits
 
             before = old_tensors[stored_number]
             now = new_tensors[number]
-            has_same_units = before.shape == now.shape and np.array_equal(*move.axes[0])
+            units = move.axes[0]
+            has_same_units = before.shape == now.shape and np.array_equal(units.new, units.stored)
             if has_same_units and not _are_close(before, now):
                 return f"the layer of {name} computes other values than before"
         return "the module computes other logits than before"

@@ -26,7 +26,9 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.changes.owner_sets import OwnerSet, OwnerSets
     from trilith.model.models.pytorch.changes.trace import Trace
 
-# These match the key of a ModuleDict and the index of a ModuleList in a variable's name, after group 1.
+# These match the key of a ModuleDict and the index of a ModuleList in a variable's name, after group 1. Keeping only
+# group 1 turns `module.experts.a.dense.weight` into `module.experts..dense.weight` with the first pattern, and
+# `module.experts.0.weight` into `module.experts..weight` with the second.
 _MEMBER_PATTERNS = (r"(?<=\.)(\w+\.)\w+(?=\.\w+\.)", r"(\.)\d+")
 
 
@@ -84,6 +86,7 @@ class Version:
         return owners, labels
 
     def _add_labels(self, affected: Mapping[str, list[OwnerSets]]) -> None:
+        """Add labels to the owners in `axes`. `affected` has the labels whose logits depend on each index."""
         label_owners = np.frompyfunc(self._edit.label_owners, 1, 1)
         for name, shape in self.trace.variables.items():
             if name in affected:
@@ -97,6 +100,7 @@ class Version:
                 self.axes[name][axis] |= label_owners(labels)
 
     def _complete_axes(self, name: str, inferred: Mapping[str, list[OwnerSets]]) -> list[OwnerSets]:
+        """Return the owners along each axis of a variable: the declared ones, else the inferred ones, else none."""
         if name in inferred:
             axes = [_fill_unread(sets) for sets in inferred[name]]
         else:
