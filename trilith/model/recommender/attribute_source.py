@@ -72,6 +72,7 @@ class AttributeReader:
 
         # An item's identity XOR an attribute's mask is the key of that attribute's row.
         tables = {Attributes.table: ~self._has_many, AttributeLists.table: self._has_many}
+        # Each table has its attributes' masks as uint64[attributes, 1], which broadcasts against the items.
         self._masks = {
             table: state.item_fids(self.salts[used, None])
             for table, used in tables.items()
@@ -124,6 +125,7 @@ class SharedAttributes(ValueSource):
         for attribute in self._attributes:
             column = events.batch.columns[attribute.name].take(events.last_example_indices)
             column = distinct_values_per_row(column)
+            # The column has one row for each distinct item, so these are indices into `events.distinct`.
             items = example_index_per_value(column)
             values.append(ItemValues(attribute, items, fids_to_values(column.fids)))
         return self._item_list_updates(events, values, pull)
@@ -132,7 +134,8 @@ class SharedAttributes(ValueSource):
         items, places = distinct_ids(requests.items[:, :LATEST_ITEMS])
         values, offsets = self._reader.read(items, pull)
 
-        # The scratch hash table must hold the values of one user's items.
+        # The scratch hash table must hold the values of one user's items. With several users, that may be far fewer
+        # than all values.
         most_values = len(values)
         if len(places) > 1:
             most_per_item = int(np.diff(offsets).max(initial=0))

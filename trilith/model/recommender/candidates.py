@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 # Starts the stored name of a regression input that holds the value of a numeric attribute.
 NUMBER_INPUT_PREFIX = "value of "
+# As the `limit` of CandidatePool.add(), this bars the offered items from the pool.
+_EXCLUDE = -1
 
 
 class Events(NamedTuple):
@@ -64,7 +66,7 @@ class AttributeValues(NamedTuple):
 
 
 def hash_set_size(entries: int) -> int:
-    """Return the cells of a hash set that these entries fill at most by half."""
+    """Return the number of cells, a power of two, of a hash set that these entries fill at most by half."""
     return 1 << (2 * entries - 1).bit_length()
 
 
@@ -94,7 +96,7 @@ class CandidatePool:
         self.items = np.empty((requests, most), np.int64)
         self.counts = np.zeros(requests, np.int64)
         self.items.fill(-1)
-        self.add(excluded, limit=-1)
+        self.add(excluded, limit=_EXCLUDE)
 
     def add(self, offered: I64, limit: int) -> I64:
         """Add the first `limit` of each request's offered items (int64[r or 1, k], or -1) that are not excluded.
@@ -137,9 +139,10 @@ class Candidates(NamedTuple):
 
     def find(self, requests: I64, items: I64) -> tuple[I64, I64]:
         """Return index arrays (i, j) such that the pair of requests[i] and items[i] is candidate j."""
-        return matching_key_indices(
-            self.requests << IDENTITY_BITS | self.items, requests << IDENTITY_BITS | items
-        )
+        # A key has the request's index in the bits above the item's identity.
+        candidate_keys = self.requests << IDENTITY_BITS | self.items
+        wanted_keys = requests << IDENTITY_BITS | items
+        return matching_key_indices(candidate_keys, wanted_keys)
 
 
 class RankerInput(NamedTuple):

@@ -65,6 +65,7 @@ class ClickModel:
         self.names = tuple(_NAME_PREFIX + feature.name for feature in inputs)
         self.column = packed_column_name(self.names)
 
+        # `_weights` are those of the fixed formula, and `_sum_weights` those of heuristic_relevance().
         self._weights = np.array([feature.weight for feature in inputs], np.float32)
         self._columns = np.arange(len(inputs))
         self._sum_weights = np.array(
@@ -72,6 +73,7 @@ class ClickModel:
         )
 
     def dense_shape(self) -> DenseShape:
+        """Return the shape and the optimizer of the regression's dense variable. Each input has a linear term."""
         linear = tuple(self._columns.tolist())
         number_prefix = _NAME_PREFIX + NUMBER_INPUT_PREFIX
         numbers = tuple(column for column in linear if self.names[column].startswith(number_prefix))
@@ -83,12 +85,15 @@ class ClickModel:
 
     def heuristic_relevance(self, raw: F32) -> F32:
         """Return a fixed sum of co-occurrence and popularity, given the ranker's unscaled inputs."""
+        # The sum must be positive, because the click model's input is the logarithm of its share.
         return self._sum_weights @ raw + np.float32(1e-6)
 
     def inputs(self, listed: Candidates, x: F32, related: F32, next_event: F32) -> F32:
         """Return the candidates' inputs at the first position, as float32[n, any].
 
-        x: The inputs of all sources, after a row of ones. next_event: The ranker's scores.
+        x: The inputs of all sources, after a row of ones.
+        related: The result of heuristic_relevance().
+        next_event: The ranker's scores.
         """
         assert listed.outcomes is not None  # noqa: S101  # a feed reads them
 

@@ -69,7 +69,11 @@ class EventWeights(LabelSpec):
         del item  # a recommender reads a lone item ID as an event of weight 0, not as an update
 
     def classify(self, kinds: U8 | None, labels: F32, clicks: F32 | np.float32) -> U8:
-        """Return each record's kind. Only a record with a click label is an impression."""
+        """Return each record's kind. Only a record with a click label is an impression.
+
+        kinds: The kinds that impressions get, or None if they are all plain examples.
+        labels, clicks: The results of extract() and clicks(). Any other record of weight 0 only lists its item.
+        """
         event_kinds = np.where(labels == 0, np.uint8(Kind.LISTING), np.uint8(Kind.EVENT))
         impression_kinds = np.uint8(Kind.EXAMPLE) if kinds is None else kinds
         return np.where(np.isnan(clicks), event_kinds, impression_kinds)
@@ -88,6 +92,7 @@ class EventWeights(LabelSpec):
         clicks = self.clicks(rows)
         is_impression = ~np.isnan(clicks)
         is_user_event = has_user & ~is_impression
+        # The other records are impressions, which weigh as much as their click, and records without a user.
         other_weights = np.where(is_impression, clicks, np.float32(0))
         if self.event is None:
             return np.where(is_user_event, np.float32(1), other_weights)
@@ -115,6 +120,8 @@ class EventWeights(LabelSpec):
         holds the weights of events. This method multiplies those weights by the column, in place.
         """
         is_event = np.isnan(self.clicks(rows))
+
+        # The view collects rejections apart from `rows`, so that an event may lack the weight, which then is 1.
         isolated = rows.isolated_view()
         weights = weight.extract(isolated)
         for row, rejection in isolated.rejections.items():

@@ -79,6 +79,7 @@ _FIRST_PAGE_KEY = 1 << 47
 _KEYS_PER_PAGE = 1 << 16
 
 # This field of an @outcomes row has the time, plus 1, of the record that created the row. Older records do not lower it.
+# It takes the place of FIRST in the half with the clicks.
 _ARRIVED = _COUNTS_WIDTH + FIRST
 
 # A request samples one page of @arrivals per exponent. The page's age, from 0 (newest) to 1 (oldest), is a uniform
@@ -94,7 +95,7 @@ class AddOutcomes(EntryRule):
     """Adds views and clicks to decayed counts. An entry has a time, views and clicks, as float64."""
 
     name = "add views and clicks"
-    entry_width = 6
+    entry_width = 6  # in float32 words
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         fields = as_float64(entries)
@@ -102,7 +103,7 @@ class AddOutcomes(EntryRule):
         views_and_clicks = fields[:, 1:]
 
         # AddDecayed may overwrite the time of arrival, so it is restored below.
-        arrived = as_float64(rows)[:, _ARRIVED]
+        arrived = as_float64(rows)[:, _ARRIVED]  # a view into `rows`
         kept = np.where(arrived[places] > 0, arrived[places], times_s + 1)
 
         # To AddDecayed, row i is two rows: 2 i with the views, and 2 i + 1 with the clicks.
@@ -138,9 +139,8 @@ class Shown(NamedTuple):
 
     def to_update_entries(self) -> F32:
         """Return each record's (time in seconds, views, clicks), packed as the merge rule AddOutcomes expects."""
-        return np.column_stack([self.event_ts_us / _US_PER_S, self.views, self.clicks]).view(
-            np.float32
-        )
+        times_s = self.event_ts_us / _US_PER_S
+        return np.column_stack([times_s, self.views, self.clicks]).view(np.float32)
 
 
 class Outcomes(NamedTuple):
@@ -285,21 +285,24 @@ class Exposure:
         items, first, places = np.unique(shown.items, return_index=True, return_inverse=True)
         rows = pull({OUTCOMES: np.append(items, self.totals_key)})[OUTCOMES]
         entries = shown.to_update_entries()
-        times_s = shown.event_ts_us[first] / _US_PER_S
+        first_times_s = shown.event_ts_us[first] / _US_PER_S
 
         # After a failure, a batch may be repeated although the item's shard has already applied it. So an item also
         # counts as new if one of these records has the time of the record that created its row.
         arrived = as_float64(rows)[:-1, _ARRIVED]
         is_new = arrived == 0
-        is_new[places[arrived[places] == shown.event_ts_us / _US_PER_S + 1]] = True
+        created_its_row = arrived[places] == shown.event_ts_us / _US_PER_S + 1
+        is_new[places[created_its_row]] = True
         new = np.flatnonzero(is_new & ~is_anonymous(items))
+
         # New items are listed in order of appearance. A page stores each identity plus 1, because 0 marks an unused
         # entry.
         new = new[np.argsort(first[new])]
-        listed = pack_entries(fids_to_values(items[new]) + 1, times_s[new])
+        listed = pack_entries(fids_to_values(items[new]) + 1, first_times_s[new])
 
-        # Each record counts for its item and for the totals. The last entry advances the arrival counter.
-        counter_entry = np.array([[times_s.max(), len(new), 0]]).view(np.float32)
+        # Each record counts for its item and for the totals. The last entry advances the arrival counter, by adding
+        # the number of new items as its views.
+        counter_entry = np.array([[first_times_s.max(), len(new), 0]]).view(np.float32)
         keys = np.concatenate(
             [shown.items, self.totals_key.repeat(len(entries)), self.arrival_counter_key]
         )
@@ -310,7 +313,7 @@ class Exposure:
         }
         updates |= self._user_state_updates(shown)
 
-        # Apply the same entries to the pulled copies, whose last row has the totals.
+        # Apply the same entries, except the counter's, to the pulled copies, whose last row has the totals.
         totals_places = np.full(len(places), len(items))
         AddOutcomes().add(rows, np.append(places, totals_places), added[:-1])
         return ExposureUpdates(updates, items, Outcomes.from_rows(rows))
@@ -346,7 +349,7 @@ class Exposure:
         for seed in seeds.tolist():
             pages.append(newest_page)
             for power in _POWERS:
-                draw = xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64
+                draw = xxh3_64_intdigest(seed.to_bytes(8), power) / 2**64  # uniform from 0 to 1
                 pages.append(int(newest_page * (1 - draw**power)))
         return self.page_keys(np.array(pages))
 
@@ -379,11 +382,12 @@ class Exposure:
         pulled = pull({VIEWS: user, CLICKED: self.clicked_keys(user, items)})
         viewed = Requests.from_rows(user, np.zeros(1), pulled[VIEWS])
         is_clicked = pulled[CLICKED][:, 0] > 0
-        viewed_items, cells = matching_key_indices(viewed.items[0], fids_to_values(items))
+
+        # items[matched[i]] is entry cells[i] of the user's history of views.
+        matched, cells = matching_key_indices(viewed.items[0], fids_to_values(items))
+        weighted_views = (viewed.counts * viewed.weights)[0, cells]
         ignored = np.zeros(len(items), np.float32)
-        ignored[viewed_items] = (viewed.counts * viewed.weights)[0, cells] * ~is_clicked[
-            viewed_items
-        ]
+        ignored[matched] = weighted_views * ~is_clicked[matched]
         return ignored, is_clicked
 
     def trial_views(self, overall_ctr: float) -> float:
@@ -403,6 +407,7 @@ class Exposure:
 
 def _keys_beside_counter(counter: U64, pages: I64) -> U64:
     """Return keys for pages in the slot and hash bucket of `counter` (uint64[1]), so that one shard has them all."""
+    # Start at the first key of each page's range. The kernel then advances each key to one in the counter's bucket.
     prefix = counter.item() >> IDENTITY_BITS << IDENTITY_BITS
     keys = (pages * _KEYS_PER_PAGE).astype(np.uint64) + np.uint64(prefix | _FIRST_PAGE_KEY)
     advance_to_bucket(keys, counter.copy())

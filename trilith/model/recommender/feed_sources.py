@@ -148,7 +148,10 @@ class HighCtrItems(FeedSource):
 
     @classmethod
     def list_scores(cls, totals: F64, rows: I64, outcomes: Outcomes) -> F64:
-        """Return the scores by which lists order some `rows` of `outcomes`, given their positive totals of a label."""
+        """Return the scores by which lists order some `rows` of `outcomes`, given their positive totals of a label.
+
+        A score is the log2 of the total per view, plus a term that grows with the clicks of all items.
+        """
         # The score must not depend on the mean rate, because a list keeps the scores of earlier times.
         scores: F64 = np.log2(totals / (outcomes.views[rows] + cls._VIEWS))
         # Scores rise with the clicks of all items, so old entries fall behind without being rewritten.
@@ -238,8 +241,8 @@ class IgnoredViews(FeedSource):
         if self.state.repeats:
             # List each history entry by its request and position, and copy its event count to the matching candidate.
             owners, ages = np.nonzero(requests.items >= 0)
-            had, candidates = listed.find(owners, requests.items[owners, ages])
-            clicks[candidates] = requests.counts[owners[had], ages[had]]
+            entries, candidates = listed.find(owners, requests.items[owners, ages])
+            clicks[candidates] = requests.counts[owners[entries], ages[entries]]
 
         write_ignored_view_inputs(
             as_uint32(views),
@@ -262,7 +265,7 @@ class Groups(NamedTuple):
     keys: The key of each member's group.
     pairs: The index of each member's pair.
     parents: The member with the same value and no context.
-    ends: Where the members of each input end.
+    ends: Where the members of each input end. The first input has one member for each pair, so ends[0] is n.
     """
 
     keys: U64
@@ -297,11 +300,15 @@ class Affinities(FeedSource):
         super().__init__(state)
 
         self._has_vectors = any(attribute.span for attribute in self.attributes)
+        # The first salt stands for the item itself.
         self._salts = np.array([0, *(attribute.salt for attribute in self.attributes)])
 
-        # The columns of context_fids() at which each context feature begins. Column -1 stands for no context.
+        # The columns of context_fids() at which each context feature begins, and their end. Column -1 stands for no
+        # context. For example, one ID and one list give [-1, 0, 1, 1 + MOST_VALUES].
         widths = [1] * (1 + len(state.contexts)) + [MOST_VALUES] * len(state.context_lists)
         self._bounds = np.cumsum([-1, *widths])
+
+        # `_prefix` has the slot bits of the items' feature IDs. An identity XOR a mask is the key of a stored number.
         self._prefix = state.item_fids(np.zeros(1, np.int64)).view(np.int64).item()
         self._number_masks = state.item_fids(np.array([a.salt for a in state.numbers]))[:, None]
 
@@ -385,6 +392,7 @@ class Affinities(FeedSource):
         self, requests: Requests, listed: Candidates, proposed: Pull, out: F32
     ) -> SourceSupport:
         pull = proposed
+        # The first rows of `out` get the click rates, and the others the numeric attributes.
         rate_inputs = len(out) - len(self.state.numbers)
         outcomes = listed.outcomes
         assert outcomes is not None  # noqa: S101  # a feed reads them
@@ -396,7 +404,8 @@ class Affinities(FeedSource):
         if rate_inputs:
             groups = self.candidate_groups(requests, listed, pull)
             # The first members are the items alone, whose rows are in `outcomes` and which give no input.
-            rows = as_float64(pull({OUTCOMES: groups.keys[out.shape[1] :]})[OUTCOMES])
+            candidate_count = out.shape[1]
+            rows = as_float64(pull({OUTCOMES: groups.keys[candidate_count:]})[OUTCOMES])
             lifts = np.empty(len(groups.keys))
             scratch = np.empty(len(lifts))
             write_click_lifts(

@@ -38,6 +38,7 @@ def read_further_labels(rows: InputRows, clicks: F32, labels: Sequence[FurtherLa
     A missing label is unknown. The exception is a joiner's record of a label's final value: it trains only that
     label, and a missing value counts as 0.
     """
+    # Column 0 has the click, so `conditions` index the columns of `values`. The loop edits `trained` through views.
     values = np.column_stack([clicks, *(_read_label(rows, label.spec) for label in labels)])
     trained = values[:, 1:].copy()
     is_impression = ~np.isnan(clicks)
@@ -49,10 +50,12 @@ def read_further_labels(rows: InputRows, clicks: F32, labels: Sequence[FurtherLa
             )
 
         if rows.has_typed_column(FINAL_LABEL):
+            # In a joiner's record of a final value, this column names the label's column. Otherwise, it is null.
             final = rows.column("label", FINAL_LABEL).cast(pa.string())
             is_final = np.asarray(pc.is_in(final, pa.array([label.spec.column])))
             column[is_final & np.isnan(column)] = 0
-            column[~is_final & np.asarray(final.is_valid())] = np.nan
+            is_final_of_other_label = ~is_final & np.asarray(final.is_valid())
+            column[is_final_of_other_label] = np.nan
 
         applies = is_impression & (values[:, label.conditions] == 1).all(axis=1)
         column[~is_impression] = np.nan

@@ -68,6 +68,7 @@ class LoginChanges:
             moves = self.updates[USERS]
             fids = wanted.get(USERS)
             if fids is not None and len(fids) and len(moves.fids):
+                # Find the pulled row of each entry, and merge the entries that have one into it.
                 order = np.argsort(fids)
                 places = order.take(np.searchsorted(fids, moves.fids, sorter=order), mode="clip")
                 is_wanted = fids[places] == moves.fids
@@ -110,7 +111,9 @@ def event_owners(users: U64, guests: U64) -> EventOwners:
     guest_rows = np.flatnonzero(~is_anonymous(guests))
     guest_rows = guest_rows[np.argsort(guests[guest_rows], kind="stable")]
 
-    # A running minimum from the end finds the next record with a user, or else the last record.
+    # A running minimum from the end finds the next record with a user, or else the last record. For example, if only
+    # the second of four records has a user, `login_places` is [3, 1, 3, 3], and the minimum is [1, 1, 3, 3]. The record
+    # found may lack a user or belong to another guest, and then the event stays with its guest.
     login_places = np.where(has_user[guest_rows], np.arange(len(guest_rows)), len(guest_rows) - 1)
     next_login = guest_rows[np.minimum.accumulate(login_places[::-1])[::-1]]
     goes_to_user = has_user[next_login] & (guests[next_login] == guests[guest_rows])
@@ -190,6 +193,7 @@ def guest_items(
     # Read the trail of each guest from number events - counts to events - 1.
     counts = np.minimum(events, _MOST_EVENTS)
     trail_owners = np.repeat(np.arange(len(guests)), counts)
+    # A guest's part of this range ends before cumsum(counts), so the shift makes it end before the guest's `events`.
     numbers = np.arange(len(trail_owners)) + (events - np.cumsum(counts))[trail_owners]
     # A row holds an identity plus 1, so a missing row gives the item -1.
     rows = pull({TRAILS: state.seen_item_keys(guests[trail_owners], numbers)})[TRAILS]
@@ -197,12 +201,12 @@ def guest_items(
 
     # Concurrent workers can give two events one number, so the history's own items are added.
     history_owners, entries = _flatten_histories(words)
-    history_items = (entries[:, PACKED_WORD].astype(np.int64) & HIGH_BITS) << 32 | entries[
-        :, LOW_WORD
-    ]
-    return np.append(trail_owners[trail_items >= 0], history_owners), np.append(
-        trail_items[trail_items >= 0], history_items
-    )
+    high_bits = entries[:, PACKED_WORD].astype(np.int64) & HIGH_BITS
+    history_items = high_bits << 32 | entries[:, LOW_WORD]
+
+    is_stored = trail_items >= 0
+    owners = np.append(trail_owners[is_stored], history_owners)
+    return owners, np.append(trail_items[is_stored], history_items)
 
 
 def _flatten_histories(histories: U32) -> tuple[I64, U32]:
@@ -224,9 +228,10 @@ def guest_history_transfers(histories: np.ndarray, guests: U64, users: U64) -> S
     removals[:, PACKED_WORD] = MoveHistories.REMOVE
 
     # The user also takes over the number of events whose items no longer fit into the guest's history.
-    counts = np.bincount(owners, (entries[:, PACKED_WORD] >> COUNT_SHIFT) & BYTE, len(histories))
+    events_per_entry = (entries[:, PACKED_WORD] >> COUNT_SHIFT) & BYTE
+    listed_events = np.bincount(owners, weights=events_per_entry, minlength=len(histories))
     forgotten = np.full((len(histories), ENTRY), MoveHistories.COUNT, np.uint32)
-    forgotten[:, 0] = histories[:, HISTORY_EVENTS] - counts
+    forgotten[:, 0] = histories[:, HISTORY_EVENTS] - listed_events
 
     rows = np.concatenate([removals, forgotten, entries]).view(np.float32)
     return StateUpdate(np.concatenate([guests[owners], users, users[owners]]), rows)

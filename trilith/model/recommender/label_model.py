@@ -99,7 +99,11 @@ class _Sums(NamedTuple):
 
 
 class _Scale:
-    """A label's overall moments, which make its inputs and targets free of units."""
+    """A label's overall moments, which make its inputs and targets free of units.
+
+    `counts` has each pair's weight in the means, as _counts() returns it. Only the link "identity" has a `_unit`, which
+    is the label's standard deviation.
+    """
 
     def __init__(self, link: Link, sums: F64) -> None:
         """Take the label's overall row, which must include a label other than 0."""
@@ -118,7 +122,10 @@ class _Scale:
             self._smoothing = _SMOOTHING * count * squares / total**2
 
     def lifts(self, sums: F64) -> F64:
-        """Return how far the smoothed mean of each group lies above the overall mean."""
+        """Return how far the smoothed mean of each group lies above the overall mean.
+
+        With the link "identity", this is their difference in standard deviations. Otherwise, it is the log of their ratio.
+        """
         counts = sums[:, COUNT]
         totals = sums[:, TOTAL]
         # This equals (totals + smoothing * mean) / (counts + smoothing) - mean.
@@ -158,6 +165,9 @@ class LabelModel:
         self.labels = state.further_labels
         self._salts = np.array([label.salt for label in self.labels], np.uint64)
 
+        # A regression's inputs, in the order of _inputs(): the lifts of the shared groups and of the user's groups, the
+        # log of _counts(), the numeric attributes, and any scorer's logit. The shared groups after the item are those
+        # of the click rates of `affinities`, whose last inputs are the numeric attributes.
         attributes = [attribute.name for attribute in affinities.attributes]
         rates = affinities.click_inputs[: len(affinities.click_inputs) - len(state.numbers)]
         means = ["item", *(rate.name for rate in rates), "user"]
@@ -170,6 +180,7 @@ class LabelModel:
         )
         self._columns = np.arange(len(self._names))
 
+        # The fixed sum uses only the lifts of the item and of its attributes.
         self._weights = np.zeros(len(means))
         self._weights[0] = _ITEM_WEIGHT
         self._weights[1 : 1 + len(attributes)] = min(_ATTRIBUTE_WEIGHT, 1 / max(len(attributes), 1))
@@ -211,7 +222,11 @@ class LabelModel:
     def train(
         self, pairs: Pairs, labels: F32, pull: Pull, weights: F32 | None = None
     ) -> tuple[dict[str, F32], list[dict[str, StateUpdate]]]:
-        """Return the pushes for the regressions and the unweighted sums. `labels` is float32[n, labels], or NaN."""
+        """Return the pushes for the regressions, by variable, and the updates of the sums.
+
+        labels: float32[n, labels], with NaN for an unknown label.
+        weights: Each pair's weight in the regressions. The sums ignore it.
+        """
         user_groups = self._user_groups(pairs)
         amounts = np.nan_to_num(labels.T.astype(np.float64))
         resets = self._reset_entries(amounts, pull)
@@ -250,10 +265,9 @@ class LabelModel:
             # A user's groups keep only the count and the total.
             is_counted = (is_known & ~is_anonymous(pairs.users))[user_groups.pairs]
             users = pairs.users[user_groups.pairs[is_counted]]
-            added = np.column_stack([sums.tags, entries[user_groups.pairs, : TOTAL + 1]])[
-                is_counted
-            ]
-            updates.append({USER_LABELS: StateUpdate(users, added.astype(np.float32))})
+            counts_and_totals = entries[user_groups.pairs, : TOTAL + 1]
+            user_entries = np.column_stack([sums.tags, counts_and_totals])[is_counted]
+            updates.append({USER_LABELS: StateUpdate(users, user_entries.astype(np.float32))})
         return samples, updates
 
     def _reset_entries(self, amounts: F64, pull: Pull) -> F64:
@@ -279,6 +293,7 @@ class LabelModel:
         salts = self._current_salts(pull)
         totals = self._pull_sums(items, salts, pull)[..., TOTAL].flatten()
         if added is not None:
+            # The pulled totals lack this batch, so add its entries for these items.
             keys = (items ^ salts[:, None]).ravel().view(np.int64)
             entries, places = matching_key_indices(keys, added.fids.view(np.int64))
             np.add.at(totals, places, as_float64(added.rows)[entries, TOTAL])
@@ -304,7 +319,8 @@ class LabelModel:
         # A score is the log2 of a total per view. Subtracting the largest one avoids an overflow.
         per_view = np.exp2(scores - scores.max(initial=0))
         values = np.bincount(places, np.take(weights, labels) * per_view)
-        return items[np.argsort(-values, kind="stable")[: np.count_nonzero(values > 0)]]
+        best_first = np.argsort(-values, kind="stable")
+        return items[best_first[: np.count_nonzero(values > 0)]]
 
     def _user_groups(self, pairs: Pairs) -> Groups:
         """Return the groups within the users' rows: all of a user's pairs, and those with each attribute value."""
@@ -316,7 +332,10 @@ class LabelModel:
         )
 
     def _current_salts(self, pull: Pull, new_resets: F64 | int = 0) -> U64:
-        """Return the salt of each label's keys, which changes with every reset."""
+        """Return the salt of each label's keys, which changes with every reset.
+
+        new_resets: The resets of each label that are not stored yet.
+        """
         resets = as_float64(pull({LABEL_SUMS: self._reset_keys})[LABEL_SUMS])[:, COUNT] + new_resets
         # Before any reset, the factor is 1. An odd factor is invertible modulo 2^48, so distinct salts stay distinct.
         odd_factors = (2 * resets + 1).astype(np.uint64)
@@ -333,6 +352,7 @@ class LabelModel:
     ) -> Iterator[_Sums]:
         """Yield each label's sums, given the users' groups."""
         distinct, places = distinct_ids(fids_to_values(pairs.groups.keys))
+        # The two overall rows come last.
         keys = np.concatenate([self._state.item_fids(distinct), self._overall_keys])
 
         users = np.array(sorted({*pairs.users.tolist()}), np.uint64)

@@ -53,10 +53,10 @@ _GROSS = 100
 
 @dataclass(frozen=True)
 class AddLabels(EntryRule):
-    """Adds entries to rows of the same layout."""
+    """Adds entries to rows of the same layout, and scales a row down if its NONZERO then exceeds _HORIZON."""
 
     name = "add labels"
-    entry_width = 8
+    entry_width = 8  # the four float64 columns, in float32 words
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         sums = as_float64(rows)
@@ -132,12 +132,17 @@ def guest_sum_transfers(rows: F32, guests: U64, users: U64) -> StateUpdate:
 
 
 def limit_amounts(amounts: F64, logs: F64) -> tuple[F64, F64]:
-    """Limit outliers, given the row with the logarithms of earlier amounts. Also return the entry for that row."""
+    """Return the amounts with their outliers limited, and the entry that adds the unlimited amounts to `logs`.
+
+    logs: The row of @label_sums that sums log(abs(amount)) over the earlier amounts other than 0.
+    """
     entry = _log_entry(amounts)
     if not entry[COUNT]:
         return amounts, entry
 
-    typical, limit = _typical_and_limit(logs if logs[COUNT] >= _ENOUGH_AMOUNTS else logs + entry)
+    # Until there are enough earlier amounts, the new ones also help to set the limit.
+    reference = logs if logs[COUNT] >= _ENOUGH_AMOUNTS else logs + entry
+    typical, limit = _typical_and_limit(reference)
     limits = np.where(np.abs(amounts) > _GROSS * limit, typical, limit)
     return amounts.clip(-limits, limits), entry
 
@@ -152,6 +157,7 @@ def has_early_outlier(amounts: F64, sums: F64, logs: F64) -> bool:
 
 
 def _log_entry(amounts: F64) -> F64:
+    """Return the entry [COUNT, TOTAL, SQUARES, NONZERO] for the logarithms of the amounts other than 0."""
     logs = np.log(np.abs(amounts[amounts != 0]))
     return np.array([len(logs), logs.sum(), logs @ logs, len(logs)])
 

@@ -38,7 +38,8 @@ class Ranker:
     """A linear model plus one hidden ReLU layer. Its dense variable has two rows, and one more for each input.
 
     A row holds an input's hidden weights and linear weight, and then their sums of squared gradients. The first
-    row is the output layer, and the second the hidden layer's bias.
+    row is the output layer, and the second the hidden layer's bias. The scaled inputs `x` begin with a row of ones, so
+    row i of `x` is multiplied by row 1 + i of the variable.
     """
 
     def __init__(self, inputs: Sequence[RankerInput]) -> None:
@@ -65,7 +66,9 @@ class Ranker:
         squares[:] = _FIRST_SQUARES
 
         flat = initial.reshape(len(initial), -1)
-        parts = ((("", 2), *((name, 1) for name in self._names)), None)
+        row_parts = (("", 2), *((name, 1) for name in self._names))
+        parts = (row_parts, None)
+        # The worker runs AdaGrad itself, so the shard applies the pushed change at the rate 1.
         return DenseShape(flat.shape, parts=parts, optimizer=Sgd(learning_rate=1.0), initial=flat)
 
     def scale(self, x: F32) -> None:

@@ -66,6 +66,7 @@ class Requests:
         user_count, width = histories.shape
 
         # Decode at least two entries per user, because the model reads the time between the two latest events.
+        # `words` is flat, so the strided slice has each user's number of entries.
         length = max([2, *words[merges.HISTORY_USED :: width].tolist()])
         length = min(length, (width - merges.HISTORY_HEAD) // merges.ENTRY)
 
@@ -96,9 +97,9 @@ class Requests:
         """
         if not repeats:
             return self.items
-        is_present = self.times_s >= np.floor(self.now_s)[:, None]
-        is_present[:, 0] = True
-        return np.where(is_present, self.items, -1)
+        is_excluded = self.times_s >= np.floor(self.now_s)[:, None]
+        is_excluded[:, 0] = True
+        return np.where(is_excluded, self.items, -1)
 
 
 def matching_key_indices(keys: I64, wanted: I64) -> tuple[I64, I64]:

@@ -53,7 +53,9 @@ if TYPE_CHECKING:
 class RetrievedCandidates(NamedTuple):
     """The candidates of some requests, with the ranker's scaled inputs `x` and each source's support.
 
-    feed_x, related: In a feed, the inputs of all sources, of which `x` is a view, and ClickModel.heuristic_relevance().
+    x: float32[1 + inputs, n]. Row 0 holds ones, and the shares of the source Popular come next.
+    feed_x: The rows of `x`, which is a view of it, and then any inputs that only a feed's click model reads.
+    related: In a feed, the result of ClickModel.heuristic_relevance(). Otherwise, it has no meaning.
     """
 
     listed: Candidates
@@ -98,6 +100,7 @@ class Retrieval:
             self.labels = label_model.LabelModel(Affinities(state), extra_inputs)
 
         # The input matrix has a row of ones, the ranker's inputs, and then those that only the click model reads.
+        # A source has only one kind of input, and `_rows` has the rows of each source.
         self._ranker_row_count = 1 + len(inputs)
         self._rows: list[slice] = []
         ranker_row = 1
@@ -148,7 +151,8 @@ class Retrieval:
     ) -> Requests:
         """Set `requests.feed` if the job is a feed, and return the requests.
 
-        seeds: By default, they follow from the users and times. guests: More IDs of the only request's user.
+        seeds: The seed of each request. By default, it follows from the user and the time.
+        guests: Further IDs of the user, whose views are merged with the user's. There must then be only one request.
         """
         if (exposure := self.exposure) is None:
             return requests
@@ -197,9 +201,8 @@ class Retrieval:
         if extra is None:
             extra = no_items
 
-        capacity = extra.shape[1] + sum(
-            source.max_candidates(requests, k) for source in self.sources
-        )
+        most_proposed = sum(source.max_candidates(requests, k) for source in self.sources)
+        capacity = extra.shape[1] + most_proposed
         pool = CandidatePool(len(requests), capacity, barred)
         if extra.size:
             pool.add(extra, extra.shape[1])
@@ -266,6 +269,8 @@ class Retrieval:
             cells = (places >= 0).nonzero()
             is_barred[cells] |= self.hidden_mask(requests.users[cells[0]], pool.items[cells], pull)
 
+        # The kernel keeps the n cells that are not barred and whose item still has a row in @items. The last row of
+        # `counts` has the totals.
         counts = as_float64(pulled[ITEMS])
         events = np.empty(places.size)
         out = np.empty((4, places.size), np.int64)

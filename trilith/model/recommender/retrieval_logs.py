@@ -109,12 +109,9 @@ class UserItemLog(RetrievalLog):
         users = np.array([batch.columns[history.by].fids[row] for history in self.histories])
         stored = np.ascontiguousarray(pull({self.table: users})[self.table])
         items = Requests.from_rows(users, np.zeros(len(users)), stored).items
-        latest = np.concatenate(
-            [
-                user_items[: feature.last]
-                for user_items, feature in zip(items, self.histories, strict=True)
-            ]
-        )
+        # `items` has one row for each history feature, newest first and padded with -1.
+        pairs = zip(items, self.histories, strict=True)
+        latest = np.concatenate([newest_first[: history.last] for newest_first, history in pairs])
         return latest[latest >= 0].astype(np.uint64) | slot_prefix(self.item.name, self.item.slot)
 
 
@@ -123,6 +120,8 @@ class SamplingShares(RetrievalLog):
     """Decayed counts that estimate each item's share of the records from which negatives are drawn.
 
     A model that trains on such negatives learns log(P(item | user) / (per_record * share)).
+
+    per_record, pool: The settings of negatives.draw. A job that draws no negatives has 0 and the default pool.
     """
 
     item: FidFeature
@@ -138,6 +137,7 @@ class SamplingShares(RetrievalLog):
     @classmethod
     def from_spec(cls, spec: FeatureSpec) -> SamplingShares | None:
         """Return the log if recommendations need logit_offsets(). A retrieval loss corrects for sampling itself."""
+        # `spec.drawn` is set if the job draws negatives, and `spec.stride` if it has a retrieval loss.
         return cls.of_positives(spec) if spec.drawn and spec.stride is None else None
 
     @classmethod
@@ -182,7 +182,8 @@ class SamplingShares(RetrievalLog):
             return np.full(len(items), 1 / max(self.per_record, 1))
 
         recent = np.sort(recent)
-        counts = recent.searchsorted(items, "right") - recent.searchsorted(items) + _LEAST_COUNT
+        recent_counts = recent.searchsorted(items, "right") - recent.searchsorted(items)
+        counts = recent_counts + _LEAST_COUNT
         ages_s = np.maximum(rows[-1, LATEST] - rows[:-1, LATEST], 0)
         decayed = rows[:-1, COUNTS:] * np.exp2(-ages_s[:, None] / HALF_LIVES_S)
         shares = (decayed + counts[:, None]) / totals  # [items, half-lives]
@@ -191,7 +192,9 @@ class SamplingShares(RetrievalLog):
         # two half-lives whose sums are nearest to that.
         indexes = np.arange(len(totals))
         ideal_index = np.interp(np.log(self.pool / 2), np.log(totals), indexes)
-        mixed: F64 = shares @ np.maximum(1 - np.abs(indexes - ideal_index), 0)
+        # For example, the ideal index 1.25 gives the weights [0, 0.75, 0.25, 0, 0].
+        half_life_weights = np.maximum(1 - np.abs(indexes - ideal_index), 0)
+        mixed: F64 = shares @ half_life_weights
         return mixed
 
 
@@ -205,6 +208,7 @@ def retrieval_updates(logs: tuple[RetrievalLog, ...], batch: Batch) -> dict[str,
     """Return a training batch's updates of the logs, by table."""
     if not batch.size or batch.labels is None:
         return {}
+    # If there are several labels, the first one decides.
     is_positive = batch.labels.reshape(batch.size, -1)[:, 0] > 0
     rows = np.flatnonzero(is_positive & ~is_anonymous(batch.columns[logs[0].item.name].fids))
     return {log.table: log.update(batch, rows) for log in logs} if len(rows) else {}

@@ -109,6 +109,7 @@ class Popular(CandidateSource):
             events.counts[:, COUNTS:], events.counts[:, LATEST, None], HALF_LIVES_S
         )
         best = as_float64(pull({BEST: self._keys})[BEST])
+        # `scores` is [items, half-lives], and each half-life has its own list.
         items, lists = np.nonzero(scores > admission_scores(best))
         entries = pack_entries(events.distinct[items] + 1, scores[items, lists])
         return {BEST: StateUpdate(self._keys[lists], entries)}
@@ -124,7 +125,9 @@ class Popular(CandidateSource):
     def max_candidates(self, requests: Requests, k: int) -> int:
         # Spare candidates replace those that turn out to be seen items that have left the user's history.
         spare = 0 if self.state.repeats else min(max(requests.forgotten.tolist()), 2 * self._LIMIT)
-        return min(max(self._LIMIT, 2 * k) + spare, len(self._keys) * BEST_ITEMS)
+        wanted = max(self._LIMIT, 2 * k) + spare
+        list_capacity = len(self._keys) * BEST_ITEMS
+        return min(wanted, list_capacity)
 
     def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> None:
         # Only serving sets a version. In training it is None, so each batch ranks the items again.
@@ -175,6 +178,7 @@ class OwnItems(CandidateSource):
         return requests.items.shape[1] if self.state.repeats else 0
 
     def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> F32 | None:
+        """Add the history to the pool, and return float32[_ITEM_INPUTS, pool cells], or None without repeats."""
         del pull
         if not self.state.repeats:
             return None
@@ -253,8 +257,9 @@ class Neighbors(CandidateSource):
         self._key_masks = state.neighbor_list_keys(np.arange(2))
 
         # The scratch arrays of add_neighbor_candidates(): a hash table, and space for all neighbors of one request.
-        most = 2 * self._LATEST_ITEMS * state.neighbors
-        size = 1 << (2 * most).bit_length()
+        # All calls of propose() share them, so this class is not thread-safe.
+        most = 2 * self._LATEST_ITEMS * state.neighbors  # each item has two lists
+        size = 1 << (2 * most).bit_length()  # a power of two, which they fill by less than half
         self._scratch: tuple[I64, I32, I64, F32, I32, F32] = (
             np.zeros(size, np.int64),
             np.empty(size, np.int32),

@@ -80,7 +80,7 @@ class AddNeighbors(EntryRule):
     """Adds weights to the entries of a list that fades with its own updates. A full list drops its lightest."""
 
     name = "add neighbors"
-    entry_width = 3
+    entry_width = 3  # the two words of an identity, and a weight
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         flat = entries.reshape(-1)
@@ -126,7 +126,10 @@ class MoveHistories(AddToHistory):
 
 
 def _remove_history_entries(histories: U32, places: I64, removals: U32) -> None:
-    """Remove the entry with the time and low word of removals[i] from histories[places[i]], in place."""
+    """Remove the entry with the time and low word of removals[i] from histories[places[i]], in place.
+
+    The number of events of each of these histories becomes the sum of the counts of its remaining entries.
+    """
     changed, row_of_removal = np.unique(places, return_inverse=True)
     entries = histories[changed, merges.HISTORY_HEAD :].reshape(len(changed), -1, merges.ENTRY)
 
@@ -151,7 +154,7 @@ class AddDecayed(EntryRule):
     """Adds events to counts that decay with each of HALF_LIVES_S."""
 
     name = "add decayed counts"
-    entry_width = 4
+    entry_width = 4  # a time in seconds and a weight, as float64
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         merges.add_counts(
@@ -168,7 +171,7 @@ class KeepBest(EntryRule):
 
     name = "keep best"
     entry_width = 4
-    may_fall = False
+    may_fall = False  # whether a lower score replaces an item's listed one
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         flat = as_float64(rows).reshape(-1)
@@ -188,7 +191,8 @@ class ItemAttribute(NamedTuple):
     """A categorical, multi-valued or vector feature that is stored for each item.
 
     salt: The bits by which its rows' keys differ from the items' feature IDs.
-    span: A vector's first dense input, and the end of its inputs.
+    has_many: Whether an item can have several values.
+    span: The first dense input of a vector or number, and the end of its inputs. It is None for a feature of IDs.
     """
 
     name: str
@@ -205,8 +209,10 @@ class ItemAttribute(NamedTuple):
 class RecommenderState:
     """The slots and sizes of a recommender's state, which determine its keys and tables.
 
+    repeats: Whether an item may be recommended to a user who has had it.
     neighbors, history: The entries of a list of neighbors, and of a user's history.
     hides: Whether some type of event hides its item from its user.
+    count_reloads: Whether an event counts toward popularity and neighbors if it only repeats one of its user's.
     selection, contexts, numbers: Only a feed has them: its selection rules, the names of its context features with
         one ID, and its numeric attributes, which only the click model reads.
     context_lists: Its other context features, described like attributes (model.recommender.contexts).
@@ -341,9 +347,10 @@ def pack_entries(first: I64 | F64, second: F64 | F32) -> F32:
 
 def history_entries(items: I64, times_s: I64, weights: F32) -> F32:
     """Return entries for AddToHistory, each for one event."""
-    codes = np.clip(
-        np.rint(np.log2(weights) * merges.CODES_PER_DOUBLING) + merges.UNIT_CODE, 0, merges.BYTE
-    )
+    # A weight is stored in one byte on a log scale, on which the weight 1 has the code UNIT_CODE.
+    steps = np.rint(np.log2(weights) * merges.CODES_PER_DOUBLING)
+    codes = np.clip(steps + merges.UNIT_CODE, 0, merges.BYTE)
+
     high_bits = items >> 32
     count_of_one = 1 << merges.COUNT_SHIFT
     weight_bits = codes.astype(np.int64) << merges.WEIGHT_SHIFT
@@ -360,6 +367,7 @@ def merge_histories(rows: F32) -> F32:
     for index in range(1, len(rows)):
         other = rows[index]
         used = int(other.view(np.uint32)[merges.HISTORY_USED])
+        # A history lists its newest entry first, but entries must be added oldest first.
         entries = other[merges.HISTORY_HEAD :].reshape(-1, merges.ENTRY)[:used][::-1]
         AddToHistory().add(rows, np.zeros(used, np.int64), entries.copy())
     return rows[:1]

@@ -55,7 +55,8 @@ class BatchChanges(NamedTuple):
     """A batch's state updates by table, and a training request for each of its first events.
 
     rows, wanted: Those events' indices in the batch, and the identities of their items.
-    are_tests: Which requests count for the metrics.
+    are_tests: Which requests count for the metrics. A request does not count if its item is one that it excludes, or
+        if it continues a basket from an earlier batch.
     weight: How many events each request stands for.
     """
 
@@ -91,6 +92,8 @@ def compute_batch_changes(
     seconds = batch.event_ts_us[rows] // _US_PER_S
     user_updates = _history_updates(state, users[rows], identities[rows], seconds, weights[rows])
     entries = user_updates[USERS].rows
+
+    # Events of negative weight and reloads count as 0 from here on. This copy leaves the batch's labels unchanged.
     weights = np.maximum(weights, 0)
     if len(rows) and not state.count_reloads:
         histories = Requests.from_rows(distinct_users, np.zeros(len(distinct_users)), pulled[USERS])
@@ -111,10 +114,10 @@ def compute_batch_changes(
     # A basket that began in an earlier batch was not shuffled as a whole, so its order could give the item away.
     sample = rows[:sampled]
     stored = pulled[USERS].view(np.uint32)[user_places[:sampled]]
-    continues_basket = (stored[:, HISTORY_USED] > 0) & (
-        stored[:, _LATEST_TIME] == seconds[:sampled]
-    )
+    has_history = stored[:, HISTORY_USED] > 0
+    continues_basket = has_history & (stored[:, _LATEST_TIME] == seconds[:sampled])
 
+    # Finding the neighbors also fills `earlier_histories` with the history before each sampled event.
     earlier_histories = np.empty((len(sample), state.history_width), np.float32)
     updates[NEIGHBORS] = _cooccurrence_updates(
         state, pulled[USERS], user_places, entries, weights[rows], earlier_histories
@@ -163,8 +166,10 @@ def _find_reloads(
     # Compare with the stored history. After a failure, the user's shard may already have this batch and later
     # ones. So an entry counts only if it is older than the run's end, or as old and has more events than the run.
     matches = histories.items[users] == items[:, None]
+    # `cells` locates each event's item in its user's history. It has no meaning for an event without a match.
     cells = users, matches.argmax(axis=1)
     age_s = run_end_s[runs] - histories.times_s[cells]
+    # A stored count is at most BYTE, so limiting the run's size lets a full count exceed any run.
     has_more_events = histories.counts[cells] > np.minimum(run_sizes, BYTE - 1)[runs]
     precedes_batch = (age_s > 0) | ((age_s == 0) & has_more_events)
     is_no_heavier = decode_weights(weight_codes) <= histories.weights[cells]
@@ -231,8 +236,10 @@ def _shuffle_time_ties(times_us: I64, users: U64, items: I64) -> I64:
 def _cooccurrence_updates(
     state: RecommenderState, histories: F32, users: I64, entries: F32, weights: F32, earlier: F32
 ) -> StateUpdate:
-    """Return the entries for the lists of neighbors. See find_pairs().
+    """Return the entries for the lists of neighbors, by pairing each event with the other items of its user.
 
+    histories: The users' rows of @users, to which the events are added in place.
+    users, entries, weights: Each event's row in `histories`, its history entry and its weight.
     earlier: Receives the user's history as it was before each of the first events.
     """
     most = 2 * len(users) * (AFTER + BEFORE)
