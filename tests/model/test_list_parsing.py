@@ -105,3 +105,19 @@ def test_explode_accepts_lists_encoded_as_strings() -> None:
     found = spec.explode(batch)
     assert not found.rejections
     assert found.columns.to_pydict() == {"item": TAGS * 4, "label": [1, 0] * 4}
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["{[1]}", "[[1j]]", "[[b'\\xff']]", "[datetime.date(2024, 13, 1)]", "[datetime.date(,)]"],
+)
+def test_brackets_around_invalid_values_are_one_value(text: str) -> None:
+    assert parse_bracketed_list(text, None) == (text,)
+
+
+def test_a_truncated_nested_list_is_malformed() -> None:
+    assert parse_bracketed_list("[[1, ..., 9]]", None) is None
+
+
+def test_only_unquoted_null_words_in_a_nested_list_are_missing() -> None:
+    assert parse_bracketed_list("[['nan bread', nan], [null]]", None) == ["nan bread", None, None]

@@ -55,7 +55,8 @@ _ITEM = re.compile(
 _UNQUOTED = re.compile(r'\s*(?:("(?:[^"\\]|\\.)*")|([^,"\[\]{}]*))\s*(?:,|$)', re.DOTALL)
 # A map, as JSON and Python write it.
 _OBJECT = re.compile(rf"(?:{_QUOTED})\s*:|[^\s,:]+:\s", re.DOTALL)
-_NULL = re.compile(r"\b(?:null|nan)\b")
+# A null that Python does not know. Quoted strings match first, as group 1, so that the words in them stay.
+_NULL = re.compile(rf"({_QUOTED})|\b(?:null|nan)\b", re.DOTALL)
 # NumPy and pandas print this in place of the middle of a long list.
 _ELLIPSIS = "..."
 _MISSING = frozenset({"None", "null", "NULL", "nan", "NaN", "NaT", "<NA>"})
@@ -205,7 +206,8 @@ def parse_bracketed_list(text: str, separator: str | None) -> Sequence[str | Non
     if opening == "{" and _OBJECT.match(inside):
         return (text,) if separator is None else None
     if inside[0] in _CLOSING:
-        return _flatten_nested_lists(bare) or (text,)
+        flattened = _flatten_nested_lists(bare) or (text,)
+        return None if _ELLIPSIS in flattened else flattened
 
     values = _parse_quoted_values(inside)
     if values is None:
@@ -237,10 +239,14 @@ def _parse_unquoted_list(
 
 
 def _flatten_nested_lists(text: str) -> list[str | None] | None:
-    """Flatten nested lists into their values. Return None if the text is anything else."""
+    """Flatten nested lists into their values. Return None if the text is anything else.
+
+    An ellipsis is kept as a value, so that the caller can reject the list.
+    """
+    python_text = _NULL.sub(lambda match: match[1] or "None", text)
     try:
-        nested: Any = ast.literal_eval(_NULL.sub("None", text))
-    except (ValueError, SyntaxError, RecursionError, MemoryError):
+        nested: Any = ast.literal_eval(python_text)
+    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
         return None
 
     values: list[str | None] = []
@@ -249,10 +255,13 @@ def _flatten_nested_lists(text: str) -> list[str | None] | None:
         item = pending.pop(0)
         if isinstance(item, list | tuple | set):
             pending = [*item, *pending]
-        elif isinstance(item, dict):
-            return None
+        elif item is Ellipsis:
+            values.append(_ELLIPSIS)
         else:
-            values.append(as_string(item))
+            try:
+                values.append(as_string(item))
+            except (TypeError, ValueError):  # such as a map, or bytes that are not UTF-8
+                return None
     return values
 
 
@@ -279,8 +288,11 @@ def _parse_quoted_values(inside: str) -> list[str | None] | None:
         elif plain is not None:
             values.append(plain.removesuffix("."))  # NumPy writes 1.0 as "1."
         else:
-            numbers = [int(number) for number in match["date"].split(",")]
-            values.append(as_string(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
+            try:
+                numbers = [int(number) for number in match["date"].split(",")]
+                values.append(as_string(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
+            except (TypeError, ValueError, OverflowError):  # the numbers are no date
+                return None
         position = match.end()
     return values
 
