@@ -83,10 +83,12 @@ class ReasonFacts:
 class DataFacts:
     """A data profile, computed from samples of a job's stream.
 
-    looked_at: The number of sampled partitions.
-    total: The number of records in those partitions, or None if unbounded.
+    partitions, looked_at: The number of all partitions, and of the sampled ones.
+    total: The number of records in the sampled partitions, or None if unbounded.
     usable: The number of valid records among the sampled `records`.
     positives: The number of positive examples, if the label is binary.
+    mean_label: The mean of the label, if it is numeric.
+    first_us, last_us: The earliest and latest sampled event time, if records have timestamps.
     retimed: The number of examples whose event time was replaced because it is far ahead of nearby records.
     rejection: The error that would end training, if any.
     """
@@ -127,16 +129,17 @@ def profile_with_notes(
     samples = _SAMPLES * _MANY_COLUMNS // max(len(plan.examples.columns), _MANY_COLUMNS)
     samples_per_partition = max(_LEAST_SAMPLES, samples // max(1, len(chosen)))
 
-    total: int | None = 0
+    total: int | None = 0  # it becomes None as soon as one partition's length is unknown
     failure: SourceError | None = None
     sampled = _SampleTotals(plan)
     for name in map(in_file_order, chosen):
         try:
             length: int | None = first or plan.source.count_records(name)
         except SourceError as error:
+            # Report the first error, and sample the records before it.
             failure = failure or error
             length = error.offset
-        if length == BEYOND:
+        if length == BEYOND:  # this number stands for a partition without an end
             length = None
 
         total = None if total is None or length is None else total + length
@@ -164,7 +167,10 @@ def partitions_to_sample(names: Sequence[str], most: int = _PARTITIONS_PER_GROUP
 def sample_spans(
     length: int | None, count: int, size: int = SAMPLE_RECORDS
 ) -> list[tuple[int, int]]:
-    """Return `count` evenly spaced ranges of `size` offsets in a partition of `length` records (None if unbounded)."""
+    """Return `count` evenly spaced ranges of `size` offsets in a partition of `length` records (None if unbounded).
+
+    A partition that is too short for them is covered completely. An unbounded one gets one range at its start.
+    """
     if length is None:
         return [(0, size)]
     if length <= count * size:
@@ -201,7 +207,9 @@ class _SampleTotals:
         # is then not the number of clicks.
         self._has_events = False
         self._times: list[int] = []
+        # For each reason, how often each offending value occurred. The value is None if it is unknown.
         self._rejected: dict[str, Counter[str | None]] = {}
+        # The sampled examples, with their computed columns.
         self._chunks: list[pa.RecordBatch] = []
         # Computed columns whose function is not deterministic.
         self._nondeterministic: list[str] = []
@@ -210,6 +218,7 @@ class _SampleTotals:
         explode = self._plan.examples.explode
         features = self._plan.examples.features
         for raw in sample:
+            # The reader marks an implausible event time by making it negative.
             if (raw.event_ts_us < 0).any():
                 raw, retimed = correct_event_times(raw)
                 self._retimed += retimed
@@ -241,8 +250,8 @@ class _SampleTotals:
         if batch.impressions is not None:
             self._has_events |= not batch.has_effect(Effect.IS_IMPRESSION).all()
         if batch.labels is not None:
-            first = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
-            self._labels += first[~np.isnan(first)].tolist()
+            first_label = batch.labels if batch.labels.ndim == 1 else batch.labels[:, 0]
+            self._labels += first_label[~np.isnan(first_label)].tolist()
 
     def to_data_facts(
         self, partitions: int, looked_at: int, total: int | None, failure: SourceError | None
@@ -254,9 +263,9 @@ class _SampleTotals:
             rejection = error
 
         is_timed = bool(self._times) and not isinstance(self._plan.examples.event_time, OffsetClock)
-        of_numbers = self._plan.examples.label.loss.of_numbers
+        is_numeric = self._plan.examples.label.loss.of_numbers
         has_binary_labels = self._plan.train.metrics.has_labels and not (
-            of_numbers or self._has_events
+            is_numeric or self._has_events
         )
         return DataFacts(
             partitions=partitions,
@@ -266,7 +275,7 @@ class _SampleTotals:
             usable=self._records - sum(map(Counter.total, self._rejected.values())),
             examples=self._examples,
             positives=round(sum(self._labels)) if has_binary_labels else None,
-            mean_label=float(np.mean(self._labels)) if of_numbers and self._labels else None,
+            mean_label=float(np.mean(self._labels)) if is_numeric and self._labels else None,
             first_us=min(self._times) if is_timed else None,
             last_us=max(self._times) if is_timed else None,
             columns=[*_column_facts(self._plan.examples.features, self._chunks)],
@@ -312,6 +321,7 @@ def _column_facts(features: FeatureSpec, chunks: list[pa.RecordBatch]) -> Iterat
                     most = float(finite.max())
             elif feature.is_vector:
                 vectors = extracted.dense[:, features.layout.dense_slices[feature.name]]
+                # A vector counts as absent if all its components are 0 or NaN.
                 is_absent[:] = ~np.nan_to_num(vectors).any(axis=1)
             elif isinstance(feature, FidFeature):
                 ids = extracted.columns[feature.name]

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
 
 _PLACEHOLDERS = frozenset(text.casefold() for text in (*PLACEHOLDERS, *USUAL))
+# A printed float of at least nine characters, whose first and last digits are not 0, such as 1234.5678.
 _EIGHT_DIGITS = re.compile(r"-?[1-9][0-9.]{7,}[1-9]")
 # Placeholders that can also be ordinary categories. They are reported only if unusually frequent.
 _SUSPECTS = re.compile(
@@ -40,8 +41,10 @@ _SUSPECTS = re.compile(
 _TEMPLATE = re.compile(r"\{\{[^{}]*\}\}|\$\{[^{}]*\}|\[object \w+\]")
 # Integers as a spreadsheet or pandas formats them: 1.23457E+11, 1.5e+18 and 1,234.
 _FORMATTED = re.compile(r"-?\d(?:\.\d+)?(?:E\+\d+|e\+1[6-9])|-?[1-9]\d{0,2}(?:,\d{3})+")
-# Matches every ID whose spelling may need a warning. Frequency is checked separately.
-_ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{_FORMATTED.pattern}|{'|'.join(map(re.escape, sorted(_PLACEHOLDERS)))})$"
+# Matches every ID whose spelling may need a warning: one with a character other than printable ASCII, one with a
+# space at either end, and one that is a template, a formatted number or a placeholder. Frequency is checked separately.
+_ANY_PLACEHOLDER = "|".join(map(re.escape, sorted(_PLACEHOLDERS)))
+_ODD = rf"[^ -~]|^ | $|^(?:{_TEMPLATE.pattern}|{_FORMATTED.pattern}|{_ANY_PLACEHOLDER})$"
 # Thresholds for an unusually frequent ID: the number of other IDs, its share of all values, and the
 # ratio of its count to the second largest count.
 _LEAST_IDS = 20
@@ -58,7 +61,7 @@ _INVISIBLE_CATEGORIES = frozenset({"Cc", "Cf", "Zs", "Zl", "Zp"})
 _BLANK_GLYPHS = "\u034f\u115f\u1160\u2800\u3164\uffa0"
 # Zero-width joiners and non-joiners are valid within emoji, Persian and Indic text.
 _SHAPING = re.compile("(?<=[^\x00-\x7f])[\u200c\u200d](?=.)")
-_HOW = "a `computed` column can normalize them"
+_NORMALIZING_ADVICE = "a `computed` column can normalize them"
 
 
 class _CountedIds(NamedTuple):
@@ -70,13 +73,17 @@ class _CountedIds(NamedTuple):
 
 def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
     """Yield warnings about suspicious IDs, such as placeholders or stray spaces."""
-    readers = {
+    features_by_column = {
         feature.column: feature
         for feature in spec.features.features
         if isinstance(feature, ValueFeature) and not _is_truncated_text(feature)
     }
     rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.features.missing)
-    counted = {name: _count_ids(feature, rows) for name, feature in readers.items() if name in rows}
+    counted = {
+        name: _count_ids(feature, rows)
+        for name, feature in features_by_column.items()
+        if name in rows
+    }
     owner_columns = _owner_columns(spec.features)
     numeric_columns = {
         column
@@ -86,18 +93,19 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
     }
 
     for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
-        feature = readers[column]
+        feature = features_by_column[column]
         yield from _check_lookalike_ids(column, odd_ids)
         yield from _check_merging_ids(column, ids, rows)
         if feature.name == spec.features.recommended:
             yield from _check_id_lengths(column, ids)
 
+        # find_placeholders() searches the column again, so call it only if it can find something.
         if any(map(_is_placeholder, odd_ids)) or _dominant_id_index(ids.counts) is not None:
             placeholders = find_placeholders(
                 ids.values, ids.counts, is_owner=column in owner_columns
             )
             if column in numeric_columns:
-                placeholders.pop("0", None)
+                placeholders.pop("0", None)  # in a column of numbers, 0 is an ordinary value
             yield from _report_placeholders(placeholders, feature, ids, spec, rows)
 
 
@@ -125,6 +133,7 @@ def _odd_ids(columns: Collection[_CountedIds]) -> Iterator[list[str]]:
 
 
 def _check_merging_ids(column: str, ids: _CountedIds, rows: InputRows) -> Iterator[Note]:
+    """Warn if many distinct decimal fractions become one ID, because their canonical form is rounded to 32 bits."""
     fractions = filter(FRACTION.fullmatch, ids.values[:_PROBED_VALUES].to_pylist())
     forms_per_id = Counter(map(rows.missing.canonical, fractions))
     if max(forms_per_id.values(), default=0) > _FORMS_OF_A_FRACTION:
@@ -191,7 +200,10 @@ def rounded_id_notes(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> I
 def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[str, int]:
     """Return the counts of the placeholders among distinct strings, which occur `counts` times.
 
-    is_owner: Whether the IDs have histories or attributes, so that any ID with far too many records counts.
+    A placeholder is blank, a known marker of missing values or an unfilled template. An ID that is far more
+    frequent than all others is one too, if it matches _SUSPECTS or if `is_owner` is set.
+
+    is_owner: Whether the IDs have histories or attributes.
     """
     odd_counts = {
         values[index].as_py(): int(counts[index])
@@ -215,12 +227,12 @@ def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows, is
     """Advise `missing` only if it is safe: it applies to every column, including labels and numbers."""
     markers = pa.array(texts, pa.string())
     has_numbers = not np.isnan(parse_numbers(markers).values).all()
-    is_shared = has_numbers or any(
+    affects_other_columns = has_numbers or any(
         pc.is_in(markers, as_strings(rows.column("label", name))[0]).true_count
         for name in spec.label.columns
         if name in rows
     )
-    if is_shared:
+    if affects_other_columns:
         padding = ", or make a padded list `kind: sequence` with `padding`" if is_list else ""
         return f"if they stand for no ID, remove them from the data or with a `computed` column{padding}"
     return (
@@ -232,6 +244,7 @@ def _placeholder_advice(texts: list[str], spec: ExampleSpec, rows: InputRows, is
 def _count_ids(feature: ValueFeature, rows: InputRows) -> _CountedIds:
     """Return the distinct IDs that a feature reads, as strings and without padding or missing values, and their counts."""
     fids, values = feature.fids_and_values(rows)
+    # A sequence may drop some of its values, such as padding. Other features read all of them.
     is_read = np.isin(fids, feature.extract(rows, {}).fids) if feature.kind == "sequence" else True
     present = take_rows(values, np.flatnonzero(is_read & ~is_missing(fids)))
     if not pa.types.is_integer(present.type):
@@ -248,49 +261,41 @@ def _odd_mask(values: Any) -> Bool:
 
 
 def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[Note]:
+    """Yield at most one warning for each way in which an ID can differ from another that looks the same."""
     if spaced := next((text for text in values if text.strip(" \t") not in (text, "")), None):
-        yield (
-            Note(
-                NoteKind.SPACES_AROUND_IDS,
-                f"{column} has spaces around {_quote_truncated(spaced)}, which is a different ID from "
-                f"{_quote_truncated(spaced.strip())}; {_HOW}",
-                column,
-            )
+        yield Note(
+            NoteKind.SPACES_AROUND_IDS,
+            f"{column} has spaces around {_quote_truncated(spaced)}, which is a different ID from "
+            f"{_quote_truncated(spaced.strip())}; {_NORMALIZING_ADVICE}",
+            column,
         )
 
-    if decomposed := next(
-        (text for text in values if not unicodedata.is_normalized("NFC", text)), None
-    ):
-        yield (
-            Note(
-                NoteKind.COMBINING_ACCENTS,
-                f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
-                f"precomposed (NFC) form; {_HOW}",
-                column,
-            )
+    not_normalized = (text for text in values if not unicodedata.is_normalized("NFC", text))
+    if decomposed := next(not_normalized, None):
+        yield Note(
+            NoteKind.COMBINING_ACCENTS,
+            f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
+            f"precomposed (NFC) form; {_NORMALIZING_ADVICE}",
+            column,
         )
 
     if formatted := next(filter(_FORMATTED.fullmatch, values), None):
-        yield (
-            Note(
-                NoteKind.FORMATTED_NUMBERS,
-                f"{column} has formatted numbers such as {_quote_truncated(formatted)}, which differ from the IDs in plain digits; "
-                "export the column as text",
-                column,
-            )
+        yield Note(
+            NoteKind.FORMATTED_NUMBERS,
+            f"{column} has formatted numbers such as {_quote_truncated(formatted)}, which differ from the IDs in plain digits; "
+            "export the column as text",
+            column,
         )
 
     for text in values:
         if character := _first_invisible_char(text):
             name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
-            yield (
-                Note(
-                    NoteKind.INVISIBLE_CHARACTER,
-                    f"{column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
-                    f"same; {_HOW}",
-                    column,
-                    detail=character,
-                )
+            yield Note(
+                NoteKind.INVISIBLE_CHARACTER,
+                f"{column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
+                f"same; {_NORMALIZING_ADVICE}",
+                column,
+                detail=character,
             )
             return
 

@@ -1,4 +1,8 @@
-"""Detect label leakage by a column's effect on the label, whatever its name."""
+"""Detect label leakage by a column's effect on the label, whatever its name.
+
+A column's values are handled as codes (see sorted_codes): 0 is the missing value, and the others count from 1.
+Arrays of counts are indexed by these codes.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +32,14 @@ _FEWEST_LABELS = 5
 _ROWS_PER_VALUE = 4
 # The mean label of an ID in a list is shrunk as if the ID had this many more average rows.
 _PRIOR_ROWS = 10
+# The number of a vector's components that summarize_vectors() combines.
 _COMBINED_COMPONENTS = 16
 _TINY = 1e-30  # prevents a division by zero
 
 # A leak may have a few exceptions in the other class: this share of the count that chance would give.
 _EXCEPTION_SHARE = 0.01
+# In an array of counts, these are the codes of all values that are not missing.
+_PRESENT = slice(1, None)
 
 
 class Leak(NamedTuple):
@@ -60,16 +67,20 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
     is_positive = labels > labels.min()
     # The label is binary if it has only one value above its minimum.
     is_binary = not np.ptp(labels[is_positive])
-    leak = _one_sided_leak(np.bincount(codes, is_positive), np.bincount(codes, ~is_positive))
+    one_sided = _one_sided_leak(
+        positives=np.bincount(codes, is_positive), negatives=np.bincount(codes, ~is_positive)
+    )
     if not is_binary:
-        if leak is not None:
-            leak = Leak(f"some of its values tell whether the label is {labels.min():g}")
+        if one_sided is not None:
+            one_sided = Leak(f"some of its values tell whether the label is {labels.min():g}")
         labels = normalized_ranks(labels)  # a few outliers may have nearly all of the variance
 
     share = explained_share(codes, labels, is_ordered=is_number)
     suspicious, copied = _BINARY_SHARES if is_binary else _NUMERIC_SHARES
-    if share < suspicious or (leak is not None and leak.is_certain):
-        return leak
+    if one_sided is not None and one_sided.is_certain:
+        return one_sided
+    if share < suspicious:
+        return one_sided
     if share >= copied and (is_number or codes.max() <= MOST_VALUES):
         return Leak("it determines the label", is_certain=True)
     return Leak(f"it explains {share:.0%} of the label's variance")
@@ -81,8 +92,8 @@ def find_summary_leak(summarize: Callable[[F64], Iterable[Any]], labels: F64) ->
     summarize: Gets the centered labels, with 0 for the tested rows. Returns arrays of one number per row.
     """
     is_tested = (np.random.default_rng(0).random(len(labels)) >= 0.5) | np.isnan(labels)
-    mean = labels[~is_tested].sum() / max((~is_tested).sum(), 1)
-    for summary in summarize(np.where(is_tested, 0, labels - mean)):
+    fitted_mean = labels[~is_tested].sum() / max((~is_tested).sum(), 1)
+    for summary in summarize(np.where(is_tested, 0, labels - fitted_mean)):
         leak = find_leak(summary[is_tested], labels[is_tested], is_number=True)
         if leak is not None:
             return leak
@@ -95,28 +106,33 @@ def summarize_lists(codes: I64, lengths: I64, weightings: list[F64], labels: F64
     codes: [entries], the IDs of all lists, concatenated. Each weighting has the same shape.
     lengths, labels: [rows]. The labels are centered, and 0 if hidden.
     """
+    # The first summary is a list's length. An empty list counts as missing.
     yield np.where(lengths, lengths, np.nan)
 
-    # The sum of the most positive and the most negative mean label among a list's IDs.
-    rows = np.repeat(np.arange(len(lengths)), lengths)
-    effects = np.bincount(codes, labels[rows]) / (
-        np.bincount(codes, labels[rows] != 0) + _PRIOR_ROWS
-    )
+    # The second summary is the sum of the most positive and the most negative mean label among a list's IDs.
+    rows = np.repeat(np.arange(len(lengths)), lengths)  # the row of each entry
+    label_sums = np.bincount(codes, labels[rows])
+    visible_counts = np.bincount(codes, labels[rows] != 0)
+    effects = label_sums / (visible_counts + _PRIOR_ROWS)  # the shrunk mean label of each code
     highest, lowest = np.zeros((2, len(lengths)))
     np.maximum.at(highest, rows, effects[codes])
     np.minimum.at(lowest, rows, effects[codes])
     yield highest + lowest
 
-    # Group entries by ID, or by position from either end. If there are few IDs, such as flags,
-    # each combination of an ID and a position is a group.
-    positions = np.arange(len(rows)) - (lengths.cumsum() - lengths)[rows]
-    id_offsets = codes * lengths.max() if len(effects) <= MOST_VALUES else 0
-    groupings = (codes, id_offsets + positions, id_offsets + lengths[rows] - positions)
+    # A grouping gives each entry the number of a group: by its ID, or by its position from either end of its list.
+    # If there are few IDs, such as flags, each combination of an ID and a position is a group.
+    list_starts = lengths.cumsum() - lengths
+    positions = np.arange(len(rows)) - list_starts[rows]
+    has_few_ids = len(effects) <= MOST_VALUES
+    id_offsets = codes * lengths.max() if has_few_ids else 0
+    from_start = id_offsets + positions
+    from_end = id_offsets + lengths[rows] - positions
 
-    # A list's mean weight, and its weight in the group that best fits the labels: (Σ w y)² / Σ w².
+    # The other summaries are a list's mean weight, and its weight in the group that best fits the labels.
+    # A least-squares fit of the labels y by a group's weights w explains (Σ w y)² / Σ w² of their sum of squares.
     for weights in weightings:
         yield np.bincount(rows, weights, len(lengths)) / np.maximum(lengths, 1)
-        for groups in groupings:
+        for groups in (codes, from_start, from_end):
             products = np.bincount(groups, weights * labels[rows], minlength=1)
             squares = np.bincount(groups, weights**2, minlength=1) + _TINY
             best_group = np.argmax(products**2 / squares)
@@ -124,7 +140,11 @@ def summarize_lists(codes: I64, lengths: I64, weightings: list[F64], labels: F64
 
 
 def summarize_vectors(vectors: F64, labels: F64) -> tuple[F64, F64]:
-    """Return the component that is most correlated with the labels, and a linear combination of the best ones."""
+    """Return the component that is most correlated with the labels, and a linear combination of the best ones.
+
+    vectors: [rows, components].
+    labels: [rows]. They are centered, and 0 if hidden.
+    """
     scaled = (vectors - vectors.mean(axis=0)) / (vectors.std(axis=0) + _TINY)
     best = scaled[:, np.argsort(-np.abs(labels @ scaled))[:_COMBINED_COMPONENTS]]
     is_fitted = labels != 0
@@ -150,13 +170,15 @@ def explained_share(codes: I64, labels: F64, *, is_ordered: bool) -> float:
         shares.append(1 - within_squares / (size - groups) / (total_squares / (size - 1)))
 
     if is_ordered:
-        # One threshold. If the k rows below it have the sum s, it explains s² n / (k (n - k)).
+        # One threshold, tried after each code. If the centered labels of the k rows below it have the sum s, those
+        # of the other n - k rows have the sum -s. The two means explain s² / k + s² / (n - k) = s² n / (k (n - k)).
         below = counts.cumsum()
         explained_squares = sums.cumsum() ** 2 * size / np.maximum(below * (size - below), 1)
         shares.append(explained_squares.max() / total_squares)
 
-        # A line through the ranks of the values, unless the labels are binary.
-        if np.ptp(labels[centered > 0]):
+        # A line through the ranks of the values. Binary labels have only one value above their mean, and skip this.
+        has_several_high_labels = np.ptp(labels[centered > 0]) > 0
+        if has_several_high_labels:
             ranks = (below - counts / 2)[codes]
             shares.append(np.corrcoef(ranks, labels)[0, 1] ** 2)
     return float(max(shares))
@@ -183,7 +205,7 @@ def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
     if _is_set_only_for(positives, negatives):
         return Leak("it is set only for positives", is_certain=True)
     # A condition such as "out of stock" may rule out positives honestly, so this needs nearly all negatives.
-    if _are_pure(slice(1, None), negatives, positives, coverage=0.9):
+    if _are_pure(_PRESENT, negatives, positives, coverage=0.9):
         return Leak("it is set only for negatives", is_certain=True)
     if _is_set_only_for(negatives, positives):
         return Leak("some of its values rule out a positive label")
@@ -196,29 +218,34 @@ def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
 
 
 def _is_set_only_for(counts: I64, other_counts: I64) -> bool:
-    """Return whether only one class has values, apart from a default such as 0 or "none"."""
-    present = slice(1, None)
-    default = int(other_counts[present].argmax()) + 1
+    """Return whether only the class of `counts` has values, apart from a default such as 0 or "none"."""
+    # The default is the other class's most frequent value. Adding 1 turns its index in the slice into a code.
+    default = int(other_counts[_PRESENT].argmax()) + 1
     all_but_default = np.delete(np.arange(len(counts)), [0, default])
     return any(
         _are_pure(values, counts, other_counts, coverage=0.02)
-        for values in (present, all_but_default)
+        for values in (_PRESENT, all_but_default)
     )
 
 
 def _has_pure_value(counts: I64, other_counts: I64) -> bool:
+    """Return whether one value, which may be the missing one, occurs almost only in the class of `counts`."""
     # Among several values, one is often pure for honest reasons, so it must cover more of its class.
     purest = np.argmax(counts / (other_counts + 1), keepdims=True)
     return _are_pure(purest, counts, other_counts, coverage=0.2)
 
 
 def _are_pure(values: slice | I64, counts: I64, other_counts: I64, *, coverage: float) -> bool:
-    """Return whether some values cover at least a share of one class, and hardly occur in the other class."""
+    """Return whether some values cover at least a share of one class, and hardly occur in the other class.
+
+    values: The codes of these values.
+    coverage: The least share of the class of `counts` that must have them.
+    """
     inside = counts[values].sum()
     outside = other_counts[values].sum()
     class_share = counts.sum() / (counts.sum() + other_counts.sum())
 
     covers_class = inside >= coverage * counts.sum()
-    # class_share**inside in the result is the chance that this many random rows all belong to the class.
     is_rare_outside = outside <= _EXCEPTION_SHARE * inside * (1 - class_share)
+    # class_share**inside is the chance that this many random rows all belong to the class.
     return bool(covers_class and is_rare_outside and class_share**inside < _CHANCE)

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 # Fewer examples are inconclusive. Lists have a lower limit, because `trilith init` has no other test for them.
 _LEAST_VALUES = 500
 _LEAST_LISTS = 60
+# The comparison of delays needs this many positives, and as many negatives.
 _LEAST_OF_CLASS = 10
 # A difference between delays that spans fewer records than this hardly moves the weights.
 _HARMLESS_RECORDS = 100
@@ -72,18 +73,23 @@ def find_leaking_columns(
     labels = spec.label.extract(rows).astype(np.float64).reshape(rows.size, -1)  # [rows, heads]
     labels[list(rows.rejections)] = np.nan
 
+    # Each column is reported at most once. check_label_leaks() reports the label's own columns.
     unreported = {*rows.names} - {*_label_columns(spec)}
     for feature in spec.features.features:
         if not feature.has_many and rows.size < _LEAST_VALUES:
             continue
-        weights = feature.weights if isinstance(feature, MultiValued) else None
-        for column in (*feature.columns[:1], weights):
+
+        # Check the feature's first column and, for a list with weights, the column of its weights.
+        weight_columns = []
+        if isinstance(feature, MultiValued) and feature.weights is not None:
+            weight_columns.append(feature.weights)
+        for column in (*feature.columns[:1], *weight_columns):
             if column not in unreported:
                 continue
             for head_labels in labels.T:
                 leak = _find_feature_leak(spec, feature, column, rows, head_labels)
                 if leak is not None:
-                    unreported -= {column, weights}
+                    unreported -= {column, *weight_columns}
                     yield column, leak
                     break
 
@@ -105,13 +111,18 @@ def _find_feature_leak(
     if not isinstance(feature, MultiValued):
         return leakage.find_leak(values, labels, is_number=False)
 
-    weights = [np.ones(len(values))]
+    # Each weighting is one way to weight the entries of the lists: all equally, by the feature's own weights,
+    # or by whether the entry is the example's item, because a history may already include the click.
+    weightings = [np.ones(len(values))]
     if column == feature.weights:
-        weights.append(np.asarray(ids.weights, np.float64))
-    item = next((f for f in spec.features.features if f.name == feature.target), None)
-    if isinstance(item, Categorical) and item.column in rows:  # a history may include the click
-        weights.append(1.0 * (ids.fids == item.extract(rows, {}).fids.repeat(ids.lengths)))
-    summarize = partial(leakage.summarize_lists, leakage.sorted_codes(values), ids.lengths, weights)
+        weightings.append(np.asarray(ids.weights, np.float64))
+    item = next((other for other in spec.features.features if other.name == feature.target), None)
+    if isinstance(item, Categorical) and item.column in rows:
+        is_own_item = ids.fids == item.extract(rows, {}).fids.repeat(ids.lengths)
+        weightings.append(1.0 * is_own_item)
+
+    codes = leakage.sorted_codes(values)
+    summarize = partial(leakage.summarize_lists, codes, ids.lengths, weightings)
     return leakage.find_summary_leak(summarize, labels)
 
 
@@ -126,7 +137,7 @@ def check_feed_label(preview: DataPreview) -> Iterator[Note]:
     """Yield a warning if a feed's events lack the label's column, because that may have another name."""
     label = task_of(preview.job).outside_events
     settings = preview.job.settings
-    if label is None:
+    if label is None:  # the job is not a feed
         return
     if settings.join or settings.stages or isinstance(preview.source, MemorySource):
         return
@@ -142,13 +153,11 @@ def check_feed_label(preview: DataPreview) -> Iterator[Note]:
             has_events |= bool(label.has_user(rows).any())
 
     if has_events:
-        yield (
-            Note(
-                NoteKind.MISSING_LABEL,
-                f"the first records have no column {name}, so they count as positive events; if they are "
-                "impressions, set label.column to the column of their clicks",
-                name,
-            )
+        yield Note(
+            NoteKind.MISSING_LABEL,
+            f"the first records have no column {name}, so they count as positive events; if they are "
+            "impressions, set label.column to the column of their clicks",
+            name,
         )
 
 
@@ -171,7 +180,8 @@ def check_label_delays(preview: DataPreview) -> Iterator[Note]:
     labels = preview.examples.label.extract(rows)
     arrivals_us, rejections = delay.arrival_times(columns, times_us)
 
-    valid = np.delete(np.arange(rows.size), [*{*rejections, *rows.rejections}])
+    rejected_rows = {*rejections, *rows.rejections}
+    valid = np.delete(np.arange(rows.size), list(rejected_rows))
     waits_us = (arrivals_us - times_us)[valid]
     is_positive = labels.reshape(rows.size, -1)[valid, 0] > 0
     if not _LEAST_OF_CLASS <= is_positive.sum() <= len(valid) - _LEAST_OF_CLASS:
@@ -201,10 +211,20 @@ def _first_columns(preview: DataPreview) -> pa.RecordBatch | None:
 
 
 def _label_columns(spec: ExampleSpec) -> Mapping[str, str]:
-    """Return the columns that hold a label or its source, each with a description of its role."""
+    """Return the columns that hold a label or its source, each with a description of its role.
+
+    With `explode`, a record lists several items, such as {shown: [a, b]}, and becomes one example per item.
+    The label of each example then has one of these sources in the record:
+
+    - The column `positive_in` has the clicked items, such as {clicked: [b]}.
+    - The column `positive_at` has their positions, such as {clicked_at: [1]}.
+    - With `label_after`, the list of items also has the labels, such as {shown: [a-0, b-1]}.
+    - Another exploded list has one label per item, such as {clicks: [0, 1]}.
+    """
     roles = dict.fromkeys(spec.label.label_columns, "the label")
     explode = spec.explode
     if explode is not None:
+        # `lists` maps columns of the examples to columns of the record. Its first entry is the list of items.
         items = next(iter(explode.lists.values()))
         sources = [explode.positive_in, explode.positive_at]
         if explode.label_after:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
 
+# The default of join.idle.
 _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 # The number of records per partition whose values are checked before training. Within these limits, the
 # sample has a fixed size in bytes, so that wide records do not delay the start.
@@ -38,7 +39,9 @@ _SAMPLE_BYTES = 4 << 20
 def check_values(
     spec: ExampleSpec, chunks: Sequence[pa.RecordBatch], *, advises_drop: bool = False
 ) -> Iterator[Note]:
-    """Yield warnings about the IDs and leaks in sampled examples, with one for a problem of many columns.
+    """Yield warnings about the IDs and leaks in sampled examples.
+
+    If many columns have the same problem, only a few get a warning, and the last of those lists the others.
 
     advises_drop: Whether the warning about a leak names the `--drop` option of `trilith init`.
     """
@@ -64,8 +67,8 @@ def _check_first_values(preview: DataPreview) -> Iterator[Note]:
     chunks = []
     explode = preview.examples.explode
     for records in preview.chunks:
-        fitting = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
-        first = records.slice(0, min(max(fitting, _FEWEST_RECORDS), _MOST_RECORDS))
+        records_in_budget = _SAMPLE_BYTES * len(records) // max(records.nbytes, 1)
+        first = records.slice(0, min(max(records_in_budget, _FEWEST_RECORDS), _MOST_RECORDS))
         yield from ids.rounded_id_notes(preview.examples.features, first)
         with suppress(FeatureError):  # Training reports a missing column.
             chunks.append(first if explode is None else explode.explode(first).columns)
@@ -85,13 +88,11 @@ def _check_pause_tolerance(preview: DataPreview) -> Iterator[Note]:
     """Warn if the join settings tolerate only short pauses of the event producers."""
     join = preview.job.settings.join
     if join is not None and max(join.idle, join.lateness) < _USUAL_PAUSE_S:
-        yield (
-            Note(
-                NoteKind.SETTING,
-                f"join.idle is {join.idle:g} s: if all producers of one stream stall for longer while the "
-                "other stream continues, windows close without their records and clicks become negatives; "
-                "set it to the longest such pause",
-            )
+        yield Note(
+            NoteKind.SETTING,
+            f"join.idle is {join.idle:g} s: if all producers of one stream stall for longer while the "
+            "other stream continues, windows close without their records and clicks become negatives; "
+            "set it to the longest such pause",
         )
 
 

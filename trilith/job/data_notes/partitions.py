@@ -30,27 +30,25 @@ def check_user_overlap(preview: DataPreview) -> Iterator[Note]:
     if user is None or preview.workers < 2:
         return
 
-    for pair in combinations(_users_and_times(preview, user), 2):
+    partitions = _users_and_times(preview, user)
+    for (users, times_us), (other_users, other_times_us) in combinations(partitions, 2):
         # Partitions that follow each other in time, such as daily files, are never read side by side.
-        begin_us = max(times_us.min() for _, times_us in pair)
-        end_us = min(times_us.max() for _, times_us in pair)
-        first, other = (
-            users[(event_us >= begin_us) & (event_us <= end_us)] for users, event_us in pair
-        )
-        if np.isin(first, other).any():
-            yield (
-                Note(
-                    NoteKind.PARTITIONING,
-                    f"{preview.workers} workers read partitions that share users, so a worker misses the events "
-                    "that a user has just had in other partitions, and recommendations get worse: partition "
-                    f"the stream by {user}, or use one worker",
-                )
+        begin_us = max(times_us.min(), other_times_us.min())
+        end_us = min(times_us.max(), other_times_us.max())
+        in_period = (times_us >= begin_us) & (times_us <= end_us)
+        other_in_period = (other_times_us >= begin_us) & (other_times_us <= end_us)
+        if np.isin(users[in_period], other_users[other_in_period]).any():
+            yield Note(
+                NoteKind.PARTITIONING,
+                f"{preview.workers} workers read partitions that share users, so a worker misses the events "
+                "that a user has just had in other partitions, and recommendations get worse: partition "
+                f"the stream by {user}, or use one worker",
             )
             return
 
 
 def _users_and_times(preview: DataPreview, user: str) -> Iterator[tuple[U64, I64]]:
-    """Yield the users and times of each previewed partition's first events."""
+    """Yield the users and times of each previewed partition's first events. Without timestamps, all times are 0."""
     features = preview.examples.features
     event_time = preview.examples.event_time
     feature = {feature.name: feature for feature in features.fid_features}[user]
@@ -80,13 +78,11 @@ def check_shared_slate_ids(preview: DataPreview) -> Iterator[Note]:
     }
     for first, other in combinations(keys, 2):
         if is_in_slate(np.intersect1d(keys[first], keys[other])).any():
-            yield (
-                Note(
-                    NoteKind.PARTITIONING,
-                    f"{display_name(first)} and {display_name(other)} share values of {column}. If those are different slates, give them "
-                    "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
-                    "is trained on before the rest of its slate is predicted, and metrics are too good",
-                    column,
-                )
+            yield Note(
+                NoteKind.PARTITIONING,
+                f"{display_name(first)} and {display_name(other)} share values of {column}. If those are different slates, give them "
+                "different IDs. If they are one slate, use one worker or keep each slate in one partition: otherwise a label "
+                "is trained on before the rest of its slate is predicted, and metrics are too good",
+                column,
             )
             return

@@ -24,9 +24,12 @@ if TYPE_CHECKING:
     from trilith.job.data_notes.preview import DataPreview
 
 # Common names of event ID columns, in lowercase and without punctuation.
-_NAMES = frozenset({"messageid", "eventid", "eventuuid", "insertid", "deliveryid", "recordid"})
+_EVENT_ID_NAMES = frozenset(
+    {"messageid", "eventid", "eventuuid", "insertid", "deliveryid", "recordid"}
+)
 # These generic names count as event IDs only if the records have timestamps.
-_GENERAL = frozenset({"id", "uuid"})
+_GENERIC_NAMES = frozenset({"id", "uuid"})
+# IDs are compared by their hashes within one column, so any slot will do.
 _NO_SLOT = np.uint64(0)
 
 
@@ -45,7 +48,7 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[Note]:
         return
 
     is_timed = not isinstance(preview.examples.event_time, OffsetClock)
-    id_names = _NAMES | _GENERAL if is_timed else _NAMES
+    id_names = (_EVENT_ID_NAMES | _GENERIC_NAMES) if is_timed else _EVENT_ID_NAMES
     file = preview.source.files[0]
     try:
         columns = make_reader(source, ReadOptions([])).columns(file)
@@ -57,14 +60,12 @@ def check_duplicate_events(preview: DataPreview) -> Iterator[Note]:
         wanted = [column for column in columns if column in (name, *preview.examples.columns)]
         head = first_chunk(make_reader(source, ReadOptions(wanted)).read(file, 0))
         if head is not None and (repeated := _count_duplicate_ids(head, name)):
-            yield (
-                Note(
-                    NoteKind.DUPLICATE_EVENTS,
-                    f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
-                    "earlier record, and are trained on again; to skip duplicates, set source.unique: "
-                    f"{name}",
-                    name,
-                )
+            yield Note(
+                NoteKind.DUPLICATE_EVENTS,
+                f"{repeated:,} of the first {head.columns.num_rows:,} records have the {name} of an "
+                "earlier record, and are trained on again; to skip duplicates, set source.unique: "
+                f"{name}",
+                name,
             )
             return
 
@@ -77,11 +78,15 @@ def _count_duplicate_ids(head: EventChunk, name: str) -> int:
     column, _ = to_identifiers(head.columns.column(name))
     fids = column_fids(_NO_SLOT, column)
     distinct, first_rows, codes = np.unique(fids, return_index=True, return_inverse=True)
-    repeat_rows = np.flatnonzero(first_rows[codes] != np.arange(len(fids)))
-    repeat_rows = repeat_rows[fids[repeat_rows] != missing_fid(_NO_SLOT)]
     if 2 * len(distinct) < len(fids):
         return 0
 
-    pairs = zip(repeat_rows.tolist(), first_rows[codes[repeat_rows]].tolist(), strict=True)
-    are_copies = all(row_text(head.columns, a) == row_text(head.columns, b) for a, b in pairs)
+    # A row's original is the first row with the same value. Missing values are not duplicates of each other.
+    originals = first_rows[codes]
+    is_repeat = (originals != np.arange(len(fids))) & (fids != missing_fid(_NO_SLOT))
+    repeat_rows = np.flatnonzero(is_repeat)
+    are_copies = all(
+        row_text(head.columns, row) == row_text(head.columns, int(originals[row]))
+        for row in repeat_rows.tolist()
+    )
     return len(repeat_rows) if are_copies else 0

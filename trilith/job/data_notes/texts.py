@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 # Fewer strings are inconclusive.
 _LEAST_TEXTS = 8
+# are_bracketed_lists() parses only this many strings.
 _PARSED_TEXTS = 200
 # The separators to try, in order. Hive and similar tools write the control characters.
 _SEPARATORS = "\x01\x02\x03\x04\x1c\x1d\x1e\x1f|;,^ "
@@ -45,13 +46,11 @@ def check_list_separators(preview: DataPreview) -> Iterator[Note]:
             continue
 
         if separator := infer_separator(texts):
-            yield (
-                Note(
-                    NoteKind.LIST_SEPARATOR,
-                    f"feature {feature.name} reads strings such as {texts[0]!r} as one value each: "
-                    f"set separator: {separator!r} if {separator.strip() or 'a space'} separates them",
-                    feature.column,
-                )
+            yield Note(
+                NoteKind.LIST_SEPARATOR,
+                f"feature {feature.name} reads strings such as {texts[0]!r} as one value each: "
+                f"set separator: {separator!r} if {separator.strip() or 'a space'} separates them",
+                feature.column,
             )
 
 
@@ -66,6 +65,7 @@ def _sample_strings(preview: DataPreview, column: str) -> list[str]:
 
 def are_bracketed_lists(texts: Sequence[str], separator: str | None) -> bool:
     """Return whether training parses most of the strings as lists in brackets, and none as one value."""
+    # The parser returns a list's entries, (text,) for a string that is one value, or None for a malformed list.
     parsed = {text: parse_bracketed_list(text, separator) for text in texts[:_PARSED_TEXTS]}
     has_single_value = any(values == (text,) for text, values in parsed.items())
     if has_single_value or not parsed:
@@ -78,7 +78,7 @@ def infer_separator(texts: Sequence[str]) -> str | None:
     """Return the `separator` that distinct strings need to be read as lists of recurring IDs, or None."""
     if are_bracketed_lists(texts, None):
         return None
-    for separator in ", ":  # PostgreSQL, Java and Go write lists without quotes
+    for separator in (",", " "):  # PostgreSQL, Java and Go write lists without quotes
         if any(separator in text for text in texts) and are_bracketed_lists(texts, separator):
             return separator
 
@@ -98,10 +98,11 @@ def _splits_into_ids(texts: Sequence[str], separator: str) -> bool:
 
     parts = [part.strip() for text in texts for part in text.split(separator)]
     are_codes = sum(bool(_CODE.search(part)) for part in parts) > _CODE_SHARE * len(parts)
-    is_prose = separator in ", " and not are_codes and any(" " in text for text in texts)
+    is_prose = separator in (",", " ") and not are_codes and any(" " in text for text in texts)
     if is_prose:
         return False
 
+    # Remove the weights, so that sports:0.7 and sports:0.2 count as one ID.
     ids = {re.sub(WEIGHTED_ID, r"\1", part) for part in set(parts)}
     ids_recur = len(ids) < _DISTINCT_ID_SHARE * len(parts)
     return ids_recur or separator not in _AMBIGUOUS_SEPARATORS

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 _YEAR_US = 31_556_952_000_000
 # Numbers count as times only from 1990 to 2050. A reading before 2032 is preferred, because 2024031409 is
 # more likely an hour in 2024 than a second in 2034.
-EARLIEST_US = 20 * _YEAR_US
-_LIKELY_US = 62 * _YEAR_US
-_LATEST_US = 80 * _YEAR_US
+EARLIEST_US = (1990 - 1970) * _YEAR_US
+_LIKELY_US = (2032 - 1970) * _YEAR_US
+_LATEST_US = (2050 - 1970) * _YEAR_US
 # A format is tried on all values only if it parses half of about this many.
 _PROBES = 20
 # A format must fit this share of the values. A few invalid times do not rule it out.
@@ -50,7 +50,8 @@ _DATES = (
 )
 _CLOCKS = ("", " %H:%M", " %H:%M:%S", " %H:%M:%S.%f", " %I:%M %p", " %I:%M:%S %p", ", %H:%M:%S")
 DATE_PATTERNS = (*(date + clock for date in _DATES for clock in _CLOCKS), "%d/%b/%Y:%H:%M:%S %z")
-# Swapping the day and the month makes the days of one month span about 30 times as long.
+# Swapping the day and the month makes the days of one month span about 30 times as long. A reading whose span
+# is more than this many times the shortest one is taken for such a swap.
 _STRETCHED = 10
 # Fewer timestamps are inconclusive.
 _LEAST_TIMES = 8
@@ -76,6 +77,9 @@ def guess_formats(values: Column, formats: Iterable[str], *, are_numbers: bool) 
     """Return the format that best fits values, of which none is missing, or several if they are ambiguous.
 
     formats: Units and strptime patterns, of which the earlier ones are preferred.
+    are_numbers: Whether the values are numbers, which must also give plausible dates.
+
+    The list is empty if no format fits.
     """
     probes = take_rows(values, np.arange(0, len(values), len(values) // _PROBES + 1))
     readings: dict[str, I64] = {}  # the valid times, by format
@@ -86,7 +90,7 @@ def guess_formats(values: Column, formats: Iterable[str], *, are_numbers: bool) 
             if (times >= 0).mean() >= _FITTING_SHARE:
                 readings[form] = times[times >= 0]
                 if form == AUTO and not are_numbers:
-                    break
+                    break  # strings that need no pattern are not ambiguous
 
     return _first_plausible_format(readings) if are_numbers else _best_patterns(readings)
 
@@ -104,8 +108,11 @@ def _first_plausible_format(readings: Mapping[str, I64]) -> list[str]:
 
 def _best_patterns(readings: Mapping[str, I64]) -> list[str]:
     """Choose among readings of dates such as 01/02/2024: by valid values, then by order, then by span."""
-    fits = {form: (len(us), bool((np.diff(us) >= 0).all())) for form, us in readings.items()}
-    best = {form: us for form, us in readings.items() if fits[form] == max(fits.values())}
+    # A score is the number of valid values, and then whether they ascend. Only readings with the top score remain.
+    scores = {
+        form: (len(times), bool((np.diff(times) >= 0).all())) for form, times in readings.items()
+    }
+    best = {form: times for form, times in readings.items() if scores[form] == max(scores.values())}
 
     # Patterns that give the same times are not ambiguous, so keep only the first of them.
     distinct: dict[bytes, str] = {}
@@ -129,10 +136,12 @@ def check_timestamps(preview: DataPreview) -> Iterable[Note]:
 
 
 def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | None:
+    """Return a warning that proposes a better unit or format, or None if the times are plausible or none is better."""
     column = InputRows(records, np.empty(0, np.int64)).scalar_column("event_time", spec.column)
     times = read_times(column, spec)
     # A few bad timestamps do not indicate a wrong setting.
-    if ((times >= EARLIEST_US) & (times < _LIKELY_US)).sum() >= len(times) / 2:
+    is_plausible = (times >= EARLIEST_US) & (times < _LIKELY_US)
+    if is_plausible.sum() >= len(times) / 2:
         return None
 
     numbers = parse_numbers(column)
@@ -142,23 +151,23 @@ def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | No
     column = take_rows(column, present)
     times = times[present]
 
-    is_read = (times >= 0).mean() >= 0.5
+    is_mostly_parsed = (times >= 0).mean() >= 0.5
     reading = (
         f"read as {_format_time(times[times >= 0][0])}"
-        if is_read
+        if is_mostly_parsed
         else "which is not read as a time"
     )
     problem = f"{spec.column} holds {format_scalar(column[0])}, {reading}"
-    instead = "" if spec.format == AUTO else "; remove the present unit or format"
+    removal_advice = "" if spec.format == AUTO else "; remove the present unit or format"
 
     are_strings = np.isnan(numbers.values[present]).mean() > 0.5
     if are_strings:
-        if is_read:
+        if is_mostly_parsed:
             return None
         patterns = " or ".join(
             f'"{form}"' for form in guess_formats(column, DATE_PATTERNS, are_numbers=False)
         )
-        return f"{problem}: set event_time.format: {patterns or 'a matching strptime pattern'}{instead}"
+        return f"{problem}: set event_time.format: {patterns or 'a matching strptime pattern'}{removal_advice}"
 
     # The values are numbers, so look for a unit or pattern that makes them plausible dates.
     digits = len(f"{np.nanmedian(numbers.values):.0f}")
@@ -166,7 +175,7 @@ def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | No
     if spec.format == AUTO:  # small numbers with a given unit count from the start of the log
         formats += [EXCEL, "d", "min"]
     form = next(iter(guess_formats(column, formats, are_numbers=True)), None)
-    if form is None and spec.format == AUTO and is_read:
+    if form is None and spec.format == AUTO and is_mostly_parsed:
         return (
             f"{problem}: set event_time.unit to the unit that it counts since 1970, or to s if it "
             "counts seconds from another starting point"
@@ -176,7 +185,7 @@ def _timestamp_warning(spec: EventTimeSpec, records: pa.RecordBatch) -> str | No
 
     key = f'format: "{form}"' if "%" in form else f"unit: {form}"
     corrected_us = read_times(column, replace(spec, format=form))[0]
-    return f"{problem}; with event_time.{key} it is {_format_time(corrected_us)}{instead}"
+    return f"{problem}; with event_time.{key} it is {_format_time(corrected_us)}{removal_advice}"
 
 
 def _format_time(time_us: int) -> str:
@@ -196,18 +205,17 @@ def check_time_order(preview: DataPreview) -> Iterator[Note]:
         times = read_times(records[event_time.column], event_time)
         how = _describe_disorder(times[times >= 0], section.lateness)
         if how is not None:
-            yield (
-                Note(
-                    NoteKind.TIME_ORDER,
-                    f"{display_name(head.span.partition)} {how}: set source.order_by: {event_time.column} to train in "
-                    "time order",
-                    event_time.column,
-                )
+            yield Note(
+                NoteKind.TIME_ORDER,
+                f"{display_name(head.span.partition)} {how}: set source.order_by: {event_time.column} to train in "
+                "time order",
+                event_time.column,
             )
             return
 
 
 def _describe_disorder(times: I64, lateness_s: float | None) -> str | None:
+    """Return a phrase for how times in microseconds are out of order, or None if their order is acceptable."""
     if len(times) < _LEAST_TIMES:
         return None
     steps = np.diff(times)
