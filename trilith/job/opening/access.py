@@ -42,8 +42,8 @@ def _resolve_token(job: LoadedJob, place: KeyPath, section: TokenSection) -> Tok
         job.reject(place, "a token needs exactly one source; give either file or env")
     if section.feedback_only and place[0] != "events":
         job.reject(place, "this service takes no feedback; move the token to events.tokens")
-    text = None if section.env is None else job.environment.get(section.env)
-    if section.env is not None and not text:
+    token = None if section.env is None else job.environment.get(section.env)
+    if section.env is not None and not token:
         job.reject(
             # Do not quote the name, which may be the token itself.
             (*place, "env"),
@@ -51,10 +51,11 @@ def _resolve_token(job: LoadedJob, place: KeyPath, section: TokenSection) -> Tok
         )
     with job.located_at(*place):
         file = None if section.file is None else job.document.resolve_path(section.file)
-        return TokenSource(text, file, section.calls_per_s, section.feedback_only)
+        return TokenSource(token, file, section.calls_per_s, section.feedback_only)
 
 
 def token_env_variables(settings: JobSettings) -> list[str]:
+    """Return the names of the environment variables that hold the tokens of the job's services."""
     services = (settings.serve, settings.events, settings.admin, settings.status_page)
     tokens: list[Any] = [token for service in services if service for token in service.tokens]
     return [token.env for token in tokens if token.env is not None]

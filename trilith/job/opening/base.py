@@ -35,7 +35,7 @@ def read_base_model_source(job: LoadedJob) -> ModelSource | None:
     except (OSError, UnicodeDecodeError) as error:
         job.reject(("base", "job"), f"{file} cannot be read: {error}")
     store = None if section.store is None else url_or_path(section.store, job.document.folder)
-    return ModelSource("", text, str(file), str(file.parent), store)
+    return ModelSource(name="", text=text, file=str(file), folder=str(file.parent), store=store)
 
 
 def open_base_models(
@@ -73,5 +73,5 @@ def open_base_models(
         if store is None:
             raise NoStoreError("a base model")
         bases = StoredBases(spec, store.url, SystemClock(), section.look_every)
-        bases.snapshots()
+        bases.snapshots()  # raises an error if there is none
     return bases

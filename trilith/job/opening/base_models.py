@@ -53,12 +53,20 @@ class StoredBaseModel:
 
 # The base models loaded in this process, by store URL and number.
 _HELD: WeakValueDictionary[tuple[str, int], StoredBaseModel] = WeakValueDictionary()
+# This lock is held while a snapshot loads, so that two threads do not load the same one.
 _READING = threading.RLock()
 
 
 @dataclass(slots=True)
 class _NewestBaseModel:
-    """The newest loaded base model, and the names of the snapshots rejected as incompatible or damaged."""
+    """The newest loaded base model, and the names of the snapshots rejected as incompatible or damaged.
+
+    The callers' threads and the polling thread share these fields without a lock. A loaded model never changes,
+    and `base` is only ever replaced whole, so a reader always gets a complete model. `rejected` only serves to
+    avoid repeated warnings.
+
+    polled_s: The monotonic time at which the last poll started, or None before the first.
+    """
 
     base: StoredBaseModel | None = None
     polled_s: float | None = None
@@ -84,7 +92,10 @@ class StoredBases:
     _newest: _NewestBaseModel = field(default_factory=_NewestBaseModel, repr=False)
 
     def snapshots(self) -> list[Snapshot]:
-        """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none."""
+        """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none.
+
+        This omits damaged snapshots, and those that Trilith creates by itself during a pause or before a change.
+        """
         damaged: list[str] = []
         snapshots = [
             snapshot
@@ -130,7 +141,10 @@ class StoredBases:
         return 0 if newest.base is None else newest.base.number
 
     def get_base_model(self, number: int) -> StoredBaseModel:
-        """Return the base model with this version number, or a newer one (with a warning) if it was deleted."""
+        """Return the base model with this version number, or a newer one (with a warning) if it was deleted.
+
+        The number 0 returns the newest loaded model, or loads the newest compatible one if none is loaded.
+        """
         held = _HELD.get((self.url, number)) if number else self._newest.base
         if held is not None:
             return held
@@ -145,14 +159,19 @@ class StoredBases:
             return base
 
     def _choose_snapshot(self, number: int) -> Snapshot:
-        """Return the snapshot with this number, or else the newest compatible one. The number 0 means any."""
+        """Return the snapshot with this number, or else the newest compatible one. The number 0 means any.
+
+        Raises NoCheckpointError instead of returning a snapshot that is older than the requested one.
+        """
         snapshots = self.snapshots()
         for snapshot in snapshots:
             if snapshot.created_us == number:
                 return snapshot
 
-        fitting = (snapshot for snapshot in snapshots if not self._incompatibility_reason(snapshot))
-        chosen = next(fitting, None)
+        compatible = (
+            snapshot for snapshot in snapshots if not self._incompatibility_reason(snapshot)
+        )
+        chosen = next(compatible, None)
         if chosen is None or chosen.created_us < number:
             raise NoCheckpointError(
                 f"the base model is no longer in store {redact_url(self.url)}, and no newer "
@@ -229,9 +248,10 @@ class StoredBases:
         )
 
         missing = names - {feature.name for feature in features}
-        if any(
+        lacks_pair_counts = any(
             feature.kind == PairCount.kind and feature.name in missing for feature in base_features
-        ):
+        )
+        if lacks_pair_counts:
             return "it uses pair counts; copy its `pairs` and its features to this job"
         if missing:
             return f"it uses the features {', '.join(sorted(missing))}; add them to this job"

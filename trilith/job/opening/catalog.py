@@ -43,19 +43,21 @@ def open_catalog(
     if spec.recommended is None:
         job.reject(("serve",), "the job recommends no items; set serve.recommend")
 
-    item = next(feature.columns[0] for feature in spec.features if feature.name == spec.recommended)
+    item_column = next(
+        feature.columns[0] for feature in spec.features if feature.name == spec.recommended
+    )
     stages = job.settings.stages
     keys = (stages.catalog_rows if stages else None) or CatalogRowsSection()
-    # A history that is a catalog has one row per item, unless the job describes its rows.
+    # With stages.catalog, the history itself is the catalog. It has one row per item, unless the job describes its rows.
     is_plain_list = stages is not None and stages.catalog and stages.catalog_rows is None
     availability = resolve_availability(job, spec)
     rows = ItemRows(
-        item,
+        item_column,
         [feature for feature in spec.features if feature.attribute_of],
         availability,
         spec.missing,
         has_variants=not is_plain_list,
-        id=keys.id or item,
+        id=keys.id or item_column,
         export=_resolve_export(keys, availability.feature.columns if availability else (), job),
         published=keys.published,
         keep_variants=keys.keep_variants,
@@ -74,6 +76,8 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
     """Return the rules for reading a shop system's export file. Raises JobFileError.
 
     They are the built-in rules that `keys.export` names, extended or overridden by the other keys.
+
+    stock: The columns from which the job reads an item's availability. It is empty if the job has no such rule.
     """
     place = ("stages", "catalog_rows")
     export = shop_exports().get(keys.export) if keys.export else ShopExport()
@@ -83,6 +87,7 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
         job.reject(place, "no attribute can withdraw these rows; set serve.recommend.available")
 
     def rules(values_by_column: Mapping[str, Sequence[str]] | None) -> list[dict[str, str]]:
+        """Return one rule for each value. A rule maps a column to a regular expression."""
         return [
             {column: re.escape(value)}
             for column, values in (values_by_column or {}).items()
@@ -104,6 +109,7 @@ def _resolve_export(keys: CatalogRowsSection, stock: Sequence[str], job: LoadedJ
 
 
 def _catalog_section(job: LoadedJob) -> SourceSection | None:
+    """Return the source of the job's catalog: the history if stages.catalog is set, or else stages.items."""
     stages = job.settings.stages
     if stages is None:
         return None

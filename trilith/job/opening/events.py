@@ -42,11 +42,8 @@ def resolve_events_section(job: LoadedJob) -> EventsServiceSection | None:
     path = ("events", "tokens")
     if are_feedback_only and all(are_feedback_only):
         job.reject(path, "the job itself needs a token without feedback_only; add a secret one")
-    if (
-        any(are_feedback_only)
-        and job.settings.join is None
-        and job.settings.serve.impressions is None
-    ):
+    takes_feedback = job.settings.join is not None or job.settings.serve.impressions is not None
+    if any(are_feedback_only) and not takes_feedback:
         job.reject(path, "the job takes no feedback; add join, or remove feedback_only")
     if section.sync_every_s == 0:
         job.reject(("events", "sync_every"), "the interval must be above 0, or omitted")

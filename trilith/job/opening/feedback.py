@@ -40,12 +40,12 @@ def check_feedback_path(job: LoadedJob) -> None:
     events = settings.events
     join = settings.join
     impressions = settings.serve.impressions
-    others = () if events is None else events.other_streams
-    if join is not None and impressions is not None and impressions.stream not in others:
+    other_streams = () if events is None else events.other_streams
+    if join is not None and impressions is not None and impressions.stream not in other_streams:
         _check_impressions_are_joined(job, join, impressions.stream)
 
     # Without an events service, the job has no key to declare other readers, and takes no feedback itself.
-    if join is None or events is None or join.examples in others:
+    if join is None or events is None or join.examples in other_streams:
         return
     if not reads_joined_examples(job, join):
         path = os.path.relpath(streams_folder(job) / join.examples, job.document.folder)
@@ -57,6 +57,7 @@ def check_feedback_path(job: LoadedJob) -> None:
             f"{join.examples} to events.other_streams",
         )
 
+    # A joined example has a column for each label, and one for the label's delay if the job asks for it.
     joined_columns = {
         *join.labels,
         *(f"{name}_delay_us" for name, label in join.labels.items() if label.delay),
@@ -77,8 +78,8 @@ def missing_join_reason(job: LoadedJob) -> str | None:
     if impressions is None or settings.join is not None:
         return None
 
-    others = () if settings.events is None else settings.events.other_streams
-    if impressions.stream in others or _ACTIONS in others:
+    other_streams = () if settings.events is None else settings.events.other_streams
+    if impressions.stream in other_streams or _ACTIONS in other_streams:
         return None  # another program reads them
     return (
         "the job has serve.impressions but no join, so feedback would never be trained on; add join: {labels: {click: "
@@ -128,32 +129,37 @@ def resolve_stream_rules(job: LoadedJob) -> StreamRules:
                 else f"the joiner reads {name!r} from Kafka (join.kafka); produce these records to that topic"
             )
 
-    others = frozenset(() if events is None else events.other_streams)
-    unjoined = None
+    other_streams = frozenset(() if events is None else events.other_streams)
+    unjoined = None  # it is set if feedback must be rejected, because nothing joins it
     impressions = job.settings.serve.impressions
     if impressions is not None and join is None:
         # The job's own replicas write this stream.
-        others |= {impressions.stream}
+        other_streams |= {impressions.stream}
         reason = missing_join_reason(job)
         if reason is None:
-            others |= {_ACTIONS}
+            other_streams |= {_ACTIONS}
         else:
             unjoined = UnjoinedStream(_ACTIONS, reason, JOINER_STATE)
 
-    updates = (
-        catalog_update_rule(job, _label_columns(job)) if join is None else join_bypass_rule(job)
-    )
+    if join is None:
+        updates = catalog_update_rule(job, _label_columns(job))
+    else:
+        updates = join_bypass_rule(job)
+
+    # Field names are checked in one stream: the actions if the job joins them here, or else its source.
     fields = None
     if join_rules is not None:
-        of_actions = {REQUEST, ITEM, ITEMS, ACTION, VALUE}
-        fields = _field_rules(job, join_rules.actions, used_columns(job) | of_actions)
+        action_fields = {REQUEST, ITEM, ITEMS, ACTION, VALUE}
+        fields = _field_rules(job, join_rules.actions, used_columns(job) | action_fields)
     elif source_rules is not None:
         fields = _field_rules(job, source_rules.stream, source_rules.columns)
-    return StreamRules(source_rules, join_rules, others, misplaced, unjoined, updates, fields)
+    return StreamRules(
+        source_rules, join_rules, other_streams, misplaced, unjoined, updates, fields
+    )
 
 
 def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldRules:
-    """Return the rules that know which fields of a stream the job reads, in addition to `columns`."""
+    """Return the rules that list the known fields of a stream: `columns`, and those that other settings read."""
     settings = job.settings
     task = task_of(job)
     item = task.item
@@ -187,19 +193,22 @@ def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldR
 
 
 def _source_rules(job: LoadedJob, stream: str) -> SourceRules:
+    """Return the rules for the records of `stream`, which the job trains on."""
     settings = job.settings
     explode = job.settings.explode
     features = {name for feature in settings.features for name in feature.to_feature().columns}
     features |= {name for column in (settings.computed or {}).values() for name in column.of}
     columns = {*used_columns(job), *features}
 
+    # A record needs a value in one of the `required` columns: a label or, with explode, the list of items.
     if explode is None:
         omissible = task_of(job).omissible_columns()
         labels = () if settings.drawn_negatives else _label_columns(job)
         required = tuple(name for name in labels if name not in omissible)
     else:
         required = (next(iter(explode.lists.values())),)
-        # The keys of explode.columns name columns of the examples, not of the records.
+        # explode.lists maps columns of the examples to columns of the records, such as {item: shown}. These rules
+        # check records, so replace its keys with its values.
         features = (features - explode.lists.keys()) | {*explode.lists.values()}
         columns = (columns - explode.lists.keys()) | features
         columns |= {name for name in (explode.positive_in, explode.positive_at) if name}
@@ -220,14 +229,14 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
 
     actions = frozenset(label.action or name for name, label in join.labels.items())
     return JoinRules(
-        join.impressions,
-        join.actions,
-        join.examples,
-        actions,
-        frozenset(() if events is None else events.other_actions) - actions,
-        item_key,
-        int(join.max_ahead * 1_000_000),
-        task_of(job).outside_events,
+        impressions=join.impressions,
+        actions=join.actions,
+        examples=join.examples,
+        label_actions=actions,
+        other_actions=frozenset(() if events is None else events.other_actions) - actions,
+        item=item_key,
+        max_ahead_us=int(join.max_ahead * 1_000_000),
+        events=task_of(job).outside_events,
     )
 
 

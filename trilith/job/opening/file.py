@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.reader import Reader
     from trilith.job.schema.job_file import LoadedJob
 
-_TEXT = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings"})
+_DELIMITED_FORMATS = frozenset({"csv", "tsv", "criteo", "avazu", "movielens", "movietweetings"})
 
 
 def all_columns_reader(file: DataFile, kind: str | None = None) -> Reader:
@@ -134,7 +134,10 @@ class JobDataFile:
             )
 
     def _source_section(self, job: LoadedJob, kind: str | None) -> Any:
-        """Return the job's source section, or a default section if the file has another format."""
+        """Return the job's source section, or a default section if the file has another format.
+
+        A file of unknown format is taken to have the job's format, unless the job's source is synthetic.
+        """
         section = job.settings.source
         file_format = kind or detect_format(self.file)
         if file_format is None:
@@ -143,7 +146,8 @@ class JobDataFile:
             return section
 
         # Any delimited file may be named .csv, and only the job knows its delimiter, header and encoding.
-        seems_delimited = kind is None and file_format in {*_TEXT, "libsvm", "libffm"}
-        if file_format == section.format or (seems_delimited and section.format in _TEXT):
+        seems_delimited = kind is None and file_format in {*_DELIMITED_FORMATS, "libsvm", "libffm"}
+        are_both_delimited = seems_delimited and section.format in _DELIMITED_FORMATS
+        if file_format == section.format or are_both_delimited:
             return section
         return source_section(format=file_format, path=self._path)

@@ -49,6 +49,7 @@ def describe_followed_model(
     - Its computed columns are rejected.
     - Its modules and encoders must be listed by the host, and are loaded from the host's folder.
 
+    build_spec: Builds a job's model. Its optional second argument is the job file of the base model.
     host_store: The URL of the host's store. A challenger with the same store reuses the host's model, and only
         weights the predicted labels differently (serve.value).
 
@@ -63,7 +64,8 @@ def describe_followed_model(
     if host is not None and store is not None and store.url == host_store:
         # The challenger is the host's own model with different label weights. Compare the two job files only when the
         # challenger is first added. Otherwise a later edit of the host's file could get the challenger rejected.
-        if not source.added:
+        is_being_added = not source.added  # a model gets this version number once it is added
+        if is_being_added:
             _check_same_model(job, host, store.url)
         settings = job.settings.model_copy(update={"labels": host.settings.labels})
         value = resolve_value(replace(job, settings=settings))
@@ -81,9 +83,10 @@ def describe_followed_model(
         )
 
     require_compatible(job.document, "challenger", SpecError)
-    _check_imports_allowed(
-        job, () if host is None else (*_imported_code_names(host), *host.settings.serve.modules)
+    allowed_code = (
+        () if host is None else (*_imported_code_names(host), *host.settings.serve.modules)
     )
+    _check_imports_allowed(job, allowed_code)
     base = _base_model_source(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
     spec = build_spec(job, base)
@@ -126,10 +129,12 @@ def describe_followed_model(
 
 
 def _warn_of_other_availability(job: LoadedJob, host: LoadedJob) -> None:
+    """Warn if the challenger's rule for unavailable items differs from the host's."""
     recommend = job.settings.serve.recommend
     if recommend is None or recommend.available is None:
         return
 
+    # A host that recommends nothing counts as one without an availability attribute.
     served = host.settings.serve.recommend or replace(recommend, available=None)
     has_other_attribute = recommend.available != served.available
     has_other_values = recommend.unavailable not in (None, served.unavailable)
@@ -159,6 +164,7 @@ def _check_fits_host(job: LoadedJob, spec: ModelSpec, host: LoadedJob) -> None:
         # Raise SpecError if the challenger lacks the attribute that the host names in serve.recommend.available.
         availability_filters(served, spec.examples.features)
 
+    # These strings are the names of uses in the compatibility table (job.schema.compatibility).
     uses = []
     if "Predict" in task.calls:
         uses.append("host with Predict")

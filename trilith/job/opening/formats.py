@@ -136,13 +136,17 @@ def _libsvm(section: Any, options: ReadOptions) -> Reader:
 
 
 def _has_entries(head: bytes, keys: int) -> bool:
-    """Return whether many of the lines with more than a label have entries, and no TSV header is first.
+    """Return whether a file's first bytes look like libsvm or libffm, whose lines are like `1 3:0.5 7:1`.
+
+    Over a third of the lines that have more than a label must have entries, and the file must have no TSV header.
 
     keys: The number of integers before each value: 1 for libsvm (3:0.5), and 2 for libffm (0:3:0.5).
     """
-    lines = re.findall(rb"(?m)^ *[^#\s][^#\r\n]+[^#\s]", head.removeprefix(b"\xef\xbb\xbf"))
-    entry = rb"(\d+:){%d}[-+.\deEnNa]+(\s+|$)" % keys
-    # A line starts with an optional label, an optional query ID, and then entries.
+    byte_order_mark = b"\xef\xbb\xbf"
+    # Take each line up to its comment (#), if at least three characters remain. This skips a label such as 0 or -1.
+    lines = re.findall(rb"(?m)^ *[^#\s][^#\r\n]+[^#\s]", head.removeprefix(byte_order_mark))
+    entry = rb"(\d+:){%d}[-+.\deEnNa]+(\s+|$)" % keys  # the value is a number or NaN
+    # A line has an optional label, an optional query ID, one or two entries, and then its end or another entry.
     start = re.compile(rb"\s*([-+.\deE]+\s+)?(qid:\S+\s+)?(%b){1,2}($|\d+:)" % entry)
     has_header = re.match(rb"[A-Za-z_][^:\n]*\t", head)
     return not has_header and sum(bool(start.match(line)) for line in lines) > len(lines) / 3
@@ -170,8 +174,8 @@ FILE_FORMATS = {
         _starts_with(b"ARROW1\0\0", b"\xff\xff\xff\xff"),  # a file, or a stream
     ),
     "tfrecord": FileFormat(_tfrecord, (".tfrecord",), _is_tfrecord),
-    "libsvm": FileFormat(_libsvm, (".libsvm", ".svm"), lambda head: _has_entries(head, 1)),
-    "libffm": FileFormat(_libsvm, (".libffm", ".ffm"), lambda head: _has_entries(head, 2)),
+    "libsvm": FileFormat(_libsvm, (".libsvm", ".svm"), lambda head: _has_entries(head, keys=1)),
+    "libffm": FileFormat(_libsvm, (".libffm", ".ffm"), lambda head: _has_entries(head, keys=2)),
     "criteo": FileFormat(_click_log, has_types=False),
     "avazu": FileFormat(_click_log, has_types=False),
 }

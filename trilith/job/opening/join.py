@@ -108,6 +108,7 @@ class _JoinerPartSettings:
     """The settings of one of several parallel joiners.
 
     number, parts: This joiner's 0-based index, and the number of joiners.
+    follow: As in open_join().
     partitions: The number of output partitions of all joiners together.
     folder, saved: This joiner's state folder, and the state that an earlier run left there, if any.
     """
@@ -132,7 +133,12 @@ class _JoinerPartSettings:
 
 
 class _JoinerStreams(NamedTuple):
-    """The open input and output streams of a joiner, and the name of the Kafka partitioner, if one is used."""
+    """The open input and output streams of a joiner.
+
+    sinks: One sink for each output partition that this joiner writes.
+    partitioner: The name of the Kafka partitioner, if this joiner reads only its share of the input partitions.
+    before_append: A function that the joiner must call before it appends examples, if the streams need one.
+    """
 
     impressions: Source
     actions: Source
@@ -176,20 +182,22 @@ def open_join(
 
     folder = streams_folder(job)
     consumer = joiner_consumer_name(part, parts)
-    state = folder / JOINER_STATE / section.examples
-    existing = [path.name for path in state.glob("*")]
+    # Each joiner keeps its state in a subfolder that has its consumer name.
+    all_states = folder / JOINER_STATE / section.examples
+    state_folder = all_states / consumer
+    existing = [path.name for path in all_states.glob("*")]
     expected = {joiner_consumer_name(number, parts) for number in range(parts)}
     if not expected.issuperset(existing):
         raise JoinStoreError(
-            f"the joiner state in {state} was written with a different number of parts "
+            f"the joiner state in {all_states} was written with a different number of parts "
             f"({', '.join(sorted(existing))}); run the same number of joiners and set join.joiners, or join "
             "into a new stream"
         )
 
     workers = workers or max(settings.train.workers, settings.cluster.workers)
     partitions = section.partitions or min(workers, MOST_PARTITIONS)
-    saved = read_saved_state(state / consumer)
-    part_settings = _JoinerPartSettings(part, parts, follow, partitions, state / consumer, saved)
+    saved = read_saved_state(state_folder)
+    part_settings = _JoinerPartSettings(part, parts, follow, partitions, state_folder, saved)
     open_streams = _open_log_streams if section.kafka is None else _open_kafka_streams
     url = store_url or (settings.store and url_or_path(settings.store.url, job.document.folder))
 
@@ -207,7 +215,7 @@ def open_join(
             streams.impressions,
             streams.actions,
             streams.sinks[0],
-            state / consumer,
+            state_folder,
             memory_bytes=section.memory,
             commit_every_s=commit_every_s,
             await_s=await_s,
@@ -287,8 +295,8 @@ def _open_kafka_streams(
 
     kafka = section.kafka
     assert kafka is not None  # noqa: S101  # the caller has checked
-    settings = kafka_client_settings(kafka, job.document, "join", "kafka")
-    view = KafkaSettings(
+    client_settings = kafka_client_settings(kafka, job.document, "join", "kafka")
+    read_settings = KafkaSettings(
         kafka.payload,
         follow=part.follow,
         skip_lost=section.on_lost == "skip",
@@ -305,15 +313,18 @@ def _open_kafka_streams(
         part.number, part.parts, REQUEST, kafka.partitioner, joiners_group(section.examples)
     )
 
-    def open_topic_source(name: str) -> Source:
-        topic = KafkaTopic(kafka.servers, name, settings)
-        return SharedTopic(topic, view, share) if is_shared else KafkaTopicSource(topic, view)
+    def open_topic_source(topic_name: str) -> Source:
+        topic = KafkaTopic(kafka.servers, topic_name, client_settings)
+        if is_shared:
+            return SharedTopic(topic, read_settings, share)
+        return KafkaTopicSource(topic, read_settings)
 
     impressions = open_topic_source(section.impressions)
     actions = open_topic_source(section.actions)
 
-    examples = KafkaTopic(kafka.servers, section.examples, settings)
+    examples = KafkaTopic(kafka.servers, section.examples, client_settings)
     name = joiner_consumer_name(part.number, part.parts)
+    # Open the sinks without fencing their previous writer. The first sink also tells the topic's number of partitions.
     open_sink = partial(KafkaSink, examples, name, takes_over=False)
     first = open_sink(part.number)
     if first.topic_partitions < part.partitions:
@@ -326,7 +337,8 @@ def _open_kafka_streams(
         logger.warning("%s", shortage)
 
     with ThreadPoolExecutor() as threads:
-        sinks = [first, *threads.map(open_sink, part.output_partitions(first.topic_partitions)[1:])]
+        other_partitions = part.output_partitions(first.topic_partitions)[1:]
+        sinks = [first, *threads.map(open_sink, other_partitions)]
         # A joiner that has written nothing yet must not start on a topic that another joiner writes. If both have
         # already written to the topic, which earlier releases allowed, JoinerClaim below decides which one continues.
         if not any(sink.last_sequence for sink in sinks):
@@ -343,6 +355,7 @@ def _open_kafka_streams(
         # broker to end the previous writer's last transaction.
         with ThreadPoolExecutor() as threads:
             list(threads.map(KafkaSink.take_over, sinks))
+        # Check again, because the previous writer could append until it was fenced.
         _check_state_is_current(sinks, part, section.examples)
 
         def before_append(state: JoinState) -> None:
@@ -374,7 +387,9 @@ def _check_state_is_current(
 
 def _folder_identity(folder: Path) -> int:
     """Return a hash that distinguishes a state folder from its copies, on this machine and on others."""
-    device = next(path for path in folder.absolute().parents if path.exists()).stat().st_dev
+    # The folder may not exist yet, so take the device of its nearest existing ancestor.
+    ancestor = next(path for path in folder.absolute().parents if path.exists())
+    device = ancestor.stat().st_dev
     return zlib.crc32(
         f"{socket.gethostname()} {device} {folder.resolve()}".encode(errors="replace")
     )

@@ -79,8 +79,8 @@ def resolve_registry(
         return None
 
     # By default the client would use its own CA bundle instead of the system's.
-    machine = ssl.get_default_verify_paths()
-    authorities = machine.cafile or machine.capath
+    system_paths = ssl.get_default_verify_paths()
+    authorities = system_paths.cafile or system_paths.capath
     settings = {"ssl.ca.location": authorities} if authorities else {}
     settings |= _tls_files(registry.tls, document, place)
     if registry.username is not None:

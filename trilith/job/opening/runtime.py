@@ -73,7 +73,8 @@ def resolve_training(job: LoadedJob) -> TrainingSettings:
     source = job.settings.source
     replay_share: Any = train.replay
     # Only some kinds of source have the keys `records` (a synthetic stream's length) and `lateness`.
-    is_endless = not (stages or train.max_examples or getattr(source, "records", True))
+    is_unlimited_synthetic = not getattr(source, "records", True)
+    is_endless = is_unlimited_synthetic and not (stages or train.max_examples)
     lateness_s = getattr(source, "lateness", None) if is_timed else None
     return replace(
         extend_section(train, TrainingSettings),
@@ -156,8 +157,11 @@ def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> Servin
         ("127.0.0.1", None) if serve.metrics is None else host_and_port(serve.metrics)
     )
     http_host, http_port = ("127.0.0.1", None) if serve.http is None else host_and_port(serve.http)
-    for key, first in (("listen", port), ("http", http_port or 0), ("metrics", metrics_port or 0)):
-        if first + replicas - 1 > LAST_PORT:
+    # The replicas use consecutive ports, starting at each configured one.
+    first_ports = {"listen": port, "http": http_port or 0, "metrics": metrics_port or 0}
+    for key, first in first_ports.items():
+        last = first + replicas - 1
+        if last > LAST_PORT:
             job.reject(
                 ("serve", key),
                 f"found port {first} for {replicas} replicas; ports end at {LAST_PORT}: "
@@ -245,6 +249,7 @@ def _check_impressions(job: LoadedJob) -> None:
 
     reserved = RESERVED | {SERVED_RANDOMLY} if job.settings.serve.random_share else RESERVED
     taken = sorted(reserved & columns)
+    # A feature may read the column ITEM only if that column is also the one that identifies the logged items.
     if not taken and ITEM in columns and section.item != ITEM:
         taken = [ITEM]
     if taken:
@@ -284,13 +289,13 @@ def resolve_store_section(job: LoadedJob, url: str | None = None) -> StoreSectio
     if is_malformed_credential_url(section.url):
         job.reject(("store", "url"), f"found {redact_url(section.url)}, which {ALMOST_A_URL}")
 
-    interval_s = job.settings.serve.sync_interval_s
-    every_s = section.interval_s(interval_s)
-    if every_s < interval_s or every_s == 0:
+    sync_s = job.settings.serve.sync_interval_s
+    checkpoint_s = section.interval_s(sync_s)
+    if checkpoint_s < sync_s or checkpoint_s == 0:
         job.reject(
             ("store", "checkpoint_every"),
-            f"found {format_duration(every_s)}; a checkpoint saves a model version, and there is one "
-            f"every {format_duration(interval_s)}: set it to that or more, or lower serve.sync_interval",
+            f"found {format_duration(checkpoint_s)}; a checkpoint saves a model version, and there is one "
+            f"every {format_duration(sync_s)}: set it to that or more, or lower serve.sync_interval",
         )
 
     # `keep: {checkpoints: null}` on its own also lifts the default limit on copies.
@@ -330,9 +335,10 @@ def resolve_init_section(job: LoadedJob, url: str | None = None) -> InitFromSect
 
     checkpoint = None if section.checkpoint is None else str(section.checkpoint)
     folder = job.document.folder
-    url, state = (path and url_or_path(path, folder) for path in (section.url, section.state_dict))
+    store_url = section.url and url_or_path(section.url, folder)
+    state_dict = section.state_dict and url_or_path(section.state_dict, folder)
     files = {name: url_or_path(path, folder) for name, path in (section.embeddings or {}).items()}
-    return InitFromSection(url, checkpoint, files or None, state, section.resume)
+    return InitFromSection(store_url, checkpoint, files or None, state_dict, section.resume)
 
 
 def check_warm_start(
@@ -355,7 +361,12 @@ def check_warm_start(
 
 
 def resolve_cluster_section(job: LoadedJob, spread: ProcessCounts | None = None) -> ClusterSection:
-    """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError."""
+    """Resolve the cluster section, taking omitted counts from the train section. Raises JobFileError.
+
+    spread: The counts that override the job file in a run on a cluster, or None for any other use.
+
+    In the result, `replicas` counts processes: each copy of the model has one for each of serve.parts.
+    """
     section = job.settings.cluster
     train = job.settings.train
     if spread is not None:
@@ -404,6 +415,7 @@ def check_cluster(job: LoadedJob, plan: Deployment) -> None:
 
 
 def _store_url(folder: Path, text: str) -> str:
+    """Resolve a store's location against `folder`, and normalize the path if that has changed it."""
     url = url_or_path(text, folder)
     return url if url == text else os.path.normpath(url)
 

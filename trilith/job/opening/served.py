@@ -44,10 +44,10 @@ def served_scores_reader(
     # The logged score is that of the first label. Each head is (name, whether it is numeric).
     of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
     # Served predictions assume these values, such as position 0, and do not predict impressions with others.
-    held = (
+    fixed_values = (
         (name, value) for name, value in position_column(job).items() if not isinstance(value, str)
     )
-    return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(held))
+    return ServedScores(SCORE, MODEL, job.name, of_numbers, tuple(fixed_values))
 
 
 def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpec | None:
@@ -89,22 +89,26 @@ def resolve_closed_loop_spec(job: LoadedJob, recommended: str | None) -> LoopSpe
 
 
 def _loop_labels(job: LoadedJob) -> tuple[LoopLabel, ...]:
+    """Describe each label of a job that has several. The heads, `labels` and the value's weights have the same order."""
     value = resolve_value(job)
     sections = job.settings.labels or ()
-    return tuple(
-        LoopLabel(
-            head.name,
-            sections[index].column,
-            0.0 if value is None else value.weights[index],
-            head.conditions,
-            sections[index].positive_if,
-            # The next two arguments are the smallest and the largest valid value.
-            -head.loss.largest_label if head.loss.link == "identity" else 0.0,
-            head.loss.largest_label,
-            *_late_arrival(job, sections[index].column),
+    labels = []
+    for index, head in enumerate(model_heads(job)):
+        section = sections[index]
+        pending_s, adds_late = _late_arrival(job, section.column)
+        label = LoopLabel(
+            name=head.name,
+            column=section.column,
+            weight=0.0 if value is None else value.weights[index],
+            conditions=head.conditions,
+            positive_if=section.positive_if,
+            least=-head.loss.largest_label if head.loss.link == "identity" else 0.0,
+            most=head.loss.largest_label,
+            pending_s=pending_s,
+            adds_late=adds_late,
         )
-        for index, head in enumerate(model_heads(job))
-    )
+        labels.append(label)
+    return tuple(labels)
 
 
 def _late_arrival(job: LoadedJob, column: str) -> tuple[float, bool]:
@@ -120,13 +124,15 @@ def _late_arrival(job: LoadedJob, column: str) -> tuple[float, bool]:
         return 0.0, False
 
     # Both delays count from the impression: until its example is written, and until this label is final.
-    number = names.index(column)
+    index = names.index(column)
     written_us = join.write_delay_us or 0
-    label = join.labels[number]
-    final_us = join.deferred_delays_us.get(number, written_us)
+    label = join.labels[index]
+    # A deferred label is written after its example. The two policies below can make other labels late too.
+    final_us = join.deferred_delays_us.get(index, written_us)
     adds_late = label.keep in ("occurred", "first")
 
     if join.policy == "fake_negatives":
+        # The example is written at once, so the label may arrive throughout its window.
         final_us = label.window_us
     elif join.policy == "two_windows" and label.window_us > written_us and adds_late:
         final_us = join.longest_window_us

@@ -69,6 +69,9 @@ if TYPE_CHECKING:
     from trilith.job.schema.event_source import FilesSource
     from trilith.job.schema.job_file import LoadedJob
 
+# The columns with which a joiner marks its records. Logs and Kafka topics are always read with them.
+_JOINER_MARKS = (COUNTER, ACTION_DELAY, FINAL_LABEL)
+
 
 def open_source(
     job: LoadedJob,
@@ -112,8 +115,10 @@ def open_source(
                 from trilith.job.opening.kafka import open_kafka
 
                 # Kafka messages have one field per statistic, so replace each packed column with its statistics' names.
-                also = [part for name in also for part in packed_statistic_names(name) or [name]]
-                fields = [*wanted, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]
+                optional = [
+                    part for name in also for part in packed_statistic_names(name) or [name]
+                ]
+                fields = [*wanted, *optional, *_JOINER_MARKS]
                 topic = open_kafka(section, job.document, fields, follow=follow)
                 _check_columns(job, wanted, topic.known_columns())
                 return topic
@@ -141,22 +146,25 @@ def _open_files(
             if table is not None:
                 return _open_table_source(job, section, table, wanted, also, shuffle)
 
-        find = DataFileFinder(path)
+        list_files = DataFileFinder(path)
         if also:
-            present = _present_optional_columns(job, file_reader, find(), also)
+            # The first reader serves to find the optional columns that exist. Replace it with one that reads them too.
+            present = _present_optional_columns(job, file_reader, list_files(), also)
             file_reader = _make_job_reader(job, [*wanted, *present], ids)
 
         if section.follow:
             require_compatible(job.document, "followed source")
         essential = _essential_columns(job, wanted)
-        # A followed source finds new files as it runs, so the callback returns its current list.
+        # A followed source finds new files as it runs, so the callback returns its current list. The callback refers
+        # to `live` and `files`, which are assigned below because a followed source needs this reader.
         reader: Reader = RelatedFilesReader(
             file_reader, wanted, essential, lambda: files if live is None else live.files
         )
         reader = ConstantColumnsReader(reader, wanted)
-        live = FollowedFiles(reader, find) if section.follow else None
-        files = live.files if live is not None else find()
+        live = FollowedFiles(reader, list_files) if section.follow else None
+        files = live.files if live is not None else list_files()
 
+        # `missing` lists the required columns that no file has, and `known` lists the columns that exist.
         missing: Sequence[str] = ()
         known: Sequence[str] = ()
         if files:
@@ -174,7 +182,7 @@ def _open_files(
         _check_group_by(job, reader, files[0])
     if live is not None:
         return live
-    return FileSource(files, _apply_order_by(job, reader), find, shuffle)
+    return FileSource(files, _apply_order_by(job, reader), list_files, shuffle)
 
 
 def _present_optional_columns(
@@ -199,7 +207,7 @@ def _expects_attributes(job: LoadedJob) -> bool:
 def _make_job_reader(
     job: LoadedJob, columns: list[str], ids: IdColumns | None, known: Sequence[str] = ()
 ) -> Reader:
-    """Return a reader for the given columns of a job's source files."""
+    """Return a reader for the given columns of a job's source files. See ReadOptions for `ids` and `known`."""
     section: Any = job.settings.source
     # With a store, a later run may resume the file, so an unterminated last line is not final.
     are_final = job.settings.store is None and not section.follow
@@ -324,7 +332,9 @@ def _check_no_output_overlap(job: LoadedJob, source: str) -> None:
         )
 
     url = "" if store is None else url_or_path(store.url, folder)
-    if url and "://" not in url and would_include(source, Path(url, "blocks", "block")):
+    # Test the path of a typical file in a local store.
+    is_local = bool(url) and "://" not in url
+    if is_local and would_include(source, Path(url, "blocks", "block")):
         job.reject(
             ("store", "url"),
             "the store is among the files that source reads, so checkpoints would be read as events; "
@@ -341,6 +351,11 @@ def _open_log(
     follow: bool,
     events_at: str | None,
 ) -> LogSource | ServedLogSource:
+    """Open an event log. See open_source() for the arguments.
+
+    The log is read through the events service if `events_at` is given and the log is one of that service's streams.
+    Otherwise it is read from disk.
+    """
     path = source_path(job) or ""
     if "://" in path:
         job.reject(("source", "path"), "an event log must be a local folder, not a URL")
@@ -348,7 +363,7 @@ def _open_log(
     if follow:
         require_compatible(job.document, "followed source")
 
-    names = list(dict.fromkeys([*columns, *also, COUNTER, ACTION_DELAY, FINAL_LABEL]))
+    names = list(dict.fromkeys([*columns, *also, *_JOINER_MARKS]))
     skip_lost = section.on_lost == "skip"
     events = resolve_events_section(job)
     is_received = events is not None and is_events_stream(path, events)
@@ -386,7 +401,7 @@ def is_events_stream(path: str, events: EventsServiceSection) -> bool:
 def _check_columns(job: LoadedJob, columns: Sequence[str], known: Sequence[str]) -> None:
     """Raise JobFileError if the job reads a column that no record of a non-empty stream has.
 
-    These columns may be absent:
+    `known` lists the columns that the stream has, and is empty for an empty stream. These columns may be absent:
 
     - Features, if the stream comes from logged impressions, because clients may omit features.
     - Attributes, if the job has historical data, which may supply them.

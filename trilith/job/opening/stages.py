@@ -53,7 +53,9 @@ def open_staged_source(
 ) -> Source:
     """Open a job's source. If the job has historical data (stages.history), that data is read first.
 
-    warns: False for a sample, whose warnings about catalog updates training would repeat.
+    warns: Whether to warn about catalog updates. It is False for a sample, because training would warn again.
+
+    See open_source() for the other arguments.
     """
     section = job.settings.stages
     open_stage = partial(_open_with_negatives, events_at=events_at, warns=warns)
@@ -69,7 +71,10 @@ def open_staged_source(
     history_job = job.with_source(section.history, _HISTORY)
 
     def open_history(wanted: Sequence[str], also: Sequence[str] = ()) -> Source:
+        """Open the history. If the job has a list of items, those are read too, as catalog updates."""
         open_events = partial(open_stage, history_job, wanted, also)
+        # With stages.catalog, the history is the list of items and has no events. check_stages() ensures that a job
+        # with a list also has `until`.
         listed = section.history if section.catalog else section.items
         if listed is None or until_us is None:
             return open_events()
@@ -91,6 +96,7 @@ def open_staged_source(
         )
 
     def boundary_us() -> int:
+        """Return the time at which the history ends: stages.until, or else the time of its newest event."""
         if until_us is not None:
             return until_us
         max_jump_s = job.settings.train.max_jump_s
@@ -151,6 +157,7 @@ def _is_same_stream(section: StagesSection, job: LoadedJob) -> bool:
     source = job.settings.source
     if isinstance(history, KafkaSourceSection) and isinstance(source, KafkaSourceSection):
         return (history.servers, history.topic) == (source.servers, source.topic)
+    # The two defaults below differ, so that sources without a path never count as the same.
     is_live = isinstance(source, EmbeddedLogSource) or bool(getattr(source, "follow", False))
     return is_live and getattr(history, "path", None) == getattr(source, "path", "")
 
@@ -179,12 +186,14 @@ def _open_with_negatives(
 
     wanted = dict.fromkeys([*columns, *draw.columns])
     wanted.pop(LABEL, None)
-    rule = None if drawn_negative_settings(job) is None else catalog_update_rule(job, ())
-    also = ()
+    # Catalog updates are recognized only if the job recommends the item that is drawn.
+    rule = None if drawn_negative_settings(job) is None else catalog_update_rule(job, labels=())
+    # With drawn negatives, the only optional columns are those that this rule needs. The caller's `also` is ignored.
+    rule_columns: Sequence[str] = ()
     if rule:
         # A sample of a few columns needs the other features too, or each click would look like a catalog update.
         others = {name for owner in rule.owners for name in owner.others}
-        also = (MARK, CLEARED, *sorted(others - {*wanted, LABEL}))
+        rule_columns = (MARK, CLEARED, *sorted(others - {*wanted, LABEL}))
 
-    source = open_source(job, list(wanted), also=also, **options)
+    source = open_source(job, list(wanted), also=rule_columns, **options)
     return NegativeSampler(source, draw, rule, warns=warns)
