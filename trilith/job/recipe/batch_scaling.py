@@ -16,7 +16,7 @@ _LARGE_WEIGHTS = 1 << 22
 _LARGE_EXAMPLES = 128
 # This is a constant instead of a share of the machine's memory, so that all workers and restarts cut the same batches.
 _MOST_ACTIVATION_BYTES = 2 << 30
-_NO_GROWTH = BatchSizeGrowth(0, 0)
+_NO_GROWTH = BatchSizeGrowth(after=0, most_doublings=0)
 
 
 class BatchSizes(NamedTuple):
@@ -34,6 +34,7 @@ def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> B
     weights = sum(math.prod(shape.shape) for shape in shapes)
     wanted = _LARGE_EXAMPLES * math.isqrt(weights // _LARGE_WEIGHTS)
 
+    # Double the size toward `wanted`, as long as a batch has at most VALUES_AT_ONCE feature values.
     size = usual.size
     reason = usual.reason
     while 2 * size <= min(wanted, VALUES_AT_ONCE // values_per_example):

@@ -111,10 +111,11 @@ class Defaults:
     def _keeps_adapting(self) -> bool:
         """Whether step sizes have a lower bound. This is the default, except for stores of earlier releases."""
         configured = self.job.settings.train.keep_adapting
-        is_new = self.recipe.version > LEGACY_VERSION and self.recipe.initial_bias != _EARLY_BIAS
-        return is_new if configured is None else configured
+        is_recent = self.recipe.version > LEGACY_VERSION and self.recipe.initial_bias != _EARLY_BIAS
+        return is_recent if configured is None else configured
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
+        """Give a default AdaGrad a decay, which bounds its steps from below, if the model should keep adapting."""
         if isinstance(default, AdaGrad) and not default.decay and self._keeps_adapting:
             decay = self._presets.decay
             return replace(default, decay=_DECAY if decay is None else decay)
@@ -133,6 +134,7 @@ class Defaults:
         if (configured := self.job.settings.train.initial_bias) is not None:
             return Decision(configured, "the job sets it", "train.initial_bias")
 
+        # `was_raw` is None for a new model, and otherwise tells whether the stored model has raw logits.
         was_raw = None if stored is None else stored.initial_bias == RAW_LOGITS
         if self._model_options.has_raw_logits(self.job.code_folder, stored=was_raw):
             return RAW_LOGITS
@@ -215,24 +217,31 @@ class Defaults:
         if dims:
             layout = replace(layout, table_dims=dims)
 
-        options = {name: stage for name, stage in stages.items() if stage is not None}
-        options |= self._implied_stages(layout, statistics)
+        stage_options = {name: stage for name, stage in stages.items() if stage is not None}
+        stage_options |= self._implied_stages(layout, statistics)
         full_batch = min(self.job.settings.train.batch_size or _FULL_BATCH, _FULL_BATCH)
         bias = self.recipe.initial_bias.value
         precision = self.precision.value
         spec = PipelineSpec(
-            layout, self.loss, bias, self._sampling_logit_shift, options, full_batch, precision
+            layout,
+            self.loss,
+            initial_bias=bias,
+            shift=self._sampling_logit_shift,
+            options=stage_options,
+            full_batch=full_batch,
+            precision=precision,
         )
         if self.dense_optimizer(_LAYERS, layout) is _FAST_OPTIMIZER:
+            # This optimizer is Adam, which then takes a shorter step for a batch below this size.
             spec = replace(spec, full_step=_FULL_BATCH)
 
         task = task_of(self.job)
-        model = self.with_layer_widths(task.model_options()).with_job_settings(
+        options = self.with_layer_widths(task.model_options()).with_job_settings(
             self.job.code_folder, self.job.settings.train.seed
         )
-        if self.recipe.generations and isinstance(model, BanditSettings):
-            model = replace(model, generations=self.recipe.generations)
-        general = ModelFactory(model, layout, self.loss.heads, spec if task.has_stages else None)
+        if self.recipe.generations and isinstance(options, BanditSettings):
+            options = replace(options, generations=self.recipe.generations)
+        general = ModelFactory(options, layout, self.loss.heads, spec if task.has_stages else None)
         return task.model_factory(general, spec)
 
     def _implied_stages(
@@ -265,7 +274,8 @@ class Defaults:
         if statistics.has_slate_statistics or lists_features:
             return frozenset(statistic.name for statistic in statistics.inputs)
 
-        # The module gets the means and the reduced set of statistics.
+        # The module gets the means and the reduced set of statistics: the rates of the last two windows, and the
+        # number of views in the last window.
         names = set()
         for statistic in statistics.inputs:
             is_long_rate = (
@@ -285,8 +295,9 @@ class Defaults:
         if not isinstance(optimizer, Kalman):
             return optimizer
 
-        has_floor = self.job.document.value_at(("tables", table, "optimizer", "variance_floor"))
-        floor = optimizer.variance_floor if has_floor or self._keeps_adapting else 0.0
+        # The variance floor bounds Kalman's steps from below. A floor that the job file sets always applies.
+        job_floor = self.job.document.value_at(("tables", table, "optimizer", "variance_floor"))
+        floor = optimizer.variance_floor if job_floor or self._keeps_adapting else 0.0
         return replace(optimizer, fields=max(1, layout.feature_count), variance_floor=floor)
 
     def _default_row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
@@ -315,18 +326,24 @@ class Defaults:
         is_fast = self.recipe.fast_layers and isinstance(self._model_options, DeepFmModel)
         if is_fast and variable.startswith(_LAYERS):
             return _SETTLING_OPTIMIZER if self.recipe.settling_layers else _FAST_OPTIMIZER
-        if variable.rpartition(".")[2] != LINEAR:
+        is_layer = variable.rpartition(".")[2] != LINEAR
+        if is_layer:
             # Layer gradients are small batch means, so a larger accumulator would slow training.
             return AdaGrad(learning_rate=0.01, initial_accumulator=1e-8)
 
-        is_standard = layout.standardised and layout.normalised == layout.numbers
-        if is_standard and not self._model_options.has_layers:
+        # The remaining variable holds the bias and the weights of the numeric inputs.
+        has_standardized_inputs = bool(layout.standardised)
+        are_all_inputs_scaled = layout.normalised == layout.numbers
+        if has_standardized_inputs and are_all_inputs_scaled and not self._model_options.has_layers:
             # The slopes of a regression must reach a norm of up to 2.
             train = self.job.settings.train
             # Stores of earlier releases train several shards in few, large batches.
             is_legacy = self.recipe.version == LEGACY_VERSION
             rate = 2 if is_legacy and train.shards > 1 and not train.grain else 0.5
-            return AdaGrad(learning_rate=rate / (1 + layout.dense_width - layout.paired) ** 0.5)
+            # Count the bias and the numeric inputs other than pair counts. A step of rate / sqrt(n) in each of
+            # n weights has the norm `rate`.
+            weight_count = 1 + layout.dense_width - layout.paired
+            return AdaGrad(learning_rate=rate / weight_count**0.5)
         if self.supports_per_example:
             return AdaGrad(initial_accumulator=1.0)
         return AdaGrad()

@@ -67,6 +67,7 @@ MODEL_KEYS = [name for name in _SCOPES if _SCOPES[name] != "run" and name not in
 
 
 def _scope(section: str, name: str) -> Scope:
+    """Return the scope of a key in one of _MIXED_SECTIONS: its own, or else the section's."""
     return _MIXED_SECTIONS[section].get(name, _SCOPES[section])
 
 
@@ -86,6 +87,7 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
 
     definition |= {name: root[name] for name in MODEL_KEYS if root.get(name) is not None}
     sections = {name: _stored_keys(name, root.get(name)) for name in _MIXED_SECTIONS}
+    # Store the slate column explicitly too. The task's preset wins over the recipe, and that over the job file.
     decided_slates = recipe.slates if recipe else configured_slates(job)
     slates = (task.presets.slates or decided_slates).value
     if slates is not None and slates.column is not None:
@@ -96,6 +98,7 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
             definition[name] = definition.get(name, {}) | keys
 
     if settings.base is not None:
+        # Resolve the paths, so that they do not depend on the job's folder. The `pop` also moves the key to the end.
         paths = {key: root["base"][key] for key in ("job", "store") if root["base"].get(key)}
         folder = job.document.folder
         definition["base"] = definition.pop("base") | {

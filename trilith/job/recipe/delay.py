@@ -31,11 +31,10 @@ def resolve_delay(job: LoadedJob) -> LabelDelay | None:
 
     time = resolve_timestamps(job)
     assert time is not None  # noqa: S101  # the compatibility table rejects this
-    return LabelDelay(
-        round(max(delays_s) * 1e6) if delays_s else None,
-        replace(time, column=columns.pop()) if columns else None,
-        job.settings.missing_strings,
-    )
+    delay_us = round(max(delays_s) * 1e6) if delays_s else None
+    # The compatibility table allows only one column of arrival times. It is parsed like the event time.
+    known_at = replace(time, column=columns.pop()) if columns else None
+    return LabelDelay(delay_us, known_at, job.settings.missing_strings)
 
 
 def with_delay(train: TrainingSettings, *, is_live: bool) -> TrainingSettings:
@@ -68,6 +67,7 @@ def delayed_examples_folder(plan: JobConfig) -> WaitingFolder:
 
 
 def _delayed_examples_path(plan: Deployment) -> Path | None:
+    """Return the folder of the job's store, or None if the job has no store on a local file system."""
     url = plan.store_url
     if not url or ("://" in url and not url.startswith(("file:", "local:"))):
         return None

@@ -35,8 +35,9 @@ if TYPE_CHECKING:
     from trilith.ps.features import Features
 
 _UNIQUE_PATH = ("source", "unique")
+# The source formats whose values cannot be lists.
 _WITHOUT_LISTS = ("csv", "tsv")
-# Settings that a sequence feature inherits from the feature named in its `of` or `aligned_with` key.
+# Maps each setting that a sequence feature inherits to the key, `of` or `aligned_with`, that names its origin.
 _INHERITED = dict.fromkeys(("slot", "table", "ttl", "admission", "learning_rate"), "of")
 _INHERITED |= dict.fromkeys(("last", "oldest_first", "padding"), "aligned_with")
 
@@ -60,7 +61,7 @@ def build_feature_spec(
     is_squared = {label.loss for label in job.settings.label_sections} == {"squared"}
     pooling = DefaultPooling(job, learned, stored)
 
-    features: dict[int, Feature] = {}
+    features: dict[int, Feature] = {}  # by their index in the job file
     for place, section in enumerate(sections):
         path = ("features", place)
         if section.name in names[:place]:
@@ -73,9 +74,8 @@ def build_feature_spec(
         _check_separator(job, place, feature)
 
         feature = feature.with_folder(job.code_folder)
-        if isinstance(feature, EncodedText) and (
-            learned is not None or feature.name in stored_settings
-        ):
+        may_have_stored_encoder = learned is not None or feature.name in stored_settings
+        if isinstance(feature, EncodedText) and may_have_stored_encoder:
             with job.located_at(*path):
                 feature = feature.with_pinned_encoder(stored_settings.get(feature.name))
         if "pooling" not in section.model_fields_set:
@@ -186,6 +186,7 @@ def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | N
     logged_column = impressions.item if impressions else None
     candidate_column = id_columns.get(task_of(job).candidate or "")
 
+    # Take the first of these columns that an ID feature reads. The first two may be None, which matches no column.
     for preferred in (logged_column, candidate_column, "item", "item_id"):
         for name, column in id_columns.items():
             if column == preferred:
@@ -203,13 +204,13 @@ def _recommended_feature_name(job: LoadedJob, features: Collection[Feature]) -> 
     if item is None or item == job.document.value_at(("model", "item")):
         return item
 
-    held = _values_in_requests(job)
+    fixed_in_requests = _values_in_requests(job)
     allowed = [
         feature.name
         for feature in features
         if feature.reads == "id"
         and not feature.is_stateful
-        and feature.name not in held
+        and feature.name not in fixed_in_requests
         and feature.columns[0] not in (settings.computed or {})
     ]
     if item not in allowed:
@@ -275,7 +276,10 @@ def drawn_negative_settings(job: LoadedJob) -> tuple[int, int] | None:
 
 
 def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | None:
-    """Return the rule that recognizes catalog updates among raw records, or None if the job can have none."""
+    """Return the rule that recognizes catalog updates among raw records, or None if the job can have none.
+
+    labels: The columns in which a catalog update has no value, besides those of other features.
+    """
     settings = job.settings
     if settings.explode is not None:
         return None
@@ -300,11 +304,14 @@ def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
     These are catalog updates, and a feed's events that belong to no request.
     """
     rule = catalog_update_rule(job, (REQUEST, ACTION))
-    label = task_of(job).outside_events
-    if rule is None or label is None:
+    events = task_of(job).outside_events
+    if rule is None or events is None:
         return rule
-    users = filter(None, [label.user, label.guest])
-    return rule.with_feed_events(label.column, users, {REQUEST, ACTION} - {label.event or ""})
+
+    # Such an event has a user or guest, but no request. It has no action either, unless that column is its kind of event.
+    user_columns = filter(None, [events.user, events.guest])
+    empty_columns = {REQUEST, ACTION} - {events.event or ""}
+    return rule.with_feed_events(events.column, user_columns, empty_columns)
 
 
 def _computed_columns(job: LoadedJob) -> tuple[ComputedColumn, ...]:
@@ -351,28 +358,27 @@ def resolve_value(job: LoadedJob) -> ValueFormula | None:
     """
     serve = job.settings.serve
     weights = serve.value
-    path = ["serve", "value"]
+    path: tuple[str, ...] = ("serve", "value")
     if serve.recommend is not None and serve.recommend.value is not None:
         if weights is not None:
-            job.reject((*path,), "serve.recommend.value is set too; keep one of them")
+            job.reject(path, "serve.recommend.value is set too; keep one of them")
         weights = serve.recommend.value
-        path = ["serve", "recommend", "value"]
+        path = ("serve", "recommend", "value")
     if weights is None:
         return None
 
     from trilith.model.value import ValueFormula
 
+    # `conditions` has every label in the model's order, each with the labels that must be positive for it to count.
     conditions = {head.name: head.conditions for head in model_heads(job)}
     if not conditions:
-        job.reject(
-            (*path,), "a value weights several labels; list them in labels, or leave value out"
-        )
+        job.reject(path, "a value weights several labels; list them in labels, or leave value out")
     for name in weights:
         if name not in conditions:
             hint = f"{did_you_mean(name, conditions)}; allowed: {', '.join(conditions)}"
             job.reject((*path, name), f"{name} is not a label{hint}")
     if not any(weights.values()):
-        job.reject((*path,), "every item would have the value 0; give a label another weight")
+        job.reject(path, "every item would have the value 0; give a label another weight")
 
     return ValueFormula(
         tuple(weights.get(name, 0.0) for name in conditions), (*conditions.values(),)
@@ -390,19 +396,21 @@ def resolve_explode(
     if section is None:
         return None
 
-    source = job.settings.source.format
-    if section.separator is None and source in _WITHOUT_LISTS:
+    source_format = job.settings.source.format
+    if section.separator is None and source_format in _WITHOUT_LISTS:
         job.reject(
             ("explode",),
-            f'explode has no separator, and {source} files have no lists; set one, such as separator: "|"',
+            f'explode has no separator, and {source_format} files have no lists; set one, such as separator: "|"',
         )
 
+    # `lists` maps columns of the examples to columns of the records. In a plain list, both have the same name.
     columns: Any = section.lists
     lists = columns if isinstance(columns, dict) else {name: name for name in columns}
     vectors = {
         name for feature in features.features if feature.is_vector for name in feature.columns
     }
-    whole = tuple(source for name, source in lists.items() if name in vectors)
+    # The entries of a list of vectors are not split further.
+    whole = tuple(record_column for name, record_column in lists.items() if name in vectors)
     spec = replace(
         section,
         lists=lists,

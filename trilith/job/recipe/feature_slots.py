@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 class FeatureSlots:
     """The order of a model's features, and the slot (ID namespace) of each feature.
 
-    `order` lists the features' indices in the job file. `slots` has one per feature, 0 for a dense input.
+    `order` lists the features' indices in the job file. `slots` has one slot per feature in the order of the
+    job file, with 0 for a dense input.
     """
 
     order: tuple[int, ...]
@@ -51,6 +52,7 @@ def assign_slots(sections: Sequence[FeatureSection], stored: Features | None) ->
             continue
         before = stored_by_name.get(section.name)
         slot = section.slot
+        # A stored slot is not kept if it belongs to another feature, as a history's slot belongs to its item feature.
         if slot is None and before is not None and not before.borrows_rows:
             slot = before.slot
         slots[place] = next(free) if slot is None else slot
@@ -86,6 +88,10 @@ def _stored_order(sections: Sequence[FeatureSection], stored: Features) -> tuple
         and section.name not in stored_names
     }
 
-    # This is each stored feature's index in the job, or None if it was removed. No renamed feature has slot 0.
-    kept = (places.get(feature.name, renamed_by_slot.get(feature.slot or 0)) for feature in stored)
-    return tuple(dict.fromkeys(place for place in (*kept, *places.values()) if place is not None))
+    order = []
+    for feature in stored:
+        # A dense input has no slot. Looking up 0 instead finds nothing, because no renamed feature has slot 0.
+        place = places.get(feature.name, renamed_by_slot.get(feature.slot or 0))
+        if place is not None:  # otherwise the job has removed the feature
+            order.append(place)
+    return tuple(dict.fromkeys([*order, *places.values()]))

@@ -37,7 +37,8 @@ def decide_label_encodings(
         if label.positive_if or LOSSES[label.loss].of_numbers:
             continue
         name = label.column
-        # A warm start has its own data. If that shows no encoding, it may use either standard one.
+        # A resumed model keeps its stored encoding. A warm start is new and has its own data, which decides below.
+        # If that data shows no encoding, an unusual stored one stays, but 0/1 and -1/1 (STANDARD) both remain possible.
         if name in stored and (not inputs.is_new or stored[name] not in STANDARD):
             encodings[name] = stored[name]
         if inputs.is_new:

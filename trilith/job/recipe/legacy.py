@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 def legacy_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
     """Return the recipe that a checkpoint was trained with. Only the job knows the slate column."""
     statistics = [feature for feature in stored.features or () if feature.kind == Statistic.kind]
+    # For each statistic, `ids` names the features by whose IDs it is counted: one, a pair, or [""] for none.
     ids = [dict(feature.settings).get("ids", "").split(", ") for feature in statistics]
     # A statistic's name ends with its measure or context. Only the full set has an "age", and only slates a "size".
     suffixes = {feature.name.rpartition(" ")[2] for feature in statistics}
@@ -44,6 +45,7 @@ def _slate_roles(ids: list[list[str]], suffixes: set[str]) -> SlateRoles:
     singles = tuple(dict.fromkeys(names[0] for names in ids if len(names) == 1 and names[0]))
     pairs = [names for names in ids if len(names) > 1]
     if pairs:
+        # A pair is a feature that a slate's examples share, followed by a feature of its items.
         shared = tuple(dict.fromkeys(pair[0] for pair in pairs))
         items = tuple(dict.fromkeys(pair[1] for pair in pairs))
         # The user is the only shared feature that is also counted on its own.

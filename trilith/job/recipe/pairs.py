@@ -37,7 +37,7 @@ _MOST_SINGLES = 48
 _COARSE = 23
 _FINE = 15
 # A numeric label says more per example than a click, so it is also counted in buckets that are halved this often.
-_SPLITS = 0, 2, 4
+_BUCKET_HALVINGS = 0, 2, 4
 
 
 def with_cross_counts(
@@ -69,11 +69,11 @@ def with_cross_counts(
 
     shares = LabelShares(loss) if isinstance(loss, NumericLoss) else None
     counts = PairCounts(
-        _counted_keys(members, pairs, splits_buckets=shares is not None),
-        {name: loss.heads.index(name) if loss.heads else 0 for name in loss.stacked_labels},
-        features.dense_width,
-        section.max_rows,
-        shares,
+        counted=_counted_keys(members, pairs, splits_buckets=shares is not None),
+        labels={name: loss.heads.index(name) if loss.heads else 0 for name in loss.stacked_labels},
+        first=features.dense_width,
+        max_rows=section.max_rows,
+        shares=shares,
     )
     with job.located_at("pairs"):
         extended = (*features.features, *counts.features)
@@ -88,6 +88,7 @@ def _select_pairs(
     if section.of is None:
         crosses = {feature.name for feature in features.fid_features if feature.member_names}
         names = [name for name in members if name not in crosses]
+        # The order is ab, ac, bc, ad, bd, cd and so on, so the limit keeps all pairs of the first features.
         all_pairs = ((first, last) for index, last in enumerate(names) for first in names[:index])
         pairs: Sequence[Sequence[str]] = list(islice(all_pairs, MOST_PAIRS))
         if next(all_pairs, None) is None:
@@ -114,7 +115,7 @@ def _counted_keys(
         return tuple(keys)
 
     names_by_key = [*((name,) for name in singles), *pairs]
-    for bits, names in product(_SPLITS, names_by_key):
+    for bits, names in product(_BUCKET_HALVINGS, names_by_key):
         keys.append(tuple(_subdivide_buckets(members[name], bits) for name in names))
     return tuple(dict.fromkeys(keys))
 
@@ -122,7 +123,10 @@ def _counted_keys(
 def _countable_features(
     job: LoadedJob, features: FeatureSpec, boundaries: Mapping[str, Sequence[float]]
 ) -> dict[str, Member]:
-    """Return the features that can be counted, by name. Those with `in_requests` differ in serving."""
+    """Return the features that can be counted, by name: single IDs and numbers.
+
+    A feature with `in_requests` is left out, because serving replaces its value. The intercept is left out too.
+    """
     layout = features.layout
     members: dict[str, Member] = {
         field.name: Ids(field.name, field.slot) for field in layout.fields if not field.pooling
@@ -137,8 +141,9 @@ def _countable_features(
             edges = feature.to_model_input(
                 np.unique(np.array(boundaries.get(name, ()), np.float64))
             )
-        bits = 0 if len(edges) else _COARSE
-        members[name] = Buckets(name, layout.dense_slices[name].start, bits, tuple(edges.tolist()))
+        ignored_bits = 0 if len(edges) else _COARSE
+        dense_column = layout.dense_slices[name].start
+        members[name] = Buckets(name, dense_column, ignored_bits, tuple(edges.tolist()))
 
     return {
         name: member for name, member in members.items() if name not in (*features.held, INTERCEPT)
@@ -150,19 +155,23 @@ def _standalone_member(member: Member) -> Member:
 
 
 def _subdivide_buckets(member: Member, bits: int) -> Member:
-    """Split each of a number's buckets into 2**bits. The outer ones are split for three widths of their neighbors."""
+    """Split each of a number's buckets into 2**bits.
+
+    IDs stay as they are. So does a number with a single edge, because it has no bounded bucket to take a width from.
+    """
     if isinstance(member, Ids) or not bits or len(member.edges) == 1:
         return member
     if not member.edges:
         return member._replace(ignored_bits=_COARSE - bits)
 
     edges = np.array(member.edges)
-    shares = np.arange(1, 2**bits) / 2**bits
+    fractions = np.arange(1, 2**bits) / 2**bits
     # Each row has the evenly spaced new edges of one bounded bucket: with 2 bits, the edges 0 and 8 give 2, 4 and 6.
-    inner = edges[:-1, None] + np.diff(edges)[:, None] * shares
+    inner = edges[:-1, None] + np.diff(edges)[:, None] * fractions
 
-    # The outer buckets are unbounded, so their new edges lie at growing distances of 0 to 3 widths.
-    distances = 4**shares - 1
+    # The outer buckets are unbounded, so their new edges lie at growing distances, which are between 0 and 3
+    # times the width of the neighboring bucket.
+    distances = 4**fractions - 1
     below = edges[0] - (edges[1] - edges[0]) * distances
     above = edges[-1] + (edges[-1] - edges[-2]) * distances
 

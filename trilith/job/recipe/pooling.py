@@ -26,6 +26,7 @@ class DefaultPooling:
     ) -> None:
         self._job = job
         sections = job.settings.features
+        # The names of the features that have several IDs per example.
         self._lists = {
             section.name
             for section in sections
@@ -45,6 +46,7 @@ class DefaultPooling:
         self._stored = {feature.name: feature for feature in kept}
 
         names = {section.name for section in sections}
+        # The stored features whose names the job lacks. They were either removed or renamed.
         self._removed = [feature for name, feature in self._stored.items() if name not in names]
 
     def apply(self, feature: Feature) -> Feature:
@@ -60,6 +62,7 @@ class DefaultPooling:
 
     def _stored_pooling(self, feature: FidFeature) -> str | None:
         """Return the pooling that a feature was trained with, under this name or an earlier one."""
+        # A renamed feature has the same kind and slot. If it uses another feature's rows, the kind alone decides.
         renamed = (
             stored
             for stored in self._removed

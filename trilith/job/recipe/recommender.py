@@ -38,6 +38,7 @@ def selection_rules(job: LoadedJob) -> SelectionRules | None:
         and getattr(feature, "in_requests", None) is None
     ]
     if rules.user is None and len(users) < 2:
+        # The only candidate is the user. Without any, the rules have no user.
         return replace(rules, user=next(iter(users), None))
 
     if rules.user not in users:

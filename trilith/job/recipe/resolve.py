@@ -44,11 +44,12 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
 
     slates = decide_slates(inputs, features.missing)
     # Even without slates, an example must not see the labels of its own request.
-    groups = slates.value or configured_slates(inputs.job).value
+    # `request_groups` has the columns that group examples into requests. If there are none, one may be inferred.
+    request_groups = slates.value or configured_slates(inputs.job).value
     grouping = find_grouping(inputs, features)
-    if groups:
+    if request_groups:
         inferred: Decision[InferredSlates | None] = Decision(None)
-        slate_columns = groups.keys
+        slate_columns = request_groups.keys
     else:
         inferred = infer_slates(inputs, features, has_ties=grouping.has_grouped_ties)
         slate_columns = (inferred.value.column,) if inferred.value else ()
@@ -74,7 +75,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         floor=defaults.shrinks_to_base_rate(stored),
         labels=decide_label_encodings(inputs, features),
         inferred_slates=inferred,
-        ignores_order=Decision(False) if groups else decide_ignores_order(inputs, features),
+        ignores_order=Decision(False) if request_groups else decide_ignores_order(inputs, features),
         has_grouped_ties=grouping.has_grouped_ties,
         is_grouped=grouping.is_grouped,
         # These flags turn on newer behavior. A stored model keeps its flags, so an upgrade does not change it.
@@ -104,11 +105,10 @@ def _check_bias_key_is_kept(inputs: RecipeInputs, initial_bias: Decision[float |
 
 
 def _bandit_generations(inputs: RecipeInputs, features: FeatureSpec) -> dict[str, int] | None:
-    if (
-        inputs.job.settings.bandit is None
-        or inputs.stored is None
-        or inputs.stored_features is None
-    ):
+    """Return the recipe's `generations`. Only a bandit that has a stored model can have any."""
+    if inputs.job.settings.bandit is None:
+        return None
+    if inputs.stored is None or inputs.stored_features is None:
         return None
     known = inputs.stored.generations or {}
     return assign_generations(inputs.stored_features, describe_features(features), known) or None
@@ -119,9 +119,8 @@ def _item_feature(inputs: RecipeInputs, features: FeatureSpec) -> str | None:
     impressions = inputs.job.settings.serve.impressions
     if inputs.stored is None or not inputs.is_loaded or (impressions and impressions.item):
         return features.item
-    return (
-        inputs.stored.item if inputs.stored.item in features.layout.field_names else features.item
-    )
+    stored_item = inputs.stored.item
+    return stored_item if stored_item in features.layout.field_names else features.item
 
 
 def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
