@@ -25,6 +25,8 @@ def shared_rows_budget(
 ) -> int | None:
     """Return the bytes of rows per shard that all machines can hold, or None if the shards decide alone.
 
+    The shards decide alone if the job sets their memory, or if each machine has either no rows or just one shard process.
+
     machines: The memory of each machine, and the roles of the job's processes on it.
     """
     if plan.cluster.resources.shard.memory_bytes:
@@ -34,18 +36,22 @@ def shared_rows_budget(
     parts = plan.serve.parts
     served = (table for table in spec.tables if table.is_served)
     # The mix of tables is unknown, so assume the one that is largest in a replica.
-    ratios = [ServingTable(table, spec.seed).row_bytes / row_bytes(table) for table in served]
+    replica_to_shard_ratio = max(
+        (ServingTable(table, spec.seed).row_bytes / row_bytes(table) for table in served), default=0
+    )
 
     budgets = []
     for memory_bytes, roles in machines:
-        # `copies` is the size of all rows on this machine, in units of one shard's rows.
-        in_replicas = roles.count("replica") * max(ratios, default=0) * shards / parts
+        # `copies` is the size of all rows on this machine, in units of one shard's rows. Each replica
+        # process holds 1 / parts of the rows of all shards.
+        in_replicas = roles.count("replica") * replica_to_shard_ratio * shards / parts
         copies = roles.count("shard") + in_replicas
         is_lone_shard = list(roles) == ["shard"]
         if not copies or is_lone_shard:
             continue
 
         other_processes_bytes = _EMPTY_PROCESS_BYTES * (len(roles) - 1)
+        # However many processes there are, count at least a quarter of the machine as free.
         free_bytes = max(memory_bytes - other_processes_bytes, memory_bytes // 4)
         peak = _reload_peak_factor(parts, shards) if in_replicas else 1.0
         budgets.append(math.ceil(row_memory_budget(free_bytes, peak) / copies))
@@ -53,7 +59,10 @@ def shared_rows_budget(
 
 
 def check_replica_memory(job: LoadedJob, plan: JobConfig, stored: Mapping[str, int]) -> None:
-    """Raise JobFileError unless replicas hold the `stored` rows by table, and the model at its limits."""
+    """Raise JobFileError if the replicas' memory is too small for the stored model, or for the size that it can grow to.
+
+    stored: The number of stored rows of each table.
+    """
     cluster = plan.cluster
     needs = cluster.resources
     if not needs.replica.memory_bytes or cluster.replicas == 0:
@@ -68,23 +77,21 @@ def check_replica_memory(job: LoadedJob, plan: JobConfig, stored: Mapping[str, i
     stored_bytes = sum(stored.get(table.name, 0) * row_size for table, row_size in served)
     model_bytes = max(stored_bytes, _largest_served_bytes(plan, served))
 
-    def budget_bytes(parts: int) -> int:
+    def budget_bytes(part_count: int) -> int:
+        """Return the bytes of rows that one replica can hold, if the model is split into this many parts."""
         return row_memory_budget(
-            needs.replica.memory_bytes or 0, _reload_peak_factor(parts, cluster.shards)
+            needs.replica.memory_bytes or 0, _reload_peak_factor(part_count, cluster.shards)
         )
 
+    def fits(part_count: int) -> bool:
+        return model_bytes <= budget_bytes(part_count) * part_count
+
     parts = plan.serve.parts
-    if model_bytes > budget_bytes(parts) * parts:
-        # Suggest the fewest parts that fit. From one part per shard on, a replica's budget is constant.
-        enough = math.ceil(model_bytes / budget_bytes(cluster.shards))
-        enough = next(
-            (
-                count
-                for count in range(parts, cluster.shards)
-                if model_bytes <= budget_bytes(count) * count
-            ),
-            enough,
-        )
+    if not fits(parts):
+        # Suggest the fewest parts that fit. With fewer parts than shards, the budget depends on their number,
+        # so try each number. From one part per shard on, the budget is constant, so a division gives the number.
+        parts_at_constant_budget = math.ceil(model_bytes / budget_bytes(cluster.shards))
+        enough = next(filter(fits, range(parts, cluster.shards)), parts_at_constant_budget)
         job.reject(
             ("cluster", "resources", "replica", "memory"),
             f"a replica has room for {format_bytes(budget_bytes(parts))} of rows, but the served model "
@@ -98,22 +105,27 @@ def _largest_served_bytes(plan: JobConfig, served: Sequence[tuple[TableSpec, flo
 
     served: Each served table, with the size of its rows in a replica.
     """
+    # The first limit is the capacity of the tables, which each shard has.
     embeddings = [(table, row_size) for table, row_size in served if not table.is_state_table]
-    most = len(plan.shards) * sum(
+    largest_bytes = len(plan.shards) * sum(
         (table.capacity_rows or math.inf) * row_size for table, row_size in embeddings
     )
 
+    # The second limit is the memory for one shard's rows, which is 0 if the job sets none.
     cluster = plan.cluster
-    limit = plan.shards[0].memory_bytes or row_memory_budget(
+    shard_bytes = plan.shards[0].memory_bytes or row_memory_budget(
         cluster.resources.shard.memory_bytes or 0
     )
-    if limit:
+    if shard_bytes:
         # The mix of tables is unknown, so assume the one that is smallest in a replica.
-        most = min(
-            most,
-            *(cluster.shards * limit * row_size / row_bytes(table) for table, row_size in served),
+        largest_bytes = min(
+            largest_bytes,
+            *(
+                cluster.shards * shard_bytes * row_size / row_bytes(table)
+                for table, row_size in served
+            ),
         )
-    return most if most < math.inf else 0
+    return largest_bytes if largest_bytes < math.inf else 0
 
 
 def _reload_peak_factor(parts: int, shards: int) -> float:

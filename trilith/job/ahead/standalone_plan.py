@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.job import LoadedJob
     from trilith.job.schema.document import Document, KeyPath
 
-_STAND_IN = "not-set-while-kernels-are-compiled"
+_PLACEHOLDER = "not-set-while-kernels-are-compiled"
 
 
 class _PlaceholderEnvironment(dict[str, str]):
@@ -35,8 +35,9 @@ class _PlaceholderEnvironment(dict[str, str]):
 
     def get(self, name: str, default: Any = None) -> Any:
         """Return an environment variable, or a placeholder if the job file uses the variable and it is unset."""
-        if not super().get(name) and f"${{{name}}}".encode() in self._file.read_bytes():
-            self[name] = f"{_STAND_IN}-{name}"
+        reference = ("${" + name + "}").encode()
+        if not super().get(name) and reference in self._file.read_bytes():
+            self[name] = f"{_PLACEHOLDER}-{name}"
         return super().get(name, default)
 
 
@@ -64,9 +65,10 @@ def _validate_job(document: Document, environment: _PlaceholderEnvironment) -> L
         return validate_job(document, environment)
     except JobFileError as error:
         invalid_keys = {problem.key for problem in error.problems}
+        # These keys are invalid because they hold a placeholder.
         unset = [
             path
-            for path in _with_placeholder(document.root)
+            for path in _paths_with_placeholder(document.root)
             if document.format_path(path) in invalid_keys
         ]
         if not unset:
@@ -92,16 +94,18 @@ def _validate_job(document: Document, environment: _PlaceholderEnvironment) -> L
 
 
 def _remove_key(document: Document, path: KeyPath) -> Document:
-    rest = {key: value for key, value in document.value_at(path[:-1]).items() if key != path[-1]}
-    return document.with_value(path[:-1], rest) if path[:-1] else replace(document, root=rest)
+    parent = path[:-1]
+    rest = {key: value for key, value in document.value_at(parent).items() if key != path[-1]}
+    return document.with_value(parent, rest) if parent else replace(document, root=rest)
 
 
-def _with_placeholder(value: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
+def _paths_with_placeholder(value: Any, path: KeyPath = ()) -> Iterator[KeyPath]:
+    """Yield the path of each key, at any depth, whose value is a string that contains a placeholder."""
     if isinstance(value, dict):
         for key, item in value.items():
-            if isinstance(item, str) and _STAND_IN in item:
+            if isinstance(item, str) and _PLACEHOLDER in item:
                 yield (*path, key)
-            yield from _with_placeholder(item, (*path, key))
+            yield from _paths_with_placeholder(item, (*path, key))
     elif isinstance(value, list):
         for place, item in enumerate(value):
-            yield from _with_placeholder(item, (*path, place))
+            yield from _paths_with_placeholder(item, (*path, place))
