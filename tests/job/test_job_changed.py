@@ -121,11 +121,13 @@ def test_a_compatible_change_to_a_feature_is_accepted(store: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "key", "value"), [("tags", "separator", None), ("age", "missing", 20)]
 )
-def test_a_change_to_the_values_of_a_feature_is_accepted_with_a_warning(
+def test_a_key_that_leaves_the_values_of_a_feature_alone_is_accepted_with_equal_losses(
     store: Path, name: str, key: str, value: object
 ) -> None:
     plan = plan_of(store, with_changes(name, **{key: value}))
-    assert f"{name} has another `{key}`" in check_plan(plan, ResumeSpec()).changes[-1]
+    [comparison] = check_plan(plan, ResumeSpec()).changes
+    before, after = comparison.rpartition("log loss of click ")[2].split(" -> ")
+    assert before == after
 
 
 def test_reordered_and_renamed_features_keep_their_stored_slots(store: Path) -> None:

@@ -268,7 +268,7 @@ def test_skipped_records_do_not_reread_a_block_or_reset_event_time(tmp_path, mon
     keys["source"]["shuffle"] = False  # the skipped offsets below are rows of the file
     plan = resolve_plan(job_from_keys(keys, tmp_path))
     [name] = plan.source.partitions()
-    monkeypatch.setattr(opening, "_reread_span", read := Mock(wraps=opening._reread_span))
+    monkeypatch.setattr(opening, "reread_span", read := Mock(wraps=opening.reread_span))
     skips = {name: ((50, 100), (200, 288))}
     [(_, stream)] = open_stream(plan, ManualClock(0), StreamRequest([name], [{}], skips))
     batch = concat_batches([prepared.batch for prepared in stream])

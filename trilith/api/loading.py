@@ -44,7 +44,9 @@ def load(
         saved_model.reject_custom_code(loaded)
 
     version = None if checkpoint is None else str(checkpoint)
-    stored = open_checkpoint(build_spec(loaded), saved.store, version, notify_reader)
+    stored = open_checkpoint(
+        build_spec(loaded), saved.store, version, notify_reader, source_job=saved.job
+    )
     engine = restore_engine(stored, SystemClock())
     if "://" not in saved.store:
         engine.ids.values.update(saved_folder.read_ids(Path(saved.store).parent))

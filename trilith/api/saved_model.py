@@ -28,12 +28,16 @@ _FOLDERS_ABOVE = 4
 
 
 class Found(NamedTuple):
-    """A stored model: its definition, the folder of its modules, the URL of its store, and its job's other keys."""
+    """A stored model: its definition, the folder of its modules, the URL of its store, and its job's other keys.
+
+    job: The job file that the model was found through, if any.
+    """
 
     keys: Keys
     folder: Path
     store: str
     services: str = ""
+    job: LoadedJob | None = None
 
 
 def find_model(path: str, job: str | None) -> Found:
@@ -92,6 +96,7 @@ def _model_from_job(job: LoadedJob, store: str | None) -> Found:
         job.code_folder,
         store,
         read_service_sections(Path(job.document.file)),
+        job,
     )
 
 

@@ -103,7 +103,7 @@ class RecentExamples:
     def tail(self, count: int, most_bytes: int = MOST_BYTES) -> RecentExamples:
         """Return the newest examples: at most `count`, and no more than fit into `most_bytes`."""
         fitting = int(np.count_nonzero(self._example_bytes()[::-1].cumsum() <= most_bytes))
-        return self._take(np.arange(self.size - min(count, fitting), self.size))
+        return self.take(np.arange(self.size - min(count, fitting), self.size))
 
     def extended(self, newer: Sequence[RecentExamples]) -> RecentExamples:
         """Append samples, and drop the oldest examples beyond the limits. The last sample determines the columns.
@@ -156,7 +156,7 @@ class RecentExamples:
                 is_deleted |= owners == _UNRECORDED
 
         counts = {column: len(identities) for column, identities in deleted.items()}
-        return replace(self._take(np.flatnonzero(~is_deleted)), deleted_counts=counts)
+        return replace(self.take(np.flatnonzero(~is_deleted)), deleted_counts=counts)
 
     def encode(self) -> bytes:
         """Serialize the sample as a compressed record with a checksum."""
@@ -228,7 +228,7 @@ class RecentExamples:
             features=newest.features,
         )
 
-    def _take(self, rows: I64) -> RecentExamples:
+    def take(self, rows: I64) -> RecentExamples:
         """Return the examples at these ascending positions."""
         if len(rows) == self.size:
             return self

@@ -250,25 +250,6 @@ def test_a_numeric_label_is_compared_by_its_squared_error(tmp_path) -> None:
         train(version.without("item"), tmp_path / "edited", job)
 
 
-def test_an_edited_function_of_a_column_is_reported(tmp_path) -> None:
-    computed = {"price": {"function": f"{MODULE}:convert", "of": {"price": "number"}}}
-    version = replace(
-        FM, code="def convert(price):\n    return price\n", keys={"computed": computed}
-    )
-    job = train(version, tmp_path / "trained")
-    with pytest.warns(DataWarning, match="convert was edited"):
-        train(version.edit("return price", "return -price"), tmp_path / "edited", job)
-
-
-def test_a_function_that_replaces_a_trained_column_is_reported(fm, tmp_path) -> None:
-    computed = {"price": {"function": f"{MODULE}:convert", "of": {"price": "number"}}}
-    version = replace(
-        FM, code="def convert(price):\n    return -price\n", keys={"computed": computed}
-    )
-    with pytest.warns(DataWarning, match="the column price of the feature price is now computed"):
-        trilith.load(version.write(tmp_path / "edited", after=fm))
-
-
 def test_a_saved_model_keeps_records_for_the_check(tmp_path) -> None:
     model = trilith.Model(label="click", features=["item", "user"]).fit(LOG)
     model.save(tmp_path / "first")

@@ -14,6 +14,7 @@ import numpy as np
 from trilith.base.errors import CorruptFileError
 from trilith.job.changes import losses
 from trilith.job.changes.excerpt import excerpt_weights, predict_logits, read_excerpt
+from trilith.job.changes.reread import reread_examples
 from trilith.job.changes.stored_model import RebuildError, rebuild_stored_model
 from trilith.job.errors import JobFileError
 from trilith.job.recipe.objective import with_objectives
@@ -30,11 +31,12 @@ from trilith.ps.store.resume import ThrottledProgress
 from trilith.worker.metrics.spec import MetricsSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
     from trilith.base.arrays import F32, U64
     from trilith.job.changes.edits import Edits
     from trilith.job.changes.losses import LabelLosses
+    from trilith.job.changes.reread import RereadExamples
     from trilith.job.model_spec import ModelSpec
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
@@ -57,12 +59,14 @@ class Comparison:
     obstacle: Why the two models could not both be run, or "" if they were. Any losses from before the change
         are then those that training recorded.
     unrecorded: The added and removed features of which the examples have no values.
+    reread: The edited features whose new values the changed model got from the source.
     """
 
     examples: int = 0
     labels: tuple[LabelLosses, ...] = ()
     obstacle: str = ""
     unrecorded: frozenset[str] = frozenset()
+    reread: frozenset[str] = frozenset()
 
     def __str__(self) -> str:
         if not self.labels:
@@ -126,7 +130,11 @@ def compare_models(
         return Comparison(obstacle="the store has no records from recent training")
 
     examples = examples.tail(_affordable_examples(spec))
-    return _Comparer(spec, model, manifest, edits, examples).compare(location, notify)
+    edited_features = {name for edit in edits.unseen_inputs for name in edit.features}
+    reread = reread_examples(spec, manifest, examples, edited_features)
+    if reread is not None:
+        examples = reread.examples
+    return _Comparer(spec, model, manifest, edits, examples, reread).compare(location, notify)
 
 
 @dataclass(frozen=True)
@@ -138,10 +146,14 @@ class _Comparer:
     manifest: Manifest
     edits: Edits
     examples: RecentExamples
+    reread: RereadExamples | None
 
     def compare(self, location: Location, notify: Callable[[str], None]) -> Comparison:
         renamed = renamed_inputs(self.manifest.description, describe_model(self.spec.shards))
-        changed = self._make_scorer(self.spec, self.model, renamed)
+        batch = self.examples.batch(self.model.spec.layout, renamed)
+        if self.reread is not None:
+            batch = self.reread.with_new_values(batch, self.model.spec.layout)
+        changed = self._make_scorer(self.spec, self.model, batch)
 
         obstacle = ""
         try:
@@ -171,7 +183,8 @@ class _Comparer:
         unrecorded = self.edits.features.difference(
             self.examples.ids, self.examples.numbers, renamed
         )
-        return Comparison(self.examples.size, labels, obstacle, unrecorded)
+        reread = frozenset() if self.reread is None else self.reread.features
+        return Comparison(self.examples.size, labels, obstacle, unrecorded, reread)
 
     @cached_property
     def _metrics(self) -> MetricsSpec:
@@ -188,8 +201,7 @@ class _Comparer:
         """Whether the model has a retrieval loss, whose examples may all be positive."""
         return bool(self._metrics.ranked) and not self._metrics.has_labels
 
-    def _make_scorer(self, spec: ModelSpec, model: Pipeline, renamed: Mapping[str, str]) -> _Scorer:
-        batch = self.examples.batch(model.spec.layout, renamed)
+    def _make_scorer(self, spec: ModelSpec, model: Pipeline, batch: Batch) -> _Scorer:
         if self._retrieves:
             batch = concat_batches([batch, _with_other_items(batch, spec.examples.features)])
         return _Scorer(spec, model, batch)
@@ -199,7 +211,7 @@ class _Comparer:
         model = _find_pipeline(spec)
         if model is None:
             raise RebuildError("it has no ranker")
-        return self._make_scorer(spec, model, {})
+        return self._make_scorer(spec, model, self.examples.batch(model.spec.layout))
 
     def _compare_labels(self, before: _Outputs | None, after: _Outputs) -> tuple[LabelLosses, ...]:
         """Compare each label that the change keeps. If `before` is None, use the predictions of training."""

@@ -17,6 +17,7 @@ from trilith.ps.store.changes.module_change import module_change
 if TYPE_CHECKING:
     from collections.abc import Collection
 
+    from trilith.job.changes.unseen_inputs import InputEdit
     from trilith.ps.store.changes.module_change import ModuleChange
     from trilith.ps.store.description import ModelDescription
 
@@ -36,7 +37,7 @@ class Edits:
     labels: Sentences that describe the changes to the labels.
     new_labels: The labels that the checkpoint has not trained on.
     variables: The dense variables that only one of the two has.
-    unseen_inputs: Phrases that describe the edits whose effect the stored examples cannot show.
+    unseen_inputs: The edits whose effect the stored examples cannot show.
     reset: The parts of the model that start empty.
     module: The change of a PyTorch module.
     keys: The job keys whose values differ, perhaps only in their spelling.
@@ -47,7 +48,7 @@ class Edits:
     labels: tuple[str, ...]
     new_labels: tuple[str, ...]
     variables: frozenset[str]
-    unseen_inputs: tuple[str, ...]
+    unseen_inputs: tuple[InputEdit, ...]
     reset: tuple[str, ...]
     module: ModuleChange
     keys: frozenset[str] = frozenset()

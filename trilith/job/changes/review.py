@@ -163,14 +163,27 @@ class _Reviewer:
         summary = WarningMessage(comparison) if is_doubtful else RoutineMessage(comparison)
 
         is_unmeasured = bool(comparison.obstacle) and (is_intended or bool(harm))
-        has_other_parts = bool(untrained or edits.labels or edits.unseen_inputs)
+        unmeasured_inputs = self._unmeasured_inputs(edits, comparison)
+        has_other_parts = bool(untrained or edits.labels or unmeasured_inputs)
         return Review(
             is_changed=True,
-            messages=(*self._notes(edits), summary, *_unseen_input_warnings(edits)),
+            messages=(*self._notes(edits), summary, *_unmeasured_input_warnings(unmeasured_inputs)),
             loss_warning=summary if has_risen else None,
             outdates_metrics=not is_similar or is_unmeasured or has_other_parts,
             has_other_labels=bool(edits.labels),
         )
+
+    def _unmeasured_inputs(self, edits: Edits, comparison: Comparison) -> list[str]:
+        """Describe the edits of inputs whose whole effect the comparison does not show."""
+        # Statistics and pair counts keep their stored values, although an edited feature may change them.
+        features = self.spec.examples.features
+        has_counts = features.statistics is not None or features.pair_counts is not None
+        shown = frozenset() if has_counts else comparison.reread
+        return [
+            edit.description
+            for edit in edits.unseen_inputs
+            if not edit.features or not edit.features <= shown
+        ]
 
     def _notes(self, edits: Edits) -> list[str]:
         notes = [*edits.labels, *edits.module.notes]
@@ -191,7 +204,9 @@ class _Reviewer:
         elif self.use is Use.READ:
             advice = f"Use {previous}"
             if all(manifest.at <= self.manifest.at for manifest in self._manifests()):
-                advice += ", or first train the changed job on new records"
+                advice += (
+                    ", or first train the changed job, which may need --accept-change or --reset"
+                )
         else:
             advice = f"The model is unchanged. Restart with --from {epoch} and {previous}"
 
@@ -285,15 +300,17 @@ def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
         harm.append("the module's logits change, and the effect cannot be measured exactly")
     if difference and harm:
         harm.append(difference)
+    if harm:
+        harm += [edit.description for edit in edits.unseen_inputs]
     return harm
 
 
-def _unseen_input_warnings(edits: Edits) -> list[WarningMessage]:
-    if not edits.unseen_inputs:
+def _unmeasured_input_warnings(descriptions: list[str]) -> list[WarningMessage]:
+    if not descriptions:
         return []
     return [
         WarningMessage(
-            f"{'; '.join(edits.unseen_inputs)}. The stored examples cannot show whether this raises "
+            f"{'; '.join(descriptions)}. The stored examples cannot show whether this raises "
             "the loss, so compare the two versions with trilith score"
         )
     ]

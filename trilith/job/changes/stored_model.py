@@ -116,4 +116,4 @@ def _build_with_current_code(
 
 
 def _build(builder: SpecBuilder, job: LoadedJob, stored: ModelDescription) -> ModelSpec:
-    return builder.for_earlier_job(job).build(TrainedModel(stored, is_loaded=True), None)
+    return builder.for_other_job(job).build(TrainedModel(stored, is_loaded=True), None)

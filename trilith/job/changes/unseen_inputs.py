@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -28,19 +28,36 @@ _VALUE_KEYS: dict[str, object] = {
 # These keys select the event time. The keys `unit` and `format` only parse it, and may be inferred.
 _TIME_KEYS = ("column", "zone", "records_per_s")
 _CLOCK_KINDS = ("hour_of_day", "day_of_week")
+# These keys act on requests or on stored state, so a record's values do not show their effect.
+_KEYS_BEYOND_RECORDS = ("attribute_of", "in_requests")
+
+
+class InputEdit(NamedTuple):
+    """An edit that may give trained weights other inputs.
+
+    description: A phrase for the user.
+    features: The features whose new values show the edit's effect (job.changes.reread). It is empty if none do.
+    """
+
+    description: str
+    features: frozenset[str] = frozenset()
+
+    @classmethod
+    def of_feature(cls, name: str, description: str) -> InputEdit:
+        return cls(description, frozenset([name]))
 
 
 def describe_edited_inputs(
     stored: Provenance, job: Provenance, ignored: Collection[str] = ()
-) -> Iterator[str]:
+) -> Iterator[InputEdit]:
     """Describe the edits that may change the values of existing features.
 
     ignored: The names of the features that are added, removed or reset.
     """
     if stored.keys.get("missing") != job.keys.get("missing"):
-        yield "the key `missing` has changed"
+        yield InputEdit("the key `missing` has changed")
     if _conflicts(stored.keys.get("explode"), job.keys.get("explode")):
-        yield "the key `explode` has changed"
+        yield InputEdit("the key `explode` has changed")
 
     yield from _edited_columns(stored, job)
     yield from _edited_boundaries(stored, job, ignored)
@@ -56,8 +73,11 @@ def describe_edited_inputs(
 
 def describe_added_inputs(
     stored: ModelDescription, job: ModelDescription, added: Collection[str], module: ModuleChange
-) -> Iterator[str]:
-    """Describe the added features that affect predictions at once. New embeddings are too small for that."""
+) -> Iterator[InputEdit]:
+    """Describe the added features that affect predictions at once. New embeddings are too small for that.
+
+    Their effect is not measured. For example, an added number has no scale until training has learned one.
+    """
     is_module = bool(job.trace)
     trained_slots = {feature.reset_name for feature in stored.features or ()}
 
@@ -69,27 +89,30 @@ def describe_added_inputs(
 
         # `reset_name` is the TABLE.SLOT of a feature's rows. A feature without a slot is a dense input.
         if feature.slot is not None and feature.reset_name in trained_slots:
-            yield f"the added feature {feature.name} starts with trained embeddings"
+            yield InputEdit(f"the added feature {feature.name} starts with trained embeddings")
         elif feature.slot is None and is_module:
-            yield f"the module uses the added feature {feature.name} without new weights"
+            yield InputEdit(f"the module uses the added feature {feature.name} without new weights")
 
 
-def _edited_columns(stored: Provenance, job: Provenance) -> Iterator[str]:
+def _edited_columns(stored: Provenance, job: Provenance) -> Iterator[InputEdit]:
     edited_code = stored.edited_code(job)
     columns = job.keys.get("computed", {})
 
     for name, previous in stored.keys.get("computed", {}).items():
         if name not in columns:
             continue
+        readers = frozenset(
+            feature["name"] for feature in job.keys.get("features", []) if name in _columns(feature)
+        )
         if columns[name] != previous:
-            yield f"the column {name} has another function or other arguments"
+            yield InputEdit(f"the column {name} has another function or other arguments", readers)
         elif previous["function"] in edited_code:
-            yield f"{previous['function']} was edited"
+            yield InputEdit(f"{previous['function']} was edited", readers)
 
 
 def _edited_boundaries(
     stored: Provenance, job: Provenance, ignored: Collection[str]
-) -> Iterator[str]:
+) -> Iterator[InputEdit]:
     """Describe the numbers whose pair counts are looked up in other buckets than before."""
     stored_boundaries = _pair_boundaries(stored)
     boundaries = _pair_boundaries(job)
@@ -98,7 +121,7 @@ def _edited_boundaries(
 
     for name in sorted(stored_boundaries.keys() | boundaries.keys()):
         if name not in ignored and stored_boundaries.get(name) != boundaries.get(name):
-            yield f"the feature {name} has other `pairs.boundaries`"
+            yield InputEdit(f"the feature {name} has other `pairs.boundaries`")
 
 
 def _pair_boundaries(provenance: Provenance) -> dict[str, list[float]] | None:
@@ -109,38 +132,54 @@ def _pair_boundaries(provenance: Provenance) -> dict[str, list[float]] | None:
     return {} if pairs == "auto" else None
 
 
-def _edited_feature_keys(stored: dict[str, Any], job: dict[str, Any]) -> Iterator[str]:
+def _edited_feature_keys(stored: dict[str, Any], job: dict[str, Any]) -> Iterator[InputEdit]:
+    name = job["name"]
     for key, default in _VALUE_KEYS.items():
-        if stored.get(key, default) != job.get(key, default):
-            yield f"the feature {job['name']} has another `{key}`"
+        if stored.get(key, default) == job.get(key, default):
+            continue
+        description = f"the feature {name} has another `{key}`"
+        if key in _KEYS_BEYOND_RECORDS:
+            yield InputEdit(description)
+        else:
+            yield InputEdit.of_feature(name, description)
 
     # Without `truncate`, a record with too many values is rejected instead of changed.
     if job.get("truncate") and stored.get("max_values") != job.get("max_values"):
-        yield f"the feature {job['name']} has another `max_values`"
+        yield InputEdit.of_feature(name, f"the feature {name} has another `max_values`")
 
     # The examples can be cut to a shorter length, but not extended.
     stored_length = stored.get("last")
     length = job.get("last")
     is_shorter = stored_length and length and length < stored_length
     if length != stored_length and not is_shorter:
-        yield f"the feature {job['name']} may have more entries than before"
+        yield InputEdit.of_feature(name, f"the feature {name} may have more entries than before")
 
 
-def _edited_sources(stored: Provenance, job: Provenance, feature: dict[str, Any]) -> Iterator[str]:
+def _edited_sources(
+    stored: Provenance, job: Provenance, feature: dict[str, Any]
+) -> Iterator[InputEdit]:
     """Describe the edits of other sections that make a feature read other data."""
     name = feature["name"]
     if feature.get("kind") in _CLOCK_KINDS:
         if _time_source(stored) != _time_source(job):
-            yield f"the feature {name} reads another `event_time`"
+            yield InputEdit.of_feature(name, f"the feature {name} reads another `event_time`")
         return
 
     # A computed column hides the source's column of the same name.
     stored_columns = stored.keys.get("computed", {})
     job_columns = job.keys.get("computed", {})
-    for column in (feature.get("column") or name, feature.get("weights")):
+    for column in _columns(feature):
         if (column in stored_columns) != (column in job_columns):
             state = "now" if column in job_columns else "no longer"
-            yield f"the column {column} of the feature {name} is {state} computed"
+            description = f"the column {column} of the feature {name} is {state} computed"
+            yield InputEdit.of_feature(name, description)
+
+
+def _columns(feature: dict[str, Any]) -> list[str]:
+    """Return the columns of a feature's values and weights."""
+    values = feature.get("column") or feature["name"]
+    weights = feature.get("weights")
+    return [values, weights] if weights else [values]
 
 
 def _time_source(provenance: Provenance) -> list[object]:

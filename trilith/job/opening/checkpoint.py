@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from trilith.base.clock import Clock
+    from trilith.job.schema.job_file import LoadedJob
     from trilith.ps.block.block import Block
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.formats.rows import BucketRange
@@ -65,10 +66,16 @@ class Checkpoint:
 
     @classmethod
     def of(
-        cls, spec: ModelSpec, location: Location, manifest: Manifest, notify: Callable[[str], None]
+        cls,
+        spec: ModelSpec,
+        location: Location,
+        manifest: Manifest,
+        notify: Callable[[str], None],
+        source_job: LoadedJob | None = None,
     ) -> Self:
         """Fit a job's spec to a checkpoint.
 
+        source_job: The whole job, if `spec` was built without its source. Checking a change may read that source.
         Raises NoCheckpointError if the checkpoint predates the first example, and IncompatibleModelError if the job
         would predict with untrained weights, or clearly worse than the stored model.
         """
@@ -81,7 +88,11 @@ class Checkpoint:
             TrainedModel(manifest.description, is_loaded=True)
         )
 
-        review = review_change(fitted, location, manifest, Use.READ, notify=notify)
+        reviewed = fitted
+        if source_job is not None and fitted.builder is not None:
+            reviewed = replace(fitted, builder=fitted.builder.for_other_job(source_job))
+
+        review = review_change(reviewed, location, manifest, Use.READ, notify=notify)
         for message in review.messages:
             notify(message)
         return cls(fitted, location, review.apply_to(manifest, fitted), notify, review.is_changed)
@@ -149,12 +160,14 @@ def open_checkpoint(
     notify: Callable[[str], None],
     *,
     is_served: bool = False,
+    source_job: LoadedJob | None = None,
 ) -> Checkpoint:
     """Choose a checkpoint of the store at `url`, and fit a job's spec to it. No weights are read yet.
 
     version: A model version or a snapshot name. None means the newest checkpoint, or the last good one
         while the anomaly guard has paused publishing.
     is_served: Whether the default checkpoint also obeys an operator's pause of publishing.
+    source_job: See Checkpoint.of().
 
     Raises NoStoreError if `url` is None, and NoCheckpointError, SpecError or StoreError.
     """
@@ -174,7 +187,8 @@ def open_checkpoint(
             "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
             "is used; choose another with --epoch"
         )
-    return Checkpoint.of(spec, location, find_manifest(location, version, notify), notify)
+    manifest = find_manifest(location, version, notify)
+    return Checkpoint.of(spec, location, manifest, notify, source_job)
 
 
 def _read_held_models(location: Location, notify: Callable[[str], None]) -> HeldModels | None:

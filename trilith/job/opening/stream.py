@@ -331,7 +331,7 @@ def _make_repeat_counting(plan: Plan, clock: Clock, request: StreamRequest) -> C
     def read_span(span: Span) -> list[PreparedBatch]:
         batches: list[PreparedBatch] = []
         with suppress(SourceError):  # the main reader will raise the same error
-            batches.extend(_reread_span(plan, clock, request, span))
+            batches.extend(reread_span(plan, clock, request, span))
         return batches
 
     is_timed = not isinstance(examples.event_time, OffsetClock)
@@ -364,7 +364,7 @@ def _allows_repeats(plan: Plan, model: Pipeline, stage: Stage | None) -> bool:
     return not (has_fake_negatives or any(steps_that_add_or_drop_examples))
 
 
-def _reread_span(
+def reread_span(
     plan: Plan, clock: Clock, request: StreamRequest, span: Span
 ) -> Iterator[PreparedBatch]:
     """Read a range of offsets in one partition again, and yield its batches. Raises SourceError."""
@@ -387,7 +387,7 @@ def _reread_span(
 
 def _reread_examples(plan: Plan, clock: Clock, request: StreamRequest, span: Span) -> Batch:
     """Read the examples in a range of stream offsets again, for replay. Raises SourceError."""
-    batches = [prepared.batch for prepared in _reread_span(plan, clock, request, span)]
+    batches = [prepared.batch for prepared in reread_span(plan, clock, request, span)]
     if not batches:
         raise SourceError(span.partition, span.begin, "the source no longer holds these records")
     return concat_batches(batches)
