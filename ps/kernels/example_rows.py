@@ -119,8 +119,11 @@ def _look_up_rows(
     # Search the index for the IDs that the cache lacks, and cache their rows.
     uncached_fids = mixed[RING : RING + n_uncached]
     groups = (n_uncached + GROUP - 1) // GROUP
+    prefetched_words = layout.stride  # the whole row
+    # Each call of advance() moves all groups in the pipeline on by one stage. It writes only `found` and mixed[:RING], so
+    # `uncached_fids` stays intact.
     for group in range(groups + STAGES - 1):
-        advance(t, layout.stride, layout.stride, uncached_fids, group, groups, mixed, found)
+        advance(t, layout.stride, prefetched_words, uncached_fids, group, groups, mixed, found)
         # The group that is ready now. While the pipeline fills, `begin` is negative and the loop is empty.
         begin = (group - STAGES + 1) * GROUP
         for k in range(max(begin, 0), min(n_uncached, begin + GROUP)):
@@ -136,11 +139,12 @@ def _look_up_rows(
     for i in range(fids.shape[0]):
         fid = load(fids, i)
         row = load(rows, i)
+        # The key of an unused row is 0, -1 or a row number, so an ID from -1 to 2^32 - 1 can match it by chance.
+        may_equal_unused_key = fid + _ONE <= _ROW_MASK + _ONE  # adding 1 wraps -1 to 0
         if row >= 0 and (
             load(t.keys, row * key_stride) != fid
-            # The key of an unused row is 0, -1 or a row number, so an ID from -1 to 2^32 - 1 can match it by chance.
-            # Adding 1 wraps -1 to 0. is_live() detects a freed row, but not one that was never used, whose key is 0.
-            or ((fid + _ONE <= _ROW_MASK + _ONE) and (fid == _NONE or not is_live(t, layout, row)))
+            # is_live() detects a freed row, but not one that was never used, whose key is 0.
+            or (may_equal_unused_key and (fid == _NONE or not is_live(t, layout, row)))
             or is_row_expired(t, layout, policies, row, fid, clock_s)
         ):
             row = find_row(t, key_stride, fid, mix64(fid))
@@ -205,6 +209,8 @@ def prepare_chunk_rows(
             rows,
             t.words[:0],  # an empty `weights`, because all new rows fit
         )
+        # This is only for speed: it keeps a small index sparse. Each insertion makes the room that it needs itself
+        # (ps.kernels.index.insert_entry), also if the caller creates the rows.
         grow_index(t, layout.stride // 2, missing)
     return chunk_end, True
 
@@ -243,6 +249,7 @@ def create_missing_rows(
     - It is empty if `rows` is up to date and all new rows fit. Only the entries of `rows` that are -1 are visited.
     - Otherwise rows may be evicted, and `offsets` must cover only one example. Each entry of `rows` is checked again,
       because an earlier example may have evicted its row. `weights` receives each row's first weight, or 0 if missing.
+      A weight is read when its ID is visited, and stays even if a later ID of the example evicts that row.
 
     offsets: The bounds of these examples in `fids`. salt: That of the first example.
     rows: The rows of their IDs, starting at index 0. Afterward, -1 means that an ID was not admitted or was evicted.
@@ -259,6 +266,8 @@ def create_missing_rows(
         if row >= 0 and not may_evict:
             continue
 
+        # An equal key suffices here, because no entry of `rows` is a free row. The lookup gave only live, unexpired rows.
+        # Since then, only eviction can have freed one, and the ID that caused it took that row at once.
         fid = load(example_fids, i)
         if row < 0 or load(t.keys, row * key_stride) != fid:
             while load(offsets, example + 1) <= begin + i:  # find the example that has this ID

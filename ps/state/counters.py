@@ -251,7 +251,7 @@ def decode_counters(
     shares = _pane_shares(words[:, LAST, np.newaxis], rule.window_ticks, now_s)
     counts = (cells[:, :, :n_outcomes] * shares).sum(axis=-1)
 
-    # Prefer the first time of the older pane, if that pane has one.
+    # Take the earliest time that the row stores. Unlike the model's age statistic, it may have left the window.
     older_first_ticks = words[:, FIRST + 1]
     first_ticks = np.where(older_first_ticks > 0, older_first_ticks, words[:, FIRST])
     last_ticks = words[:, TIMES : TIMES + n_outcomes]
@@ -309,7 +309,12 @@ def _decode_means(cells: I64, shares: F64) -> F64:
 
 
 def _outcome_names(features: Features, count: int) -> tuple[str, ...]:
-    """Recover the names of `count` outcomes from the names of statistics, and number those that remain unknown."""
+    """Recover the names of `count` outcomes from the names of statistics, and number those that remain unknown.
+
+    A checkpoint does not store these names with the counters, so this relies on job.recipe.statistics, which lists the
+    statistics of labels in the order of their outcomes. If `statistics.count` leaves out a label, the names of the later
+    labels move up to the wrong outcomes. Only inspection and export use these names, and the model does not.
+    """
     names = ["views"]
     for feature in features:
         if feature.kind != "statistic":
@@ -326,7 +331,9 @@ def _counted_outcome(statistic: FeatureDescription) -> str:
     """Return the outcome in a statistic's name, or "" if the name has none or is that of a column's mean.
 
     A name consists of a key, the outcome and a measure, as in "user & item" + " click" + " rate 1h". The setting `ids`
-    gives the key: "a, b" stands for "a & b", and "a, b, after" for the ordered key "a > b".
+    gives the key: "a, b" stands for "a & b", and "a, b, after" for the ordered key "a > b". The names come from
+    model.features.statistic.Statistic. The first word of _MEASURES ends the outcome, so a label whose own name has such
+    a word between spaces, or is one, is cut off there.
     """
     ids = dict(statistic.settings).get("ids", "").split(", ")
     is_ordered = ids[-1] == "after"
