@@ -32,7 +32,10 @@ class DeletionList:
         self._failed_writes = 0
 
     def change(self, update: Callable[[Deletions], Deletions]) -> None:
-        """Save the result of `update`, unless the list stays empty."""
+        """Save the result of `update`, unless the list stays empty.
+
+        An update must not remove IDs, because a deletion is permanent. So an empty result means that nothing changed.
+        """
         if not self._lock.acquire(timeout=_LOCK_S):
             raise JobBusyError("the store is too slow to save the list of deleted IDs; try again")
         try:
@@ -51,7 +54,12 @@ class DeletionList:
         self.change(lambda deletions: deletions.as_of(epoch))
 
     def send_to(self, leader: ShardPort) -> None:
-        """Make a leader keep the IDs' own rows out of all its later model versions. A purge needs USER_TABLES."""
+        """Make a shard's leader remove the deleted IDs' own rows, now and before each later model version.
+
+        An ID's own rows are those whose keys follow from that ID alone, such as its embedding. The leader spares
+        USER_TABLES, which hold the users' histories. A later purge reads them to find the rows of (user, item) pairs, and
+        then removes them too (model.deleted_ids.purge_steps).
+        """
         if ids := self.current.ids:
             from trilith.model.deleted_ids import USER_TABLES, own_row_keys
 
