@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import I64, Bool
     from trilith.model.assembly.event_time import EventTimeSpec
 
 _MISSING = f"{phrases.LABEL_TIME} is missing"
@@ -59,6 +59,7 @@ class LabelDelay:
 
         rows = InputRows(columns, event_ts_us, self.missing)
         name = self.known_at.column
+        # A missing or unreadable time becomes 0, and extract() records the failure in `rows.rejections`.
         known_us = self.known_at.extract(rows)
         if self.missing != USUAL_MISSING:  # a marker such as 0 is also a valid time
             is_missing = rows.numeric_column("label", name).missing_mask
@@ -67,7 +68,7 @@ class LabelDelay:
         if (known_us < event_ts_us).any():
             known_us = _undo_rounding(known_us, event_ts_us, self.known_at.zone)
 
-        # A missing or unreadable time is 0, so it looks too early here. The loop corrects those reasons.
+        # The zeros of missing and unreadable times look too early here. The loop corrects those reasons.
         reasons = dict.fromkeys(np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY)
         for row, rejection in rows.rejections.items():
             if not rejection.is_missing:
@@ -89,14 +90,23 @@ def _undo_rounding(known_us: I64, event_ts_us: I64, zone: str | None) -> I64:
     For example, an event at 10:15:42 may have its label logged at 10:15:00, which becomes 10:16:00.
     """
     for unit_us in _ROUNDED_TO_US:
-        rounded_us = known_us // unit_us * unit_us
-        # A logged time counts as rounded if it equals one of these starts of a period.
-        starts = [rounded_us, rounded_us + unit_us]
         if zone is not None and unit_us == _DAY_US:
-            # A local midnight belongs to the UTC date, or to the next one.
-            starts = [load_zone(zone).to_utc_us(start) for start in starts]
+            is_period_start = _is_local_midnight(known_us, zone)
+        else:
+            is_period_start = known_us % unit_us == 0
 
-        is_period_start = np.equal(starts, known_us).any(axis=0)
         contains_event = (known_us < event_ts_us) & (event_ts_us < known_us + unit_us)
         known_us = known_us + unit_us * (is_period_start & contains_event)
     return known_us
+
+
+def _is_local_midnight(times_us: I64, zone: str) -> Bool:
+    """Return a mask of the times at which a day starts in the zone.
+
+    That day has the time's UTC date or the next one. For example, March 2 starts at 05:00 UTC on March 2 at UTC-5, but
+    at 15:00 UTC on March 1 at UTC+9.
+    """
+    to_utc_us = load_zone(zone).to_utc_us
+    date_us = times_us // _DAY_US * _DAY_US
+    mask: Bool = (to_utc_us(date_us) == times_us) | (to_utc_us(date_us + _DAY_US) == times_us)
+    return mask

@@ -1,7 +1,7 @@
 """Kernels that read and update statistics, such as clicks per item, in stream order.
 
 ps.kernels.counters describes a row. `at` is a row's offset in `rows`, or -1 if the ID has none. A window has two
-time buckets (panes) of panes[window] ticks, whose words alternate: the newest bucket, and then the one before it.
+panes of panes[window] ticks each, whose words alternate: the newest pane, and then the one before it.
 Outcome 0 is a view, and outcome 1 is an action.
 
 A tick is TICK_S seconds. Ticks count from 1, and 0 means never. The words of a row that these kernels read are:
@@ -9,9 +9,10 @@ A tick is TICK_S seconds. Ticks count from 1, and 0 means never. The words of a 
     LAST               the tick of the last event
     FIRST, FIRST + 1   the tick of the first event in the newest and in the previous pane of the longest window
     TIMES + outcome    the tick of the outcome's last event
-    counts_at + 2 * (window * pairs + outcome) + pane    a count, where pane 0 is the newest
+    counts_at + 2 * (window * pairs + pair) + pane    a count, where pane 0 is the newest
 
-In each window, the outcomes are followed by PARTS pairs of words for each numeric column. The first COUNT_PARTS hold
+A pair is two adjacent words, one for each pane, and each window has `layout.pairs` of them. The first pairs count the
+outcomes, so an outcome's number is also that of its pair. PARTS pairs follow for each numeric column. The first COUNT_PARTS hold
 its count and the others its sum, in parts of PART_BITS bits, lowest first. Because the panes alternate, the parts of
 one number lie two words apart. panes_behind() returns how many panes separate two ticks, or 2 for the tick 0.
 """
@@ -64,7 +65,7 @@ def slate_offsets(groups: U64, event_ts_us: I64, slates: I64, ticks: I64) -> Int
     """Write the start of each slate and the end of the last to `slates`, and return the number written.
 
     groups: uint64[n], equal within a slate.
-    ticks: int64[n], set to each event's 2-second time bucket.
+    ticks: int64[n], set to each event's tick.
     """
     n = len(groups)
     count = 0
@@ -127,11 +128,11 @@ def last_acted_items(
 
 
 @inlined
-def _bucket_weights(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
-    """Return how much a counter's two latest time buckets contribute to the window that ends at `tick`.
+def _pane_weights(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, float]:
+    """Return how much a counter's two latest panes contribute to the window that ends at `tick`.
 
     The pane that contains `tick` counts fully. The one before it counts by the fraction that the window still
-    overlaps. The row's newest bucket is the pane of its last event, so the weights of (newest, previous) are:
+    overlaps. The row's newest pane is that of its last event, so the weights of (newest, previous) are:
 
         (1, overlap)   if the last event is in the current pane
         (overlap, 0)   if it is in the pane before
@@ -152,7 +153,7 @@ def _bucket_weights(rows: U32, at: Int, tick: Int, pane: Int) -> tuple[float, fl
 
 @inlined
 def _weighted_count(rows: U32, i: Int, newest: float, before: float) -> float:
-    """Return the sum of the two time buckets at rows[i], weighted by their _bucket_weights()."""
+    """Return the sum of the two panes at rows[i], weighted by their _pane_weights()."""
     return newest * float(load(rows, i)) + before * float(load(rows, i + 1))
 
 
@@ -161,7 +162,7 @@ def _window_count(
     rows: U32, at: Int, tick: Int, window: Int, outcome: Int, layout: CounterLayout, panes: I64
 ) -> float:
     """Return how often an outcome, such as a click, occurred in the sliding window ending at time `tick`."""
-    newest, before = _bucket_weights(rows, at, tick, panes[window])
+    newest, before = _pane_weights(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + outcome)
     return _weighted_count(rows, i, newest, before)
 
@@ -191,7 +192,7 @@ def _count_and_sum(
     rows: U32, at: Int, tick: Int, window: Int, column: Int, layout: CounterLayout, panes: I64
 ) -> tuple[float, float]:
     """Return the count and sum of a numeric column's values in the sliding window ending at time `tick`."""
-    newest, before = _bucket_weights(rows, at, tick, panes[window])
+    newest, before = _pane_weights(rows, at, tick, panes[window])
     i = at + layout.counts_at + 2 * (window * layout.pairs + layout.outcomes + PARTS * column)
     newest_count = float(_read_split_integer(rows, i))
     previous_count = float(_read_split_integer(rows, i + 1))
@@ -217,7 +218,7 @@ def _longest_unsaturated_window(rows: U32, at: Int, layout: CounterLayout) -> In
 
 @inlined
 def _first_seen_tick(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
-    """Return when an ID was first seen in the longest window, in 2-second units, or 0 if it was not."""
+    """Return when an ID was first seen in the longest window, as a tick, or 0 if it was not."""
     last = np.int64(load(rows, at + LAST))
     first = np.int64(load(rows, at + FIRST))
     behind = panes_behind(max(tick, last), last, longest)
@@ -229,7 +230,7 @@ def _first_seen_tick(rows: U32, at: Int, tick: Int, longest: Int) -> Int:
 
 @inlined
 def _latest_outcome_tick(rows: U32, at: Int, tick: Int, outcome: Int, longest: Int) -> Int:
-    """Return when an outcome such as a click last occurred, in 2-second units, or 0 if not recently."""
+    """Return when an outcome such as a click last occurred, as a tick, or 0 if not recently."""
     outcome_tick = np.int64(load(rows, at + TIMES + outcome))
     now = max(tick, np.int64(load(rows, at + LAST)))
     return outcome_tick if panes_behind(now, outcome_tick, longest) <= 1 else np.int64(0)
@@ -323,14 +324,14 @@ def _measure_slate(
         )
         usual[layout.outcomes + column] = total / count if count > 0.0 else np.nan
 
-    # Compute the measures in runs [first, last). COUNT and RATE are the kinds <= RATE. Any other kind is a run of one.
+    # Compute the measures in runs [first, last). A run is either adjacent counts and rates (the kinds <= RATE) of one
+    # key and window, which share the division in _pane_weights(), or a single measure of another kind.
     first = 0
     while first < len(measures):
         key = measures[first, _KEY]
         kind = measures[first, _KIND]
         window = measures[first, _WINDOW]
         last = first + 1
-        # Adjacent counts and rates of one window share the expensive part, a division.
         while (
             last < len(measures)
             and max(kind, measures[last, _KIND]) <= RATE
@@ -338,15 +339,17 @@ def _measure_slate(
         ):
             last += 1
 
+        # Fill out[first:last, i] for each example in one of three ways.
         for i in range(begin, end):
             at = places[key, i] * width if places[key, i] >= 0 else -1
             if i > begin and places[key, i] == places[key, i - 1]:
-                # The ID is that of the previous example, as a slate's user is.
+                # Copy the previous example's results, because it has the same ID, as a slate's user does.
                 for m in range(first, last):
                     out[m, i] = out[m, i - 1]
             elif kind <= RATE:
+                # Compute the run's counts and rates from one window's pairs, of which the first counts the views.
                 newest, before = (
-                    _bucket_weights(rows, at, tick, panes[window]) if at >= 0 else (0.0, 0.0)
+                    _pane_weights(rows, at, tick, panes[window]) if at >= 0 else (0.0, 0.0)
                 )
                 # An ID without a row reads row 0, with weights of zero.
                 counts_at = max(at, 0) + layout.counts_at + 2 * window * layout.pairs
@@ -359,6 +362,7 @@ def _measure_slate(
                         _smoothed_odds(value, views, usual[outcome]) if is_rate else 1.0 + value
                     )
             else:
+                # Compute the run's only measure: a MEAN, AGE or SINCE.
                 outcome = measures[first, _OUTCOME]
                 value = _compute_measure(
                     rows, at, tick, kind, outcome, window, usual[outcome], layout, panes
@@ -469,7 +473,16 @@ def compute_request_statistics(
     ordered: F32,
     out: F32,
 ) -> None:
-    """Compute the statistics of a request's candidates into the last columns of `out`."""
+    """Compute the statistics of a request's candidates into the last columns of `out`.
+
+    The n candidates are one slate at time `tick`, and nothing is counted. For places, rows, measures and usual, see
+    measure_and_count().
+
+    measured: float32[m, n], scratch for each candidate's value of each measure.
+    inputs: int64[k, 2], each model input's row in `measured`, and its transform within the slate (model.kernels.slates).
+    ordered: float32[n], scratch for ranking the candidates.
+    out: float32[n, any], whose last k columns are written.
+    """
     n = places.shape[1]
     _measure_slate(places, 0, n, tick, rows, layout, panes, measures, usual, measured)
     slate_to_inputs(measured, 0, n, inputs, ordered, out, out.shape[1] - len(inputs))

@@ -69,6 +69,7 @@ def find_pairs(
     """
     pairs = np.int64(0)
     out = (lists, others, weights)
+    capacity = (width - HISTORY_HEAD) // ENTRY  # the most entries in a history
     for i in range(users.shape[0]):
         history_at = load(users, i) * width
         item = identity_at(events, ENTRY * i)
@@ -80,7 +81,8 @@ def find_pairs(
         # time.
         distance = np.int64(0)
         later_items = np.int64(0)
-        # An event is a replay if the history already has its item at the same or a later time.
+        # An event is a replay if the history already has its item at the same or a later time. A history has at
+        # most one entry per item, because add_entry() merges repeats, so `is_new` is assigned at most once in the loop.
         is_new = True
         weight = load(event_weights, i)
         for j in range(np.int64(load(histories, history_at + HISTORY_USED))):
@@ -97,7 +99,7 @@ def find_pairs(
         # Pair a late event with the nearest later items.
         # If a full history has only later items, their distance is unknown. Otherwise, the later items are the first
         # entries, and entry j is later_items - j steps after the event.
-        are_distances_known = HISTORY_HEAD + ENTRY * later_items < width
+        are_distances_known = later_items < capacity
         if is_new and are_distances_known:
             for j in range(max(int(later_items) - BEFORE, 0), later_items):
                 other = identity_at(histories, history_at + HISTORY_HEAD + ENTRY * j)
