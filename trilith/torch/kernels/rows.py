@@ -99,18 +99,20 @@ def _find_row_hints(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I
     low = load(t.counters, LOW_MASK)
     lines = load(t.counters, N_LINES)
 
-    # Until a key is matched, its hint holds the number of the bucket to search.
+    # `next_lines` has the bucket to search for each key. It shares the memory of `hints`, which is safe because a search
+    # reads its key's bucket before it writes that key's hint. A prefetch reads only keys that are not searched yet.
+    next_lines = hints
     for i in range(n):
         bits = mix64(load(keys, i))
         store(mixed, i, bits)
-        store(hints, i, home_line(first_line_hash(bits), low, lines))
+        store(next_lines, i, home_line(first_line_hash(bits), low, lines))
 
     # Search the first buckets, and list the misses in `pending` without branching: every index is written, but only a
     # miss advances the count.
     n_pending = 0
     for i in range(n):
-        prefetch_line(t.tags, load(hints, min(i + _AHEAD, n - 1)) * TAGS_PER_LINE)
-        row = _match_tag(t, load(hints, i), load(mixed, i))
+        prefetch_line(t.tags, load(next_lines, min(i + _AHEAD, n - 1)) * TAGS_PER_LINE)
+        row = _match_tag(t, load(next_lines, i), load(mixed, i))
         store(hints, i, row)
         store(pending, n_pending, np.int64(i))
         n_pending += bool(row < 0)
@@ -118,12 +120,12 @@ def _find_row_hints(t: ReadArrays, keys: U64, hints: I64, mixed: U64, pending: I
     # Search the second buckets of the misses.
     for at in range(n_pending):
         i = load(pending, at)
-        store(hints, i, home_line(second_line_hash(load(mixed, i)), low, lines))
+        store(next_lines, i, home_line(second_line_hash(load(mixed, i)), low, lines))
     for at in range(n_pending):
         ahead = load(pending, min(at + _AHEAD, n_pending - 1))
-        prefetch_line(t.tags, load(hints, ahead) * TAGS_PER_LINE)
+        prefetch_line(t.tags, load(next_lines, ahead) * TAGS_PER_LINE)
         i = load(pending, at)
-        store(hints, i, _match_tag(t, load(hints, i), load(mixed, i)))
+        store(hints, i, _match_tag(t, load(next_lines, i), load(mixed, i)))
 
 
 @kernel
@@ -203,10 +205,13 @@ def sum_by_key(
 
     begin: The number of unique keys that earlier calls have written to the outputs.
     buckets: A hash table, zeroed before the first call. Its size is a power of two above the number of all keys.
+    out_hints: Needs begin + len(keys) elements even if keys repeat, because it is also scratch.
     """
     n = keys.shape[0]
     mask = buckets.shape[0] - 1
-    for i in range(n):  # out_hints holds each key's bucket until it is overwritten
+    # out_hints[begin + i] holds the bucket of key i until the loop below reads it. That loop writes a hint only at
+    # `unique`, which is at most begin + i because each key adds at most 1 to it. So it overwrites no unread bucket.
+    for i in range(n):
         store(out_hints, begin + i, np.int64(mix64(load(keys, i))) & mask)
 
     # Gradients are copied in runs. The last `waiting` unique keys have not been copied yet. They are the keys just
