@@ -36,17 +36,29 @@ def decide_label_encodings(
     for label in inputs.job.settings.label_sections:
         if label.positive_if or LOSSES[label.loss].of_numbers:
             continue
-        name = label.column
-        # A resumed model keeps its stored encoding. A warm start is new and has its own data, which decides below.
-        # If that data shows no encoding, an unusual stored one stays, but 0/1 and -1/1 (STANDARD) both remain possible.
-        if name in stored and (not inputs.is_new or stored[name] not in STANDARD):
-            encodings[name] = stored[name]
-        if inputs.is_new:
-            encodings |= _infer_encoding(inputs, features, name)
+        encodings |= _choose_encoding(inputs, features, label.column, stored.get(label.column))
 
     are_usual = all(encoding == USUAL_ENCODING for encoding in encodings.values())
     reason = "" if are_usual else "negative/positive, as first read"
     return Decision(encodings or None, reason, "label.positive_if")
+
+
+def _choose_encoding(
+    inputs: RecipeInputs, features: FeatureSpec, name: str, stored: str | None
+) -> dict[str, str]:
+    """Return {name: encoding} for a label column, or {} if it is undecided. `stored` is its stored encoding, if any."""
+    is_resumed = not inputs.is_new
+    if is_resumed:
+        return {} if stored is None else {name: stored}
+
+    inferred = _infer_encoding(inputs, features, name)
+    if stored is None:
+        return inferred
+
+    # This is a warm start: a new model that starts from a stored one, but has its own data, which decides. If that data
+    # shows no encoding, an unusual stored one stays, but 0/1 and -1/1 (STANDARD) both remain possible.
+    fallback = {} if stored in STANDARD else {name: stored}
+    return fallback | inferred
 
 
 def _infer_encoding(inputs: RecipeInputs, features: FeatureSpec, name: str) -> dict[str, str]:

@@ -110,7 +110,11 @@ def reject_missing_column(job: LoadedJob, column: str, known: Sequence[str]) -> 
 
 
 def _column_references(job: LoadedJob) -> Iterator[tuple[str | None, KeyPath]]:
-    """Yield each column that the job names, with its key. An error points at the first key of its column."""
+    """Yield each column that the job names, with its key, in the order in which an error prefers the keys.
+
+    If several features use a column, the error points at the last of them in the job file, so they are yielded in
+    reverse. The same holds for computed columns.
+    """
     settings = job.settings
     for place in reversed(range(len(settings.features))):
         for column in settings.features[place].to_feature().columns:
