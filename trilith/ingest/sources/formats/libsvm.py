@@ -104,6 +104,14 @@ def _read_start(lines: Any) -> dict[str, Any]:
     return {"label": label.cast(pa.float64()), "qid": qid}
 
 
+def _list_kind(values: Any) -> str:
+    """Return the kind of list for entries with these values. They need no weights if all nonzero values are equal."""
+    nonzero = np.setdiff1d(values, [0])
+    if len(nonzero) <= 1:
+        return "ids"
+    return "log_entries" if (np.abs(nonzero) > _LARGEST_WEIGHT).any() else "entries"
+
+
 class _Entries:
     """The entries of valid, trimmed lines. Without `has_fields`, an entry's field is its position."""
 
@@ -127,8 +135,8 @@ class _Entries:
         self._indices = texts.take(ends - 2)
         self._keys = texts.take(ends - 3) if has_fields else self._indices
         first_of_line = self._offsets(self._rows)[self._rows]
-        positions = np.arange(len(ends)) - first_of_line
-        self._fields = self._keys.cast(pa.int64()).to_numpy() if has_fields else positions
+        self._positions = np.arange(len(ends)) - first_of_line  # within the line, from 0
+        self._fields = self._keys.cast(pa.int64()).to_numpy() if has_fields else self._positions
 
     def read_columns(self, names: Sequence[str]) -> dict[str, Any]:
         """Return the columns of those distinct `names` that match COLUMN."""
@@ -147,47 +155,59 @@ class _Entries:
         return columns | {f"f{key}": sums[row] for row, key in enumerate(keys)}
 
     def choose_columns(self) -> list[str]:
-        """Return the columns that cover all entries: numbers for quantities, and lists for the others."""
+        """Return the columns that cover all entries: numbers for quantities, and lists for the others.
+
+        In libffm, each field gets one column. These examples are for libsvm, where A and B stand for many indices:
+
+            1:0.5 2:7            f1, f2                        every index is dense
+            A:0.5 B:2            entries                       too many rare quantities, so the list has weights
+            1:0.5 A:1            f1, ids                       the sparse entries need no weights
+            A:1 B:1 (one-hot)    field0_ids, field1_ids, ids   each index also keeps its position
+        """
         encoded = self._indices.dictionary_encode()
-        codes = encoded.indices.to_numpy()
+        codes = encoded.indices.to_numpy()  # for each entry, the number of its distinct index
         if self._has_fields:
             return [self._field_column(field, codes) for field in np.unique(self._fields)]
 
-        # `codes` numbers the distinct indices. `is_quantity` and `is_dense` have one element per distinct index,
-        # and `is_sparse` has one per entry. A dense index gets its own column.
+        is_dense_index = self._find_dense_indices(codes)
+        dense_indices = encoded.dictionary.filter(is_dense_index).tolist()
+        names = [f"f{index}" for index in sorted(dense_indices, key=int)]
+
+        is_sparse_entry = ~is_dense_index[codes]
+        if not is_sparse_entry.any():
+            return names
+
+        needs_weights = _list_kind(self._values[is_sparse_entry]) != "ids"
+        if needs_weights:
+            # A list includes the dense entries too, so all values decide whether its weights are compressed.
+            return [*names, _list_kind(self._values)]
+        if self._is_one_hot(codes):
+            positions = np.unique(self._positions[is_sparse_entry])
+            names += [f"field{position}_ids" for position in positions]
+        return [*names, "ids"]
+
+    def _find_dense_indices(self, codes: Any) -> Any:
+        """Return a mask of the distinct indices that get their own columns. `codes` numbers each entry's index."""
         is_quantity = np.bincount(codes, weights=~np.isin(self._values, (0, 1))) > 0
         are_flags_few = (~is_quantity).sum() <= _MOST_FLAGS
         is_dense = is_quantity | are_flags_few
         if is_quantity.sum() > _MOST_QUANTITIES:
             is_dense &= np.bincount(codes) >= _FREQUENT * self._size
-        names = [f"f{key}" for key in sorted(encoded.dictionary.filter(is_dense).tolist(), key=int)]
+        return is_dense
 
-        is_sparse = ~is_dense[codes]
-        if not is_sparse.any():
-            return names
-
-        # A list includes the dense entries too, so all values decide whether its weights are compressed.
-        if self._list_kind(is_sparse) != "ids":
-            return [*names, self._list_kind(slice(None))]
-        # If each index keeps its position, the lines are categorical columns in one-hot encoding.
+    def _is_one_hot(self, codes: Any) -> bool:
+        """Return whether each index keeps its position in the line, as in one-hot encoded categorical columns."""
         _, first_entries = np.unique(codes, return_index=True)
-        first_positions = self._fields[first_entries]
-        if (first_positions[codes] == self._fields).all():
-            names += [f"field{field}_ids" for field in np.unique(self._fields[is_sparse])]
-        return [*names, "ids"]
+        first_positions = self._positions[first_entries]
+        return bool((first_positions[codes] == self._positions).all())
 
     def _field_column(self, field: int, codes: Any) -> str:
         """Return a libffm field's column: a number if it always has the same index, or else a list."""
         is_in_field = self._fields == field
         has_one_index = np.ptp(codes[is_in_field]) == 0
-        return f"f{field}" if has_one_index else f"field{field}_{self._list_kind(is_in_field)}"
-
-    def _list_kind(self, selection: Any) -> str:
-        """Return the kind of list for some entries. They need no weights if all nonzero values are equal."""
-        values = np.setdiff1d(self._values[selection], [0])
-        if len(values) <= 1:
-            return "ids"
-        return "log_entries" if (np.abs(values) > _LARGEST_WEIGHT).any() else "entries"
+        if has_one_index:
+            return f"f{field}"
+        return f"field{field}_{_list_kind(self._values[is_in_field])}"
 
     def _offsets(self, rows: Any) -> Any:
         """Convert the ascending line numbers of entries to the offsets of a list column."""
