@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import I64
+    from trilith.model.columns.arrow import Column
     from trilith.tools.init.columns import ColumnProfile
 
 HOUR_US = 3_600_000_000
@@ -122,12 +123,9 @@ def parse_times(
 
     formats = [given] if given else _candidate_formats(column, is_certain=is_certain)
     values = take_rows(column.column, np.flatnonzero(column.present))
-    are_numbers = column.numbers is not None
-    if not (are_numbers or is_certain or column.name_has_any_word(_STAMPS)):
-        # Any number parses as a time, so codes and versions that are mostly numbers must give plausible dates.
-        are_numbers = bool(np.isfinite(parse_numbers(values[:_NUMBER_PROBES]).values).mean() > 0.5)
-
-    best = guess_formats(values, formats, are_numbers=are_numbers and not given)
+    # Any number parses as a time, so a guessed format must turn numbers into plausible dates.
+    needs_plausible_dates = _counts_as_numbers(column, values, is_certain=is_certain) and not given
+    best = guess_formats(values, formats, are_numbers=needs_plausible_dates)
     if not best and "s" in formats:  # seconds since the log began need not be plausible dates
         best = guess_formats(values, ["s"], are_numbers=False)
     if not best:
@@ -204,8 +202,25 @@ def needs_sorting(times: TimeColumn, file_of: I64, *, is_complete: bool) -> bool
     return late_records > tolerated_records
 
 
+def _counts_as_numbers(column: ColumnProfile, values: Column, *, is_certain: bool) -> bool:
+    """Return whether a column has only numbers, or mostly numbers that may be codes or versions instead of times."""
+    if column.numbers is not None:
+        return True
+    if is_certain or column.name_has_any_word(_STAMPS):
+        return False
+    return bool(np.isfinite(parse_numbers(values[:_NUMBER_PROBES]).values).mean() > 0.5)
+
+
 def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
-    """Return the units and patterns that are worth trying on a column, the preferred one first."""
+    """Return the units and patterns that are worth trying on a column, the preferred one first.
+
+    Numbers need evidence that they are times. The user's word (`is_certain`) counts as a name with a word of _STAMPS.
+
+        format                  evidence
+        auto, digit patterns    a word of _TIMES in the name, or values like Unix times; the others need this too
+        excel                   values in the range of Excel days, and a word of _STAMPS, a date's name or rising values
+        s                       a word of _STAMPS, or rising values in a column that is named just "time"
+    """
     numbers = column.numbers
     if numbers is None:
         has_dates = any(map(_DATE_START.match, column.values[:_DATE_PROBES]))
@@ -213,25 +228,24 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     if column.is_id and not is_certain:
         return []
 
-    # Numbers are tried only if the name or the values suggest times.
     steps = np.diff(numbers[~np.isnan(numbers)])
     is_rising = len(steps) > 0 and bool((steps >= 0).mean() > _RISING_SHARE)
     low, high = np.nanquantile(numbers, _RANGE_QUANTILES)
-    is_named = is_certain or column.name_has_any_word(_TIMES)
-    if not is_named and not _looks_like_unix_time(column, low, high, is_rising=is_rising):
+    has_time_word = is_certain or column.name_has_any_word(_TIMES)
+    if not has_time_word and not _looks_like_unix_time(column, low, high, is_rising=is_rising):
         return []
 
     # DIGIT_PATTERNS has the formats of dates that are written as digits alone, by their length.
     formats = ["auto", *DIGIT_PATTERNS.get(len(column.values[0]), ())]
-    is_stamp = is_certain or column.name_has_any_word(_STAMPS)
-    # Other names, such as response_time, may be those of durations.
+    has_stamp_word = is_certain or column.name_has_any_word(_STAMPS)
+    # A date's name is like order_date, paid_at or event_time. Others, such as response_time, may be those of durations.
     has_date_name = (
         column.name_has_any_word(word_set("date at")) or set(column.words) <= _TIMES | _EVENTS
     )
     are_excel_days = _FIRST_EXCEL_DAY < low <= high < min(_LAST_EXCEL_DAY, low + _MOST_EXCEL_DAYS)
-    if are_excel_days and (is_stamp or has_date_name or is_rising):
+    if are_excel_days and (has_stamp_word or has_date_name or is_rising):
         formats.append("excel")
-    if is_stamp or (column.words == ("time",) and is_rising):
+    if has_stamp_word or (column.words == ("time",) and is_rising):
         formats.append("s")  # seconds since the log began
     return formats
 
