@@ -47,3 +47,12 @@ def test_missing_label_time_falls_back_to_the_fixed_delay(marker):
     assert LabelDelay(None, *keys).arrival_times(columns, SHOWN)[1] == {
         0: "label.known_at is missing"
     }
+
+
+def test_missing_label_time_is_not_rounded_up_if_times_count_from_the_start_of_the_log():
+    columns = pa.record_batch({"known": [None, 0]})
+    shown_us = np.array([30_000_000, 30_000_000])
+    arrivals_us, reasons = LabelDelay(7, EventTimeSpec("known", "s")).arrival_times(
+        columns, shown_us
+    )
+    assert (arrivals_us.tolist(), reasons) == ([30_000_007, 60_000_000], {})

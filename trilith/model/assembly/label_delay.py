@@ -67,6 +67,7 @@ class LabelDelay:
             known_us = np.where(is_missing, 0, known_us)
         if (known_us < event_ts_us).any():
             known_us = _undo_rounding(known_us, event_ts_us, self.known_at.zone)
+            known_us[list(rows.rejections)] = 0  # these zeros are not rounded times
 
         # The zeros of missing and unreadable times look too early here. The loop corrects those reasons.
         reasons = dict.fromkeys(np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY)
