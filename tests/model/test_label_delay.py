@@ -56,3 +56,16 @@ def test_missing_label_time_is_not_rounded_up_if_times_count_from_the_start_of_t
         columns, shown_us
     )
     assert (arrivals_us.tolist(), reasons) == ([30_000_007, 60_000_000], {})
+
+
+@pytest.mark.parametrize(
+    ("known", "shown", "arrives"),
+    [
+        ("2026-10-25", "2026-10-25T22:30", "2026-10-25T23"),  # 25 hours
+        ("2026-03-29", "2026-03-29T21:30", "2026-03-29T22"),  # 23 hours
+    ],
+)
+def test_date_of_a_clock_change_ends_at_the_next_local_midnight(known, shown, arrives):
+    delay = LabelDelay(None, EventTimeSpec("known", zone="Europe/Berlin"))
+    columns = pa.record_batch({"known": [known]})
+    assert delay.arrival_times(columns, parse_time_us(shown)) == (parse_time_us(arrives), {})

@@ -93,12 +93,20 @@ def _undo_rounding(known_us: I64, event_ts_us: I64, zone: str | None) -> I64:
     for unit_us in _ROUNDED_TO_US:
         if zone is not None and unit_us == _DAY_US:
             is_period_start = _is_local_midnight(known_us, zone)
+            end_us = _next_local_midnight(known_us, zone)
         else:
             is_period_start = known_us % unit_us == 0
+            end_us = known_us + unit_us
 
-        contains_event = (known_us < event_ts_us) & (event_ts_us < known_us + unit_us)
-        known_us = known_us + unit_us * (is_period_start & contains_event)
+        contains_event = (known_us < event_ts_us) & (event_ts_us < end_us)
+        known_us = np.where(is_period_start & contains_event, end_us, known_us)
     return known_us
+
+
+def _next_local_midnight(times_us: I64, zone: str) -> I64:
+    """Return the end of each time's day in the zone. A day on which the clocks change does not have 24 hours."""
+    local_date_us = load_zone(zone).to_local_us(times_us) // _DAY_US * _DAY_US
+    return load_zone(zone).to_utc_us(local_date_us + _DAY_US)
 
 
 def _is_local_midnight(times_us: I64, zone: str) -> Bool:
