@@ -99,3 +99,9 @@ def test_job_has_qid_as_its_slate_and_values_as_weights(tmp_path, grades):
     draft = draft_job(str(path), Options())
     assert draft.sections["train"]["metrics"] == {"impression": "qid"}
     assert [feature.entry.get("weights") for feature in draft.features] == ["entries"]
+
+
+@pytest.mark.parametrize(("columns", "name"), [(None, "f3"), (["f03"], "f03")])
+def test_libffm_field_may_have_leading_zeros(tmp_path, columns, name):
+    file, reader = open_lines(tmp_path / "train.ffm", b"1 03:0:2.5\n0 3:0:-1\n", columns)
+    assert next(reader.read(file, 0)).columns[name].to_pylist() == [2.5, -1]

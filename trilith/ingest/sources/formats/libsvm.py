@@ -133,10 +133,15 @@ class _Entries:
         self._rows = tokens.value_parent_indices().to_numpy()[is_entry]
         self._values = texts.take(ends - 1).cast(pa.float64()).to_numpy()
         self._indices = texts.take(ends - 2)
-        self._keys = texts.take(ends - 3) if has_fields else self._indices
         first_of_line = self._offsets(self._rows)[self._rows]
         self._positions = np.arange(len(ends)) - first_of_line  # within the line, from 0
-        self._fields = self._keys.cast(pa.int64()).to_numpy() if has_fields else self._positions
+        if has_fields:
+            fields = texts.take(ends - 3).cast(pa.int64())
+            self._fields = fields.to_numpy()
+            self._keys = fields.cast(pa.string())  # without leading zeros
+        else:
+            self._fields = self._positions
+            self._keys = self._indices
 
     def read_columns(self, names: Sequence[str]) -> dict[str, Any]:
         """Return the columns of those distinct `names` that match COLUMN."""
@@ -148,11 +153,18 @@ class _Entries:
         }
 
         # Add each value to sums[key, line]. The last row collects the keys that were not selected.
-        keys = [match[0].removeprefix("f") for match in matches if not match["list_kind"]]
+        key_of = {match[0]: self._key(match[0]) for match in matches if not match["list_kind"]}
+        keys = list(dict.fromkeys(key_of.values()))
         key_rows = pc.index_in(self._keys, pa.array(keys, pa.string())).fill_null(len(keys))
         sums = np.zeros((len(keys) + 1, self._size))
         np.add.at(sums.ravel(), key_rows.to_numpy() * self._size + self._rows, self._values)
-        return columns | {f"f{key}": sums[row] for row, key in enumerate(keys)}
+        sums_of = dict(zip(keys, sums[:-1], strict=True))
+        return columns | {name: sums_of[key] for name, key in key_of.items()}
+
+    def _key(self, name: str) -> str:
+        """Return the N of the column fN, as it is spelled in `_keys`."""
+        digits = name.removeprefix("f")
+        return str(int(digits)) if self._has_fields else digits
 
     def choose_columns(self) -> list[str]:
         """Return the columns that cover all entries: numbers for quantities, and lists for the others.
