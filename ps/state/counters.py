@@ -291,7 +291,7 @@ def _pane_shares(last_ticks: I64, window_ticks: I64, now_s: int) -> F64:
 def _decode_means(cells: I64, shares: F64) -> F64:
     """Compute means from encoded counts and sums, int64[n, windows, PARTS * numbers, 2]."""
     # The axes are [n, windows, numbers, PARTS, panes]. The sums below remove the parts first, and then the panes.
-    parts = cells.reshape(*cells.shape[:2], -1, PARTS, 2)
+    parts = cells.reshape(*cells.shape[:2], cells.shape[2] // PARTS, PARTS, 2)
     place_values = 2.0 ** (PART_BITS * np.arange(PARTS))[:, np.newaxis]
     counts = (parts[..., :COUNT_PARTS, :] * place_values[:COUNT_PARTS]).sum(axis=-2)
 

@@ -81,3 +81,9 @@ def test_constants_match_the_kernels() -> None:
         assert getattr(counters, name) == getattr(read, name)
     counter = WindowedCounters(3, (600, 86_400))
     assert counter.layout.counts_at == counters.TIMES + 3 + 2
+
+
+def test_no_rows_decode_to_no_values() -> None:
+    for rule in (HOUR, WindowedCounters(1, (3_600,), ("stars",))):
+        decoded = decode_counters(rule, np.zeros((0, rule.width), np.float32), None, 0)
+        assert decoded.means.shape == (0, 1, len(rule.numbers))
