@@ -183,11 +183,14 @@ class CounterValues:
             ]
             parts.append(f"mean {name} {', '.join(known) or 'not known'}")
 
-        first = int(self.first_s[row])
-        last = int(self.last_s[row, 0])
-        parts.append(
-            f"first seen {_format_duration(now_s - first)} ago, last {_format_duration(now_s - last)} ago"
-        )
+        times_s = {"first seen": int(self.first_s[row]), "last": int(self.last_s[row, 0])}
+        ages = [
+            f"{event} {_format_duration(now_s - time_s)} ago"
+            for event, time_s in times_s.items()
+            if time_s >= 0
+        ]
+        if ages:
+            parts.append(", ".join(ages))
         return "; ".join(parts)
 
 

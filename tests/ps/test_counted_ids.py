@@ -87,3 +87,13 @@ def test_no_rows_decode_to_no_values() -> None:
     for rule in (HOUR, WindowedCounters(1, (3_600,), ("stars",))):
         decoded = decode_counters(rule, np.zeros((0, rule.width), np.float32), None, 0)
         assert decoded.means.shape == (0, 1, len(rule.numbers))
+
+
+def test_description_leaves_out_times_that_the_row_lacks() -> None:
+    rows = rows_of([7_200], [True])
+    rows.view(np.uint32)[0, counters.TIMES] = 0  # a click without a view
+    text = decode_counters(HOUR, rows, None, 7_260).describe_row(0, 7_260)
+    assert text.endswith("; first seen 1 min ago")
+
+    text = decode_counters(HOUR, np.zeros_like(rows), None, 7_260).describe_row(0, 7_260)
+    assert text == "views 0 in 1h; label 1 0 in 1h"
