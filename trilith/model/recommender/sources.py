@@ -5,6 +5,18 @@ call, and fills `out` with one row for each of its `inputs` and one column for e
 Items are given as identities, which are the low 48 bits of their feature IDs. A row of @best lists float64 pairs of
 an identity plus 1 (0 if unused) and a score. A row of @items has the first event's time plus 1 (FIRST, which is 0 for
 a missing item), the latest event's time (LATEST), and from COUNTS on, one decayed count for each half-life.
+
+The pool's `items` is a matrix with one row for each request, and a *pool cell* is an index into the flattened matrix.
+In write_features(), `listed` holds the final candidates, ordered by request:
+
+- `requests` and `cells` have each candidate's request and pool cell.
+- `offsets` has the index at which each request's candidates begin, followed by their total number.
+- `counts` has the @items rows of the distinct items, and `places` each candidate's index among those rows.
+- `totals` is the @items row of all items together.
+
+A source writes raw values. The ranker reads each as (log2(value + floor) - middle) / scale, with the numbers of its
+RankerInput. write_features() returns a SourceSupport, whose strength is roughly the probability that each candidate
+is the user's next item. The source with the largest strength gives the candidate's `reason`.
 """
 
 from __future__ import annotations
@@ -143,7 +155,7 @@ class Popular(CandidateSource):
     ) -> SourceSupport:
         del proposed
         shares = event_shares(listed.counts, listed.totals)
-        means = np.empty(out.shape[1], np.float32)
+        mean_shares = np.empty(out.shape[1], np.float32)  # averaged over the half-lives
         write_popularity(
             listed.counts.ravel(),
             shares.ravel(),
@@ -151,13 +163,22 @@ class Popular(CandidateSource):
             listed.requests,
             requests.now_s,
             out.ravel(),
-            means,
+            mean_shares,
         )
-        return SourceSupport(means)
+        return SourceSupport(mean_shares)
 
 
 class OwnItems(CandidateSource):
-    """The items in the user's history, if users repeat items. The inputs also describe the history itself."""
+    """The items in the user's history, if users repeat items. The inputs also describe the history itself.
+
+    The "own" inputs are 0 for a candidate outside the history, and in a job without repeats. The inputs are:
+
+    own count, own weight: The count and the weight that the history stores for the item.
+    own nearness: 1 for the latest item, 1/2 for the one before it, then 1/3, and so on. It is also the strength.
+    own freshness: 1 / (1 + the seconds since the user had the item).
+    pause, pause before: The seconds since the history's latest item, and between its two latest items.
+    events: The user's number of events, up to a cap.
+    """
 
     inputs = (
         RankerInput("own count", floor=1, middle=0, scale=1),
@@ -234,6 +255,17 @@ class Neighbors(CandidateSource):
     """The items that other users had shortly after or before the user's latest items.
 
     It describes only the candidates that are in the pool when it proposes, so it must be the last source.
+
+    Each item has a weighted list of the items that came "after" it, and one of those "before" it. A candidate's *share*
+    of a list is its fraction of the list's weight, times the weight of the list's item in the user's history. Each of
+    the two sides has these inputs:
+
+    last, second last: The share in the list of the user's latest item, and of the item before that.
+    recent, all: The sum of the shares, with a steep and with a slight discount for each step back in the history.
+    roots: The sum of the square roots of the terms of "recent". It favors candidates that many lists agree on.
+
+    The input "lists" is the number of lists that contain the candidate. "evidence of the last item" is the total weight
+    of the latest item's "after" list. The strength is the candidate's largest share, with the slight discount.
     """
 
     inputs = (
@@ -261,12 +293,12 @@ class Neighbors(CandidateSource):
         most = 2 * self._LATEST_ITEMS * state.neighbors  # each item has two lists
         size = 1 << (2 * most).bit_length()  # a power of two, which they fill by less than half
         self._scratch: tuple[I64, I32, I64, F32, I32, F32] = (
-            np.zeros(size, np.int64),
-            np.empty(size, np.int32),
-            np.empty(most, np.int64),
-            np.empty(most * SUMS, np.float32),
-            np.empty(most, np.int32),
-            np.empty(most, np.float32),
+            np.zeros(size, np.int64),  # cells: the hash table's keys
+            np.empty(size, np.int32),  # ranks: the number of the neighbor in each of those cells
+            np.empty(most, np.int64),  # met: each neighbor's cell in the hash table
+            np.empty(most * SUMS, np.float32),  # sums: each neighbor's sums of shares
+            np.empty(most, np.int32),  # causes: the history item that gave its largest share
+            np.empty(most, np.float32),  # scores: those of the neighbors that are new to the pool
         )
 
     def request_keys(self, requests: Requests, pull: Pull) -> Iterable[tuple[str, U64]]:
@@ -284,17 +316,24 @@ class Neighbors(CandidateSource):
 
         sums = np.zeros((pool.items.size, SUMS), np.float32)
         causes = np.zeros(pool.items.size, np.int32)
+        # A row mixes integers (its length and identities) with floats (its weights), so the kernel gets both views.
+        list_words = as_uint32(rows)
+        list_floats = rows.ravel()
+        list_width = rows.shape[1]
+        history_weights = requests.weights[:, : self._LATEST_ITEMS].flatten()
+        limits = np.array(self._candidate_limits(requests, k))
+        # The kernel adds candidates to the pool's four arrays, and fills `sums` and `causes`.
         add_neighbor_candidates(
             pool.keys,
             pool.numbers,
             pool.items.ravel(),
             pool.counts,
-            as_uint32(rows),
-            rows.ravel(),
-            rows.shape[1],
+            list_words,
+            list_floats,
+            list_width,
             places.ravel(),
-            requests.weights[:, : self._LATEST_ITEMS].flatten(),
-            np.array(self._candidate_limits(requests, k)),
+            history_weights,
+            limits,
             *self._scratch,
             sums.ravel(),
             causes,
@@ -306,9 +345,10 @@ class Neighbors(CandidateSource):
     ) -> SourceSupport:
         del requests
         strengths = np.empty(out.shape[1], np.float32)
-        ages = np.empty(out.shape[1], np.int64)
-        write_neighbor_inputs(*proposed, listed.cells, listed.requests, out, strengths, ages)
-        return SourceSupport(strengths, ages)
+        # For each candidate, the place in the history of the item that its reason names.
+        causes = np.empty(out.shape[1], np.int64)
+        write_neighbor_inputs(*proposed, listed.cells, listed.requests, out, strengths, causes)
+        return SourceSupport(strengths, causes)
 
     def _candidate_limits(self, requests: Requests, k: int) -> list[int]:
         """Return each request's number of candidates. It grows if some may prove to be items that the user had."""

@@ -1,9 +1,16 @@
 """Find the stored variable that each of the job's variables continues.
 
-A variable's *owners* are the features and labels that all its weights belong to, as a bit set. Each pass gives the
-variables a key, and pairs the unpaired ones with equal keys. After with_counts(), a key must also be equally frequent
-in both modules. A version's `first_results` has the first tensor that its trace computes from each variable, and is
-empty if the module could not be traced.
+An edit of a job or of its module can rename, add and remove variables. To keep the trained weights, each variable of
+the `new` module is paired with one of the `old`, stored module, by its name or by how the module uses it. `sources`
+maps new names to old ones, and holds the pairs that were found so far.
+
+Each pass gives the variables a key, and pairs the unpaired ones with equal keys. with_counts() adds to each key the
+number of variables that have it, so that only groups of equal size match.
+
+An OwnerSet is an integer with one bit for each feature, label, variable and operator. `version.axes[name]` has an
+array for each axis of a variable, with one OwnerSet for each index: what the weights at that index belong to. The
+*owners* of a whole variable (owners_of) are only the features and labels that all its weights belong to.
+`edit.changed` is the set of the added, removed and reset features, and of the added and removed labels.
 """
 
 from __future__ import annotations
@@ -29,7 +36,7 @@ class _Use(NamedTuple):
 
     role: Whether it is a parameter or a buffer, its rank, and the operator that reads it.
     owners: The features and labels that own all of it.
-    inputs: The features, labels and operators along its last axis.
+    inputs: The distinct sets of features, labels and operators that the indexes of its last axis belong to.
     shapes: Its shape, and those of the variables in the same computation, such as a weight's bias.
     """
 
@@ -42,9 +49,15 @@ class _Use(NamedTuple):
 def pair_by_name(
     old: Version, new: Version, edit: JobEdit, sources: Mapping[str, str]
 ) -> dict[str, str]:
-    """Extend a map from the job's variables to stored ones. The members of a list of layers follow their owners."""
+    """Extend a map from the job's variables to stored ones with the same name.
+
+    The first pass compares owners instead of list indexes. For example, a module has one layer for each feature, and
+    the first feature is removed. The new `layers.0` then continues the stored `layers.1`, which has the same owner.
+    """
     sources = dict(sources)
-    if old.first_results and new.first_results:
+    # `first_results` is empty if a module could not be traced, in which case no owners were inferred.
+    are_both_traced = old.first_results and new.first_results
+    if are_both_traced:
         sources = match_equal_keys(_name_keys(old, edit), _name_keys(new, edit), sources)
 
     # Pair the remaining variables whose parsed names are equal.
@@ -54,7 +67,9 @@ def pair_by_name(
         if source is None or name in sources:
             continue
 
-        # The name may have passed to another kind of layer, or to the layer of another feature.
+        # The name may have passed to another kind of layer, or to the layer of another feature. If one set of owners
+        # contains the other, as with {a} and {a, b}, the layer has only gained or lost owners, and is taken to be the
+        # same. With {a} and {b}, of which one was added or removed, it belongs to another feature or label.
         before = old.owners_of(source)
         now = new.owners_of(name)
         has_changed_owner = (before | now) & edit.changed
@@ -113,9 +128,12 @@ def _describe_uses(version: Version, edit: JobEdit) -> dict[str, _Use]:
     """Describe the variables in the order of use, except for those of added or removed features and labels."""
     trace = version.trace
     names = trace.in_order_of_use(trace.variables)
-    without_variables = ~edit.bits.every("variable")
+    # The bits of variables stand for their names, on which a _Use must not depend. This mask clears those bits.
+    variable_bits = edit.bits.every("variable")
+    without_variables = ~variable_bits
 
-    # Variables with the same first result form a group. An unread variable forms its own group, under its name.
+    # `first_results` has the first tensor that the trace computes from each variable. Variables with the same one, such
+    # as a weight and its bias, form a group. An unread variable forms its own group, under its name.
     computations = {name: version.first_results.get(name, name) for name in names}
     shapes = defaultdict(list)
     for name in names:
