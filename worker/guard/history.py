@@ -49,7 +49,7 @@ class GuardBaseline:
     """The anomaly guard's baseline, learned from normal time windows. Arrays have one value per metric.
 
     metrics, examples: The usual metric values and example counts, by time of day.
-    ages_s: How long each metric has been tracked.
+    ages_s: How long each metric has been tracked. A metric raises no alarm while it warms up, which this age decides.
     spread: Its robust standard deviation in recent windows.
     units: The scale of its changes. For a mean, this is the typical deviation within a window.
     scatter: The ratio of its variance between windows to its sampling variance.
@@ -58,7 +58,12 @@ class GuardBaseline:
     """
 
     def __init__(self, metrics: MetricSet, fit_step_s: float) -> None:
-        """Create the baseline. One window adds at most `fit_step_s` to the age of a metric of the model's error."""
+        """Create an empty baseline.
+
+        fit_step_s: The most that one window adds to the age of a metric of the model's error (`metrics.of_fit`), such
+            as calibration. These metrics are unsteady while the model is young, and a model matures with examples, not
+            with time. The cap keeps a few windows that are far apart from completing their warm-up.
+        """
         self._metric_set = metrics
         self._age_steps_s = np.where(metrics.of_fit, fit_step_s, np.inf)
         columns = len(metrics.columns.names)
@@ -84,7 +89,11 @@ class GuardBaseline:
 
     @property
     def examples_per_visitor(self) -> float:
-        """The estimated number of examples per visitor."""
+        """The number of examples per visitor, estimated as the overdispersion of the windows' example counts.
+
+        Overdispersion is the ratio of variance to mean. It is 1 if examples arrive independently, and k if each
+        visitor sends k examples at once.
+        """
         return self._overdispersion.factor
 
     def record_window_volume(self, begin_us: int, examples: float) -> None:
@@ -97,7 +106,8 @@ class GuardBaseline:
         self.examples.forget_recent()
         self._overdispersion = Overdispersion()
         self.seen[[_LONG, _RECENT]] = 0
-        # Counts drift while the earlier records leave their windows, so they warm up again.
+        # `of_counts` marks the metrics of the model's statistics and pair counts. These features are computed from
+        # earlier records, and drift while new traffic replaces those records. So their metrics warm up again.
         self.ages_s[self._metric_set.of_counts] = 0.0
 
     def _robust_deviation(self) -> F64:
@@ -106,11 +116,13 @@ class GuardBaseline:
         return np.nan_to_num(deviation) / self.units
 
     def add_window(
-        self, begin_us: int, passed_s: float, seen: Observation, now: WindowMetrics, away: F64
+        self, begin_us: int, passed_s: float, window: Observation, now: WindowMetrics, away: F64
     ) -> None:
         """Add a normal time window to the baseline, `passed_s` of event time after the previous one.
 
-        `now` holds the window's metrics. `away` holds their distances from the baseline, less sampling noise.
+        window: The data that was observed in the window.
+        now: The window's metrics.
+        away: Their distances from the baseline, less sampling noise.
         """
         # The difference from the previous window has the sum of both windows' sampling variances.
         sampling_variance = np.maximum(now.noise**2 + self.noise**2, _LEAST_NOISE)
@@ -124,8 +136,8 @@ class GuardBaseline:
         self.spread = self._robust_deviation()
         self.largest.add_window(away, passed_s)
 
-        self._update_distributions(begin_us, seen)
-        self._update_units(seen)
+        self._update_distributions(begin_us, window)
+        self._update_units(window)
 
     def _update_distributions(self, begin_us: int, window: Observation) -> None:
         """Move the long-term and the recent distribution, and that of the window's hour, toward the window's."""
@@ -141,7 +153,7 @@ class GuardBaseline:
     def _update_units(self, window: Observation) -> None:
         """Move the unit of each numeric column's mean toward the column's standard deviation in the window.
 
-        `seen` must count the window already.
+        Call it after _update_distributions(), which counts the window in `self.seen`.
         """
         _, deviations = numeric_moments(window)
         means = self._metric_set.means  # the slice of the metrics that are means
@@ -150,6 +162,7 @@ class GuardBaseline:
         self.units[means] += np.nan_to_num(step)
 
     def to_dict(self) -> dict[str, Any]:
+        """Return the state for load(). It has the metrics under "figures", and the overdispersion under "clumps"."""
         return {
             "names": list(self._metric_set.names),
             "figures": self.metrics.to_dict(),

@@ -4,6 +4,11 @@ A record's Kind determines its effects, such as whether it is trained on (docs/d
 0, and `kinds` is None if all records have that kind. A joiner's stream is *tallied*: a column gives each record's kind.
 It sends views and actions at once as *counters*, which only update state, and later the JOINED examples, which must not
 be counted again. A replay with a label delay instead delivers each record as UNLABELED, and later as LATE_LABEL.
+A feed's joiner also passes on OUTSIDE records, which belong to no impression, such as a purchase made elsewhere. In a
+replay, the first copy of such a record is UNLABELED_OUTSIDE. Invalid records of these two kinds are skipped silently.
+
+A job with `features.counts_actions` updates its state from the counters. Other jobs ignore the counters, and update
+their state from the joined examples.
 """
 
 from __future__ import annotations
@@ -71,6 +76,11 @@ class PreparedBatch:
         `batch` among several copies of each record.
     frozen: The predictions that worker.lookahead made in advance for some examples of this or later batches. It maps a
         key from example_keys() to one prediction per label.
+
+    The training examples (`batch`) and the state records (`seen.batch`) can have different rows. `seen.training_rows`
+    links them: for each training example, it has the row of `seen.batch` at which the example reads the state, or -1 if
+    the example must not read the current state. That array is stored in `seen.learned`, which is None if both batches
+    have the same rows. The property `counted` is `seen` with a fallback for None.
     """
 
     records: MicroBatch
@@ -110,15 +120,16 @@ class PreparedBatch:
         rows = np.arange(self.batch.size)
         seen = self.seen if first else None
         if seen is not None:
-            replayed = np.full_like(rows[first:], -1)
-            seen = seen._replace(learned=np.append(seen.training_rows, replayed))
+            no_state_rows = np.full_like(rows[first:], -1)
+            seen = seen._replace(learned=np.append(seen.training_rows, no_state_rows))
         return replace(self, batch=replace(self.batch, repeats=rows >= first), seen=seen)
 
     def mark_late(self) -> PreparedBatch:
         """Return a copy whose examples do not use the stored state, because that state may include later events."""
         if self.seen is None:
             return self
-        seen = self.seen._replace(learned=np.full(self.batch.size, -1), is_late=True)
+        no_state_rows = np.full(self.batch.size, -1)
+        seen = self.seen._replace(learned=no_state_rows, is_late=True)
         return replace(self, seen=seen)
 
     @property
@@ -202,7 +213,8 @@ def prepare_batches(
 
     Raises model.errors.FeatureError if the records lack a column that the features need.
     size_at: Returns the batch size at a position. Larger micro-batches are prepared at once and then split, which
-        makes small batches much cheaper.
+        makes small batches much cheaper. Such micro-batches may occur only in a job that has no state except pair
+        counts. The caller ensures this (job.opening.stream._can_merge_batches).
     unique: Set if the job drops duplicate events.
     delay: Set if the stream comes from worker.stream.delayed.
     keeps_raw: Whether to set PreparedBatch.raw.
@@ -234,9 +246,11 @@ def classify_records(
         return None
 
     kinds = tally_kinds(columns)
-    if not examples.features.counts_actions:  # only examples update this job's state
+    if not examples.features.counts_actions:
+        # This job ignores the counters, so a joined example must update the state, as a plain example does.
         kinds[is_kind(kinds, Kind.JOINED)] = Kind.EXAMPLE
-    if examples.label.has_events:  # a feed trains on these events, so it reports the invalid ones
+    if examples.label.has_events:
+        # A feed trains on outside events. As plain examples, the invalid ones are reported instead of skipped.
         kinds[is_kind(kinds, Kind.OUTSIDE)] = Kind.EXAMPLE
 
     is_example = has_effect(kinds, Effect.IS_EXAMPLE)
@@ -313,8 +327,8 @@ class _Preparer:
         has_counters = self._examples.features.is_stateful and is_tallied(raw.columns)
         if has_counters or (raw.event_ts_us < 0).any():
             return None
-        # Drop the ranks, which order simultaneous events. A job that prepares batches together has no state except pair
-        # counts, and pair counts do not depend on the order of events.
+        # Drop the ranks, which order simultaneous events. The reader combines batches only if the job has no state
+        # except pair counts (see prepare_batches), and pair counts do not depend on the order of events.
         whole = self._prepare(replace(raw, ranks=None))
         # split_every() needs the state records to be exactly the training examples.
         return whole if whole.seen is None or whole.seen.batch is whole.batch else None
@@ -353,9 +367,10 @@ class _Preparer:
             if updates is not None:
                 seen = updates.insert_into(seen)
             if raw.ranks is not None:
-                seen = seen._replace(
-                    batch=replace(seen.batch, ranks=raw.partitions_at(seen.places))
-                )
+                # `raw.ranks` has a number for each partition, which orders simultaneous events that different workers
+                # read. Each record gets the rank of its partition.
+                record_ranks = raw.partitions_at(seen.places)
+                seen = seen._replace(batch=replace(seen.batch, ranks=record_ranks))
             seen = seen if seen.batch.size else None
 
         notes = [*assembled.notes, *(updates.notes if updates else ()), *notes]
@@ -465,13 +480,16 @@ class _Preparer:
 
         has_interleaved_slates = batch.size and not are_slates_contiguous(seen.groups)
         if has_interleaved_slates:
+            # Each example must read the state as of its slate's start, so a copy of it (Kind.READ) is placed there.
             seen = seen.with_reads_at_slate_starts()
         if not has_interleaved_slates and self._delay is None:
             return seen
 
-        # Hide the labels of records that only read state or count a view. A binary label becomes 0, a numeric one NaN.
-        is_numeric = features.pair_counts and features.pair_counts.shares
-        return seen.with_outcomes_hidden(np.nan if is_numeric else 0.0)
+        # An example now occurs more than once, but its label must be counted only once. So hide the label in the READ
+        # copies, and in the unlabeled copies of a label delay. A hidden label is 0, or NaN if pair counts read it as a
+        # number. Their function `shares` is set only if the model's single label is numeric.
+        counts_numeric_label = features.pair_counts and features.pair_counts.shares
+        return seen.with_outcomes_hidden(np.nan if counts_numeric_label else 0.0)
 
 
 def _downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> PreparedBatch:
@@ -492,12 +510,17 @@ def _downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> Prepared
 def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
     """Reduce the training batch to the examples whose labels have arrived.
 
-    A replay reads each record twice, so only the first copy of an invalid record is reported.
+    A replay reads each record twice. The labeled copies of a partition "p" come from an extra *partition of labels*,
+    "p#labels", for which pass_number() returns LABELS. Only the first copy of an invalid record is reported.
+
+    A record that the reader rejected or skipped has no labeled copy. The partition of labels has an offset without a
+    row in its place, so that both partitions end at the same offset. This *padding* does not count as a skipped record.
     """
     prepared = prepared.select_examples(np.flatnonzero(prepared.batch.is_kind(Kind.LATE_LABEL)))
     records = prepared.records
-    # Offsets without a row in the partitions of labels are padding, and not skipped records.
-    padding = arrivals.label_count - int(arrivals.is_labeled.sum())
+    label_offsets = arrivals.label_count
+    label_rows = int(arrivals.is_labeled.sum())
+    padding = label_offsets - label_rows
     records = replace(
         records,
         invalid_records=[
