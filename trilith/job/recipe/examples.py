@@ -279,6 +279,14 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
     """Return the rule that recognizes catalog updates among raw records, or None if the job can have none.
 
     labels: The columns in which a catalog update has no value, besides those of other features.
+
+    A record with an ID and its attributes, but no label or other feature, is an update. A record with only the ID of a
+    recommended item is one too, unless the job draws negatives. Such a job's clicks have no label, so the record may be
+    an anonymous click.
+
+    A *mark* is a true or false value in the column "@update", which overrides these tests. Only a job that recommends
+    items and draws negatives by replacing the item reads marks. In any other job that draws negatives, a record with
+    only an item ID is never an update.
     """
     settings = job.settings
     if settings.explode is not None:
@@ -290,12 +298,12 @@ def catalog_update_rule(job: LoadedJob, labels: Sequence[str]) -> UpdateRule | N
     if settings.drawn_negatives is None:
         return UpdateRule.from_features(features, labels, computed, missing, task_of(job).item)
 
-    # With generated negatives, clicks have no label, so a record with only an item ID may be an anonymous click. Such a
-    # record therefore counts as a catalog update only if it is explicitly marked as one.
+    # Without the recommended item as its last argument, the rule does not match a record that has only an item ID.
     rule = UpdateRule.from_features(features, labels, computed, missing)
     if rule is None:
         return None
-    return replace(rule, reads_marks=drawn_negative_settings(job) is not None)
+    draws_recommended_items = drawn_negative_settings(job) is not None
+    return replace(rule, reads_marks=draws_recommended_items)
 
 
 def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
@@ -308,10 +316,13 @@ def join_bypass_rule(job: LoadedJob) -> UpdateRule | None:
     if rule is None or events is None:
         return rule
 
-    # Such an event has a user or guest, but no request. It has no action either, unless that column is its kind of event.
+    # Such an event has an item and a user or guest, but no request and no action. However, a job may read the event's
+    # type, such as "purchase", from the column ACTION. That column may then have a value.
+    item_column = events.column
+    event_type_column = events.event or ""
     user_columns = filter(None, [events.user, events.guest])
-    empty_columns = {REQUEST, ACTION} - {events.event or ""}
-    return rule.with_feed_events(events.column, user_columns, empty_columns)
+    empty_columns = {REQUEST, ACTION} - {event_type_column}
+    return rule.with_feed_events(item_column, user_columns, empty_columns)
 
 
 def _computed_columns(job: LoadedJob) -> tuple[ComputedColumn, ...]:

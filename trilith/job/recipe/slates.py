@@ -1,5 +1,11 @@
 """Decide whether a job's examples form slates.
 
+A *slate* is the items that one user was shown at once, such as the results of one request.
+
+A *model key* is a key of the job file that declares slates as part of the model: `slates`, `explode` or
+`negatives.draw`. The key `join` implies slates too, but it belongs to the deployment. Decision.key names the job key
+behind a decision. Slates.keys is unrelated: it lists the columns that identify an example's slate.
+
 The configured slates are those that the job file describes, and the trained slates are those of a checkpoint. A
 decision whose value is None means no slates. A model is `is_loaded` if it is only used, as by `trilith score`.
 """
@@ -30,9 +36,17 @@ _LEAST_RECORDS = 16
 def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Slates | None]:
     """Return the slates of a job's model. Raises JobFileError.
 
-    Stored statistics depend on the slates, so only a key of the model can change them. The decision comes from the
-    first of these that applies: the task, the key `slates`, the checkpoint, and the job's other keys, which the first
-    records must confirm.
+    Stored statistics depend on the slates, so only a model key can turn a trained model's slates on or off. The first
+    case that applies decides:
+
+    1. The task presets the slates.
+    2. The job sets `slates`. This case does not apply to a loaded model with stored statistics.
+    3. The model has stored statistics.
+       a. If both they and the job file have slates, the configured slates apply.
+       b. Otherwise the trained decision stays, unless a model key was added or removed. Even then it stays if the model
+          is loaded, or if the first records had shown that its slates are too small.
+    4. The checkpoint predates recipes. The configured slates apply unconfirmed, so that an upgrade changes nothing.
+    5. The configured slates apply if _confirm_slates() confirms them.
     """
     settings = inputs.job.settings
     configured = configured_slates(inputs.job)
@@ -41,7 +55,9 @@ def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Sla
         return preset
 
     trained = _trained_slates(inputs)
-    if settings.slates is not None and not (trained and inputs.is_loaded):
+    has_statistics = trained is not None
+    ignores_slates_key = has_statistics and inputs.is_loaded
+    if settings.slates is not None and not ignores_slates_key:
         if settings.slates == "off":
             return NO_SLATES
         if configured.value is None:
@@ -49,13 +65,17 @@ def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Sla
         return configured
 
     if trained is not None:
-        if configured.value and trained.value:
+        both_have_slates = configured.value and trained.value
+        if both_have_slates:
             return configured  # the job's current column applies
 
-        # At most one of the two has slates. If a key of the model declares them, that key was added or removed.
+        # At most one of the two has slates. If a model key declares them, that key was added or removed.
         has_changed_key = _model_declares_slates(configured) or _model_declares_slates(trained)
+        if not has_changed_key:
+            return trained
+        # Slates that _confirm_slates() found too small were configured in training too, so they show no added key.
         were_too_small = trained == _SINGLE_ROWS
-        if inputs.is_loaded or were_too_small or not has_changed_key:
+        if inputs.is_loaded or were_too_small:
             return trained
 
     if inputs.version <= LEGACY_VERSION:
@@ -85,10 +105,11 @@ def _confirm_slates(
     sample = inputs.sample if inputs.job.settings.statistics else None
     records = None if sample is None else sample.first_records([slates.column])
     if records is not None and len(records) >= _LEAST_RECORDS:
-        keys = slate_keys(records, slates.keys, missing)
-        has_slate_ids = is_in_slate(keys).any()
+        slate_hashes = slate_keys(records, slates.keys, missing)  # one for each record
+        has_slate_ids = is_in_slate(slate_hashes).any()
         if has_slate_ids:
-            are_large_enough = len(keys) >= LEAST_MEAN_SIZE * len(np.unique(keys))
+            slate_count = len(np.unique(slate_hashes))
+            are_large_enough = len(slate_hashes) >= LEAST_MEAN_SIZE * slate_count
             return configured if are_large_enough else _SINGLE_ROWS
 
     if _model_declares_slates(configured) or _ranks_candidates(inputs.job):
@@ -146,5 +167,5 @@ def _ranks_candidates(job: LoadedJob) -> bool:
 
 
 def _model_declares_slates(slates: Decision[Slates | None]) -> bool:
-    """Return whether a key of the model asks for slates. `join` belongs to the deployment."""
+    """Return whether a model key, which is any key but `join`, asks for slates."""
     return slates.value is not None and slates.key != "join"
