@@ -4,6 +4,10 @@ A product may have variants, such as sizes, each in a row of its own. An item is
 the rows that get the same ID. A variant gets its parent row's ID unless `keep_variants` is set. Masks have one
 element per row of the export, and `np.isin(products, products[mask])` selects all rows of the products that have a
 row in `mask`.
+
+A ShopExport describes the format of one shop system with lists of *rules*, such as `hidden` and `sold_out`. A rule maps
+columns to regular expressions, as in {"Handle|URL handle": "gift-.*"}, where "A|B" gives two names of one column. A row
+matches a list if it matches every column of any one rule. An export of an unknown format has no name and no rules.
 """
 
 from __future__ import annotations
@@ -86,6 +90,9 @@ class ItemRows:
     def merge(self, records: pa.RecordBatch) -> tuple[pa.RecordBatch, I64]:
         """Return one row for each item, and the ascending indices of the items' last records."""
         columns = {name: to_simplest_type(records[name]) for name in records.schema.names}
+        # `parents` has the row that the export links each row to as its parent, or the row itself without such a link.
+        # `products` has the first row with that parent's product ID, so it also groups rows that only share this ID.
+        # `is_extra` marks the rows that only add an image or a translation. arrange() clears their cells.
         parents, products, is_extra = self.export.arrange(columns, self.id)
         all_rows = np.arange(len(parents))
         ids = take_rows(columns[self.id], all_rows if self.keep_variants else parents)
@@ -179,19 +186,32 @@ class ItemRows:
     def _correct_stock(
         self, columns: dict[str, Column], products: I64, is_child: Bool
     ) -> _StockMasks:
-        """Set the stock to 0 or 1 if the rules overrule it, and return the state of each row."""
+        """Set the stock to 0 or 1 if the rules overrule it, and return the state of each row.
+
+        The first case that applies to a row decides its cell:
+
+        1. It is hidden (`is_hidden`). The cell becomes 0.
+        2. It is sold out (`is_out`). The cell becomes 0, or stays as it is if it already reads as unavailable.
+        3. It can be bought although its cell may not read so (`is_forced_in_stock`). The cell becomes 1. The row has a
+           word such as InStock in a numeric column, allows backorders, or shares the stock of its product.
+        4. Otherwise, the cell keeps its value.
+        """
         export = self.export
         stock = self.availability.feature.columns[0] if self.availability else ""
         rules = [*export.hidden, *export.unlisted, *export.sold_out]
-        has_status = any(find_name(names, columns) for rule in rules for names in rule)
-        if stock == LISTED and has_status:
+        has_rule_column = any(find_name(names, columns) for rule in rules for names in rule)
+        if stock == LISTED and has_rule_column:
             columns.setdefault(stock, pa.array(["1"] * len(products)))
         if self.availability is None or stock not in columns:
             no_rows = np.zeros_like(is_child)
             return _StockMasks(is_offered=~no_rows, is_hidden=no_rows, is_sold_out=no_rows)
-        if rules and not has_status:
-            self.warn(f"the file has no {min(rules[0]).partition('|')[0]}, so it hides no item")
+        if rules and not has_rule_column:
+            # The warning names one column of the first rule, by the first of its names.
+            column_names = min(rules[0])
+            first_name = column_names.partition("|")[0]
+            self.warn(f"the file has no {first_name}, so it hides no item")
 
+        # Read each row's visibility and its own stock cell.
         is_hidden = self._hidden_rows(columns, products, is_child)
         has_value, is_unavailable = self.availability.read(self._input_rows(columns))
         # A numeric stock column may also hold words, such as InStock.
@@ -207,7 +227,9 @@ class ItemRows:
         lacks_stock = (has_unavailable_word | is_unavailable) & ~is_forced_in_stock
         is_out = lacks_stock | match_rows(export.sold_out, columns)
 
-        if export.name is not None:
+        # Only a known format tells the variants from their product's own row.
+        is_known_format = export.name is not None
+        if is_known_format:
             # Variants that share their product's stock are sold out exactly if the product is.
             is_shared = match_rows(export.shared_stock, columns) & ~is_child
             shares_stock = is_child & np.isin(products, products[is_shared])
@@ -219,6 +241,7 @@ class ItemRows:
             is_out |= is_parent & ~np.isin(products, products[is_buyable_variant])
 
         # Write 0 for hidden rows, and for sold-out rows whose cell would not otherwise read as unavailable.
+        # The zeros are written last, so they win if a row is in both masks.
         would_seem_available = is_forced_in_stock | ~is_unavailable
         is_forced_to_zero = is_hidden | (is_out & would_seem_available)
         if is_forced_to_zero.any() or is_forced_in_stock.any():
