@@ -87,10 +87,14 @@ def request_body(draft: Draft) -> dict[str, Any]:
 def _add_position_feature(draft: Draft, notes: list[Note]) -> list[Feature]:
     """Return the features with the position that the server logs, and append any caveat to `notes`.
 
-    Only a feature for a position has `in_requests`, the value that requests use for it. The inferred value is the
-    lowest position in the data.
+    The server logs each item's position in the column POSITION, counting from 0. The draft may already have features
+    for positions in the user's data. Only these have `in_requests`, the value that requests use for the feature, which
+    infer_feature() has set to the lowest position in the data.
+
+    A drafted feature of the column POSITION is replaced. If that column holds no numbers, the features stay unchanged.
     """
-    has_history = "stages" in draft.sections
+    # With the section `stages`, the job trains on the user's data before it trains on the server's logs.
+    trains_on_data = "stages" in draft.sections
     positions = [feature for feature in draft.features if feature.column == POSITION]
     for feature in positions:
         if draft.sample.columns[POSITION].numbers is None:
@@ -102,7 +106,8 @@ def _add_position_feature(draft: Draft, notes: list[Note]) -> list[Feature]:
                 )
             )
             return list(draft.features)
-        if has_history and feature.entry.get("in_requests", 0) != 0:
+        lowest_position = feature.entry.get("in_requests", 0)
+        if trains_on_data and lowest_position != 0:
             notes.append(
                 Note(
                     NoteKind.LIMITATION,
@@ -111,9 +116,12 @@ def _add_position_feature(draft: Draft, notes: list[Note]) -> list[Feature]:
                 )
             )
 
-    # A position column with another name exists only in the history.
+    # The data may have positions in another column, such as `slot`, which the server does not log. If the job does not
+    # train on the data, that column never has a value, so its feature is dropped.
     kept = (
-        feature for feature in draft.features if has_history or "in_requests" not in feature.entry
+        feature
+        for feature in draft.features
+        if trains_on_data or "in_requests" not in feature.entry
     )
     entry = {"name": POSITION, "kind": "categorical", "in_requests": 0}
     position = Feature(entry, "logged by the server; corrects for position bias")
