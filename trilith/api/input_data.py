@@ -46,7 +46,8 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
     kept = ("lateness", "unique", "order_by", "shuffle")
     has_same_format = (
         isinstance(data, str | os.PathLike)
-        and Path(data).suffix == Path(section.get("path", "")).suffix
+        and "path" in section
+        and _suggest_same_format(Path(data), Path(section["path"]))
     )
     source_keys = {key: value for key, value in section.items() if has_same_format or key in kept}
     keys = {**keys, "source": source_keys}
@@ -62,6 +63,20 @@ def plan_for_data(data: Any, keys: Keys, folder: Path) -> Plan:
         opened.shuffles = True
         source = opened.source(job, plan)
     return with_another_pass(replace(plan, source=source), job, opened.frame.rows)
+
+
+def _suggest_same_format(first: Path, second: Path) -> bool:
+    """Return whether two paths have the same last suffix, and do not name two formats, as a.csv.gz and b.jsonl.gz do."""
+    from trilith.job.opening.formats import FILE_FORMATS
+
+    if first.suffix != second.suffix:
+        return False
+    if first.suffix not in (".gz", ".zst"):
+        return True
+
+    suffixes = {Path(first.stem).suffix, Path(second.stem).suffix}
+    named = [entry for entry in FILE_FORMATS.values() if suffixes.intersection(entry.suffixes)]
+    return len(named) <= 1
 
 
 def _needs_shuffle(job: LoadedJob, plan: Plan, table: Source, length: int) -> bool:
