@@ -8,10 +8,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from typer.testing import CliRunner
 
 import trilith
 from tests.job.changes.versions import HELD_OUT, LOG, MODULE, Version, store_contents
 from trilith import DataWarning, IncompatibleModelError
+from trilith.cli.app import app
 from trilith.job.changes.reread import match_unique_keys
 
 pytestmark = pytest.mark.system
@@ -127,3 +129,51 @@ def test_an_edit_that_may_change_pair_counts_gives_a_warning(tmp_path) -> None:
     job = train(converting("price", pairs="auto"), tmp_path / "trained")
     with pytest.warns(DataWarning, match=UNMEASURED):
         trilith.load(converting("price + 0", pairs="auto").write(tmp_path / "edited", after=job))
+
+
+def write_with_log(folder, log, features, after=None, expression="price"):
+    keys = {"features": features, "event_time": {"records_per_s": 1_000}}
+    job = converting(expression, **keys).write(folder, after=after)
+    pq.write_table(log, job.with_name("log.parquet"))
+    return job
+
+
+def test_crosses_with_lists_and_attributes_do_not_disturb_an_equivalent_edit(tmp_path) -> None:
+    # Only the first records have the attribute, which the later ones get from the stored state.
+    parity = pa.array(LOG["user"].to_numpy() % 2, mask=np.arange(len(LOG)) > 500)
+    tags = pa.array([[noise, noise + 1] for noise in LOG["noise"].to_pylist()])
+    log = LOG.append_column("parity", parity).append_column("tags", tags)
+    features = [
+        {"name": "item", "kind": "categorical"},
+        {"name": "user", "kind": "categorical"},
+        {"name": "price", "kind": "bucketised", "boundaries": [0]},
+        {"name": "parity", "kind": "categorical", "attribute_of": "user"},
+        {"name": "tags", "kind": "multi_valued"},
+        {"name": "with_attribute", "kind": "cross", "of": ["parity", "price"]},
+        {"name": "with_list", "kind": "cross", "of": ["tags", "item"]},
+    ]
+    trilith.Job(job := write_with_log(tmp_path / "trained", log, features)).train()
+
+    edited = write_with_log(tmp_path / "edited", log, features, job, "price + 0")
+    with pytest.warns(DataWarning, match=UNMEASURED):
+        trilith.load(edited)
+    report = CliRunner().invoke(app, ["job", "validate", str(edited)]).output
+    before, after = losses(" ".join(report.split()))
+    assert before == after
+
+
+def test_an_edit_of_a_sequence_is_measured_in_the_sequence_aligned_with_it(tmp_path) -> None:
+    entries = np.column_stack([LOG["item"], LOG["noise"]]).tolist()
+    log = LOG.append_column("seen", pa.array([[1, 2]] * len(LOG)))
+    log = log.append_column("details", pa.array(entries))
+
+    def features(**order):
+        return [
+            {"name": "price", "kind": "numeric"},
+            {"name": "seen", "kind": "sequence", "last": 1, **order},
+            {"name": "details", "kind": "sequence", "aligned_with": "seen"},
+        ]
+
+    trilith.Job(job := write_with_log(tmp_path / "trained", log, features())).train()
+    with pytest.raises(IncompatibleModelError, match="seen has another `oldest_first`"):
+        trilith.load(write_with_log(tmp_path / "edited", log, features(oldest_first=True), job))

@@ -13,6 +13,7 @@ import numpy as np
 
 from trilith.base.errors import TrilithError
 from trilith.model.assembly.assemble import concat_batches
+from trilith.model.features.categorical import Categorical, IdSequence
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -21,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout, FeatureSpec
+    from trilith.model.features.feature import Feature
     from trilith.model.recent_examples import RecentExamples
     from trilith.ps.store.manifest import Manifest
 
@@ -109,38 +111,41 @@ def match_unique_keys(example_keys: U64, record_keys: U64) -> Matches:
 
 
 def _affected_features(features: FeatureSpec, edited: Collection[str]) -> frozenset[str]:
-    """Return the stateless features that were edited, or that combine an edited one, as a cross does."""
+    """Return the features that were edited or depend on an edited one, if a record alone determines their values."""
+    stateful = {feature.name for feature in features.features if feature.is_stateful}
     return frozenset(
         feature.name
         for feature in features.features
-        if not feature.is_stateful
-        and any(name in edited for name in (feature.name, *feature.member_names))
+        if not _inputs(feature).isdisjoint(edited) and _inputs(feature).isdisjoint(stateful)
     )
+
+
+def _inputs(feature: Feature) -> set[str]:
+    """Return a feature's name, and the names of those whose values or keys determine its values."""
+    names = {feature.name, *feature.member_names}
+    if isinstance(feature, IdSequence) and feature.aligned_with:
+        names.add(feature.aligned_with)
+    return names
 
 
 def _match_records(
     examples: RecentExamples, records: Batch, features: FeatureSpec, affected: frozenset[str]
 ) -> Matches:
-    """Match the examples with records by their event time and their unaffected single IDs."""
-    stored = examples.batch(features.layout)
-    stateless = [feature for feature in features.features if not feature.is_stateful]
+    """Match the examples with records by their event time and their unaffected categorical features."""
     key_features = [
         feature.name
-        for feature in stateless
-        if feature.name in examples.ids and feature.name not in affected and not feature.has_many
+        for feature in features.features
+        if isinstance(feature, Categorical)
+        and not feature.is_stateful
+        and feature.name in examples.ids
+        and feature.name not in affected
     ][:_MOST_KEY_FEATURES]
 
-    # The edit of a feature such as the hour may be another `event_time`, which changes the times themselves.
-    may_change_times = any(
-        feature.reads == "time" for feature in stateless if feature.name in affected
-    )
-    return match_unique_keys(
-        _keys(stored, key_features, with_time=not may_change_times),
-        _keys(records, key_features, with_time=not may_change_times),
-    )
+    stored = examples.batch(features.layout)
+    return match_unique_keys(_keys(stored, key_features), _keys(records, key_features))
 
 
-def _keys(batch: Batch, names: Sequence[str], *, with_time: bool) -> U64:
-    """Return each example's event time, or 0, followed by its IDs: uint64[size, 1 + len(names)]."""
-    times = batch.event_ts_us if with_time else np.zeros(batch.size, np.int64)
-    return np.column_stack([times.view(np.uint64), *(batch.columns[name].fids for name in names)])
+def _keys(batch: Batch, names: Sequence[str]) -> U64:
+    """Return each example's event time, followed by its IDs: uint64[size, 1 + len(names)]."""
+    ids = [batch.columns[name].fids for name in names]
+    return np.column_stack([batch.event_ts_us.view(np.uint64), *ids])

@@ -175,10 +175,8 @@ class _Reviewer:
 
     def _unmeasured_inputs(self, edits: Edits, comparison: Comparison) -> list[str]:
         """Describe the edits of inputs whose whole effect the comparison does not show."""
-        # Statistics and pair counts keep their stored values, although an edited feature may change them.
-        features = self.spec.examples.features
-        has_counts = features.statistics is not None or features.pair_counts is not None
-        shown = frozenset() if has_counts else comparison.reread
+        # Stateful features, such as statistics, keep their stored values, although an edited feature may change them.
+        shown = frozenset() if self.spec.examples.features.is_stateful else comparison.reread
         return [
             edit.description
             for edit in edits.unseen_inputs

@@ -162,7 +162,8 @@ def _edited_sources(
     name = feature["name"]
     if feature.get("kind") in _CLOCK_KINDS:
         if _time_source(stored) != _time_source(job):
-            yield InputEdit.of_feature(name, f"the feature {name} reads another `event_time`")
+            # This cannot be measured, because examples are matched with their records by time.
+            yield InputEdit(f"the feature {name} reads another `event_time`")
         return
 
     # A computed column hides the source's column of the same name.
