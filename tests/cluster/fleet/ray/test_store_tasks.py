@@ -39,14 +39,16 @@ MEMORY_BYTES = 1 << 20
 
 @pytest.fixture
 def _cpus_are_reserved(cluster: Cluster) -> Iterator[None]:
-    """Connect to a cluster whose every CPU is in the placement group of shard 0."""
+    """Connect to a cluster, and put all its free CPUs into the placement group of shard 0."""
     with connect_to_cluster(cluster.address):
-        import ray
         from ray.util.placement_group import placement_group, remove_placement_group
 
+        from trilith.cluster.fleet.ray.internals import free_resources_by_node
         from trilith.cluster.fleet.ray.names import shard_group_name
 
-        bundles = [{"CPU": node["Resources"]["CPU"]} for node in ray.nodes() if node["Alive"]]
+        # The cluster is shared, so an earlier test may still hold some of its CPUs.
+        nodes = free_resources_by_node().values()
+        bundles = [{"CPU": free["CPU"]} for free in nodes if free.get("CPU")]
         group = placement_group(bundles, name=shard_group_name("job", 0))
         try:
             assert group.wait(60)
