@@ -546,7 +546,7 @@ class ConcurrentShard:
     def _finish_seal(self) -> None:
         """Finish copying and publishing the changes of the model version that has just ended, if any.
 
-        The caller holds `_seal_lock`. Each round takes the shard's lock anew, so that pulls and pushes run in between.
+        The caller holds `_seal_lock`. Each round takes the shard's lock again, so that pulls and pushes run in between.
         """
         while True:
             with self._lock.first:

@@ -369,7 +369,7 @@ class PartitionOwnership:
         return {} if newest is None else newest.positions
 
     def _load_retired_offsets(self) -> None:
-        """Reload the retired offsets if the newest checkpoint refers to other files, and then list the partitions anew."""
+        """Reload the retired offsets if the newest checkpoint refers to other files, and then list the partitions again."""
         saved = self._saved_positions()
         files = retired_offset_files(saved)
         if files != self._retired_files:
