@@ -107,6 +107,8 @@ class ModelRecipe(Struct, frozen=True):
     scales_batches: Whether the default batch size depends on the number of dense weights and on a module's memory use.
     checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
     rounds_fractions: Whether the 32-bit and 64-bit forms of a fraction are one value (FractionRules).
+    evicts: Whether `on_full` defaults to `evict`.
+    state_follows_ids: Whether pair counts and other per-ID state follow the admission rule and the TTL of their IDs.
     """
 
     version: int = VERSION
@@ -131,6 +133,8 @@ class ModelRecipe(Struct, frozen=True):
     scales_batches: bool = False
     checks_towers: bool = False
     rounds_fractions: bool = False
+    evicts: bool = False
+    state_follows_ids: bool = False
     generations: dict[str, int] | None = None
 
 

@@ -85,6 +85,8 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         batches_if_wide=stored is None or stored.batches_if_wide,
         scales_batches=stored is None or stored.scales_batches,
         checks_towers=stored is None or stored.checks_towers,
+        evicts=inputs.is_new or (stored is not None and stored.evicts),
+        state_follows_ids=earlier is None or earlier.state_follows_ids,
         settling_layers=defaults.has_settling_layers(stored),
         fast_layers=defaults.has_fast_layers(stored),
         item=item,
