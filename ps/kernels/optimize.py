@@ -32,6 +32,7 @@ FTRL_PROXIMAL = 5
 GROUP_LASSO_FTRL = 6
 KALMAN = 7
 RUNNING_MEAN = 8
+SPLIT_ADAGRAD = 9
 
 HYPER_WIDTH = 8  # packed hyperparameters of a row; Adam fills them all
 
@@ -148,6 +149,34 @@ def _apply_rowwise_adagrad(
     for i in range(width):
         step = rate * load(grads, g_at + i) / scale
         store(words, w_at + i, load(words, w_at + i) - step)
+
+
+@inlined
+def _linear_weight_count(hyper: np.ndarray, h_at: Int) -> Int:
+    """Return the number of leading weights that have their own sums of squares in split AdaGrad."""
+    return np.int64(load(hyper, h_at + 4))
+
+
+@inlined
+def _apply_split_adagrad(
+    words: np.ndarray,
+    w_at: Int,
+    s_at: Int,
+    width: Int,
+    grads: np.ndarray,
+    g_at: Int,
+    hyper: np.ndarray,
+    h_at: Int,
+) -> None:
+    """Apply an AdaGrad step. The state is a sum of squares for each linear weight, and then one for the vector."""
+    linear = min(_linear_weight_count(hyper, h_at), width)
+    _apply_adagrad(words, w_at, s_at, linear, grads, g_at, hyper, h_at)
+
+    dim = width - linear
+    if dim > 0:
+        _apply_rowwise_adagrad(
+            words, w_at + linear, s_at + linear, dim, grads, g_at + linear, hyper, h_at
+        )
 
 
 @inlined
@@ -338,10 +367,12 @@ def init_state(
     """Write a new row's optimizer state at words[s_at]. Its initial weights must already be written."""
     if kind == MOMENTUM:
         _fill(words, s_at, width, _ZERO)
-    elif kind == ADAGRAD:  # both kinds of AdaGrad start at their initial sum of squares
+    elif kind == ADAGRAD:  # all kinds of AdaGrad start at their initial sum of squares
         _fill(words, s_at, width, load(hyper, h_at + 1))
     elif kind == ROWWISE_ADAGRAD:
         store(words, s_at, load(hyper, h_at + 1))
+    elif kind == SPLIT_ADAGRAD:
+        _fill(words, s_at, _linear_weight_count(hyper, h_at) + 1, load(hyper, h_at + 1))
     elif kind == ADAM:  # two moments per weight, and the step count
         _fill(words, s_at, 2 * width + 1, _ZERO)
     elif kind == FTRL_PROXIMAL or kind == GROUP_LASSO_FTRL:
@@ -371,6 +402,8 @@ def apply_gradient(
         _apply_rowwise_adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == ADAGRAD:
         _apply_adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
+    elif kind == SPLIT_ADAGRAD:
+        _apply_split_adagrad(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == FTRL_PROXIMAL:
         _apply_ftrl_proximal(words, w_at, s_at, width, grads, g_at, hyper, h_at)
     elif kind == ADAM:

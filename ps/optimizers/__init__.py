@@ -4,7 +4,7 @@ Interface: `Optimizer` and its subclasses, the registry `OPTIMIZERS`, and `optim
 """
 
 from trilith.ps.kernels.optimize import HYPER_WIDTH
-from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad
+from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad, SplitAdaGrad
 from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import BASE_RATE, GAINS, Kalman, RunningMean
@@ -30,6 +30,7 @@ __all__ = [
     "RunningMean",
     "SampleMerger",
     "Sgd",
+    "SplitAdaGrad",
     "StackedRegression",
     "configurable_fields",
     "optimizer_from_mapping",

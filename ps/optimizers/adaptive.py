@@ -1,4 +1,4 @@
-"""Optimizers with adaptive learning rates: AdaGrad, row-wise AdaGrad and lazy Adam."""
+"""Optimizers with adaptive learning rates: three forms of AdaGrad, and lazy Adam."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _ADAM_EPSILON = Range(SMALLEST_DENOMINATOR, 1.0, "between 1e-10 and 1")
 
 @section
 class _AdaGradBase(Optimizer):
-    """The settings of both forms of AdaGrad.
+    """The settings of all forms of AdaGrad.
 
     decay: Each update subtracts decay * (a - initial_accumulator) from the accumulator a, much like RMSProp.
     """
@@ -70,6 +70,11 @@ class _AdaGradBase(Optimizer):
     def for_per_example_updates(self) -> Optimizer:
         return replace(self, decay=self.decay / _EXAMPLES_PER_UPDATE)
 
+    def _first_sum_of_squares(self, state: F32) -> F32:
+        """Return each row's first sum of squared gradients, without the accumulator's initial value."""
+        squares: F32 = np.maximum(state[:, 0] - np.float32(self.initial_accumulator), 0)
+        return squares
+
 
 class AdaGrad(_AdaGradBase):
     """AdaGrad: a += g^2; w -= learning_rate * g / (sqrt(a) + epsilon).
@@ -85,9 +90,7 @@ class AdaGrad(_AdaGradBase):
     is_elementwise: ClassVar[bool] = True
 
     def evidence(self, state: F32) -> F32:
-        """Return the sum of squared gradients of each row's first weight, without the accumulator's initial value."""
-        evidence: F32 = np.maximum(state[:, 0] - np.float32(self.initial_accumulator), 0)
-        return evidence
+        return self._first_sum_of_squares(state)
 
 
 class RowwiseAdaGrad(_AdaGradBase):
@@ -102,6 +105,28 @@ class RowwiseAdaGrad(_AdaGradBase):
     kind: ClassVar[int] = optimize.ROWWISE_ADAGRAD
     name: ClassVar[str] = "rowwise_adagrad"
     state_per_row: ClassVar[int] = 1
+
+
+@section
+class SplitAdaGrad(_AdaGradBase):
+    """AdaGrad with one accumulator for each linear weight, and one for the whole embedding vector.
+
+    The linear weights train as with adagrad, and the vector as with rowwise_adagrad. State: a for each linear weight,
+    and then a for the vector. Dense weights and rows without a linear weight count as one vector.
+    """
+
+    # The number of linear weights that precede the vector in a row. A job takes it from its model.
+    linear_weights: int = 0
+
+    kind: ClassVar[int] = optimize.SPLIT_ADAGRAD
+    name: ClassVar[str] = "split_adagrad"
+
+    def state_width(self, width: int) -> int:
+        del width
+        return self.linear_weights + 1
+
+    def evidence(self, state: F32) -> F32:
+        return self._first_sum_of_squares(state)
 
 
 @section

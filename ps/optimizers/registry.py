@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
-from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad
+from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad, SplitAdaGrad
 from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
 from trilith.ps.optimizers.kalman import Kalman
@@ -27,6 +27,7 @@ OPTIMIZERS: Mapping[str, type[Optimizer]] = {
         Momentum,
         RowwiseAdaGrad,
         Sgd,
+        SplitAdaGrad,
     )
 }
 

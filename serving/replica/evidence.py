@@ -39,7 +39,7 @@ def evidence_table_spec(table: TableSpec) -> TableSpec:
     if table.optimizer.evidence(np.ones((1, table.state_width), np.float32)) is None:
         raise SpecError(
             f"table {table.name!r}: the optimizer {table.optimizer.name} cannot estimate uncertainty; "
-            "use kalman, ftrl or adagrad, or turn off serve.uncertainty"
+            "use kalman, ftrl, adagrad or split_adagrad, or turn off serve.uncertainty"
         )
     return replace(
         table,

@@ -18,6 +18,7 @@ from trilith.ps.optimizers import (
     Optimizer,
     RowwiseAdaGrad,
     Sgd,
+    SplitAdaGrad,
 )
 from trilith.ps.optimizers.initializers import Initializer
 
@@ -34,6 +35,9 @@ optimizers: st.SearchStrategy[Optimizer] = st.one_of(
     st.builds(Momentum, rates, numbers(0.0, 0.9375), st.booleans()),
     st.builds(AdaGrad, rates, numbers(0.0, 1.0), numbers(2.0**-30, 0.5), decays),
     st.builds(RowwiseAdaGrad, rates, numbers(0.0, 1.0), numbers(2.0**-30, 0.5), decays),
+    st.builds(
+        SplitAdaGrad, rates, numbers(0.0, 1.0), numbers(2.0**-30, 0.5), decays, st.integers(0, 3)
+    ),
     st.builds(Adam, rates, st.floats(0.0, 0.99), st.floats(0.0, 0.9999), numbers(2.0**-30, 0.5)),
     st.builds(FtrlProximal, rates, numbers(0.125, 2.0), penalties, penalties),
     st.builds(GroupLassoFtrl, rates, numbers(0.125, 2.0), penalties, penalties, penalties),

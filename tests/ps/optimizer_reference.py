@@ -21,6 +21,7 @@ from trilith.ps.optimizers import (
     Optimizer,
     RowwiseAdaGrad,
     Sgd,
+    SplitAdaGrad,
 )
 
 Step = Callable[[F64], F64]
@@ -68,6 +69,23 @@ def rowwise_adagrad(spec: RowwiseAdaGrad, start: F64) -> Step:
         nonlocal a
         a += float(np.mean(g**2)) - spec.decay * (a - spec.initial_accumulator)
         w[:] = w - spec.learning_rate * g / (math.sqrt(a) + spec.epsilon)
+        return w
+
+    return step
+
+
+def split_adagrad(spec: SplitAdaGrad, start: F64) -> Step:
+    """AdaGrad in which each weight of the vector adds the mean of the vector's squared gradients."""
+    w = start.copy()
+    a = np.full_like(start, spec.initial_accumulator)
+    vector = slice(spec.linear_weights, None)
+
+    def step(g: F64) -> F64:
+        squares = g**2
+        if squares[vector].size:
+            squares[vector] = squares[vector].mean()
+        a[:] = a + squares - spec.decay * (a - spec.initial_accumulator)
+        w[:] = w - spec.learning_rate * g / (np.sqrt(a) + spec.epsilon)
         return w
 
     return step
@@ -191,6 +209,8 @@ def reference(spec: Optimizer, start: F64) -> Step:
             return adagrad(spec, start)
         case RowwiseAdaGrad():
             return rowwise_adagrad(spec, start)
+        case SplitAdaGrad():
+            return split_adagrad(spec, start)
         case Adam():
             return adam(spec, start)
         case GroupLassoFtrl():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import pickle
 
 import numpy as np
 import pytest
@@ -21,6 +22,7 @@ from trilith.ps.optimizers import (
     Optimizer,
     RowwiseAdaGrad,
     Sgd,
+    SplitAdaGrad,
     optimizer_from_mapping,
 )
 from trilith.ps.optimizers.initializers import Initializer
@@ -58,6 +60,7 @@ def test_each_optimizer_has_the_expected_state_width() -> None:
         "momentum": 16,
         "rowwise_adagrad": 1,
         "sgd": 0,
+        "split_adagrad": 1,
     }
 
 
@@ -183,6 +186,32 @@ def test_rowwise_adagrad_of_one_column_is_adagrad() -> None:
     assert rowwise.weights.tobytes() == plain.weights.tobytes()
 
 
+@pytest.mark.parametrize("linear", [1, 3])
+def test_split_adagrad_is_adagrad_for_linear_weights_and_rowwise_for_the_vector(
+    linear: int,
+) -> None:
+    spec = SplitAdaGrad(decay=0.01, linear_weights=linear)
+    split = Variable(spec, linear + 16)
+    weights = Variable(AdaGrad(decay=0.01), linear)
+    vector = Variable(RowwiseAdaGrad(decay=0.01), 16)
+
+    for grads in gradients(8, 20, linear + 16):
+        split.apply(grads)
+        weights.apply(grads[:linear].copy())
+        vector.apply(grads[linear:].copy())
+
+    assert split.weights.tobytes() == weights.weights.tobytes() + vector.weights.tobytes()
+    assert split.state.tobytes() == weights.state.tobytes() + vector.state.tobytes()
+    assert np.isnan(split.guard_words).all()
+    assert spec.evidence(split.state[None]) == AdaGrad().evidence(weights.state[None])
+
+
+def test_split_adagrad_keeps_its_linear_weights_when_pickled_or_given_another_rate() -> None:
+    spec = SplitAdaGrad(linear_weights=3)
+    assert pickle.loads(pickle.dumps(spec)) == spec  # noqa: S301
+    assert spec.with_learning_rate(0.5) == SplitAdaGrad(0.5, linear_weights=3)
+
+
 def test_first_adam_step_equals_the_learning_rate_for_any_new_row() -> None:
     row = Variable(Adam(learning_rate=0.25), 3)
     row.apply(np.array([1e-3, -7.0, 1e6], np.float32))
@@ -209,6 +238,7 @@ STIFF: list[Optimizer] = [
     AdaGrad(1e6, 1e-20, 0.0),
     AdaGrad(1e-9, 1e15, 0.0),
     RowwiseAdaGrad(1e6, 0.0, 1e-10),
+    SplitAdaGrad(1e6, 0.0, 1e-10, linear_weights=2),
     Adam(1e6, 0.0, 0.0, 1e-10),
     Adam(1e6, 1.0 - 1e-7, 1.0 - 1e-7, 1e-10),
     FtrlProximal(1e6, 1e-10),

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.labels import STATISTICS_PER_LABEL
+from trilith.ps.optimizers import SplitAdaGrad
 from trilith.ps.optimizers.initial_state import initial_state
 
 if TYPE_CHECKING:
@@ -59,7 +60,14 @@ class LabelFit:
         # All columns start with fresh state. The kept ones then get their stored state, if the optimizer is the same.
         optimizer = self._tables[table].optimizer
         state = initial_state(optimizer, weights, are_trained=True)
-        if optimizer.name == moved.stored.optimizer:
+        if optimizer.name != moved.stored.optimizer:
+            return replace(rows, weights=weights, state=state)
+
+        if isinstance(optimizer, SplitAdaGrad):
+            # The state has one value per linear weight, and then one for the vector.
+            _copy_columns(rows.state, state, moved.sources[: optimizer.linear_weights])
+            state[:, -1] = rows.state[:, -1]
+        else:
             # The state consists of blocks with one value per weight, and then the values of the whole row.
             blocks = optimizer.state_per_weight
             for block in range(blocks):

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block, TableDelta
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.description import DenseDescription, ModelDescription
+    from trilith.ps.store.description import DenseDescription, ModelDescription, TableDescription
     from trilith.ps.store.manifest import Manifest
 
 _ONLY_THE_RANKER = (
@@ -169,7 +169,7 @@ def _optimizer_changes(
     optimizers = {}  # (stored optimizer, job's optimizer) by name
     for name, table in stored.tables.items():
         if name in job.tables:
-            optimizers[name] = (table.optimizer, job.tables[name].optimizer)
+            optimizers[name] = _table_optimizers(table, job.tables[name])
     for name, variable in stored.dense.items():
         if name in job.dense:
             migrated = migrate_dense_description(name, variable)
@@ -180,6 +180,17 @@ def _optimizer_changes(
         for name, (before, now) in optimizers.items()
         if before != now and name not in reset and name not in stored.state_tables
     }
+
+
+def _table_optimizers(stored: TableDescription, job: TableDescription) -> tuple[str, str]:
+    """Describe a table's stored optimizer and the job's. The descriptions are equal if the state can be copied."""
+    if stored.optimizer != job.optimizer:
+        return stored.optimizer, job.optimizer
+    # The state of split_adagrad depends on the number of linear weights, which differs between model kinds.
+    return (
+        f"{stored.optimizer} with a state of width {stored.state_width}",
+        f"{job.optimizer} with a state of width {job.state_width}",
+    )
 
 
 def _changed_slots(

@@ -111,8 +111,9 @@ def test_labels_keep_their_predictions_on_any_number_of_shards(tmp_path, monkeyp
         assert_kept(before, trained(tmp_path, labels, model=model, shards=shards))
 
 
-def test_training_continues_as_if_the_labels_had_not_moved(tmp_path):
-    keys = {**COUNTS, "tables": {"default": {"optimizer": {"kind": "adam"}}}}
+@pytest.mark.parametrize("optimizer", ["adam", "split_adagrad"])
+def test_training_continues_as_if_the_labels_had_not_moved(tmp_path, optimizer):
+    keys = {**COUNTS, "tables": {"default": {"optimizer": {"kind": optimizer}}}}
     before = trained(tmp_path / "same", [CLICK, SPENT, LIKE], **keys)
     shutil.copytree(tmp_path / "same", tmp_path / "moved")
 
@@ -130,6 +131,9 @@ def test_training_continues_as_if_the_labels_had_not_moved(tmp_path):
     [
         pytest.param(CLICK, COUNTS, id="counts"),
         pytest.param(SPENT, {}, id="numeric"),
+        pytest.param(
+            CLICK, {"tables": {"default": {"optimizer": {"kind": "split_adagrad"}}}}, id="split"
+        ),
         pytest.param(
             CLICK, {"model": {**MODULE, "raw_logits": False}}, id="module", marks=needs_torch
         ),

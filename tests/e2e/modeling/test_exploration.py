@@ -68,7 +68,7 @@ def test_uncertainty_intervals_cover_the_true_probabilities(tmp_path: Path) -> N
     ("changes", "said"),
     [
         ({"model": {"kind": "dcn"}}, "use logistic, fm or deepfm"),
-        ({"tables": {"default": {"optimizer": {"kind": "sgd"}}}}, "with kalman, ftrl or adagrad"),
+        ({"tables": {"default": {"optimizer": {"kind": "sgd"}}}}, "with kalman, ftrl, adagrad"),
         ({"label": {"column": "item_price", "loss": "squared"}}, "a single label that is 0 or 1"),
     ],
 )

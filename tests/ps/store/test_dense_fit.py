@@ -71,7 +71,7 @@ def test_training_continues_unchanged_after_dense_variable_slices_are_reordered(
     np.testing.assert_array_equal(
         fitted.copy_weights()["w"], expand_to_parts(stored.copy_weights()["w"], wanted)
     )
-    if optimizer in ("rowwise_adagrad", "group_lasso_ftrl", "kalman"):
+    if optimizer in ("rowwise_adagrad", "split_adagrad", "group_lasso_ftrl", "kalman"):
         return  # they sum over the whole variable, whose order and size are others
     for grad in grads[3:]:
         stored.apply({"w": grad})

@@ -17,7 +17,7 @@ from trilith.model.models.registry import build_model
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.messages import Push, RowGradients
-from trilith.ps.optimizers import AdaGrad, FtrlProximal, Kalman, Sgd
+from trilith.ps.optimizers import AdaGrad, FtrlProximal, Kalman, Sgd, SplitAdaGrad
 from trilith.ps.shard.shard import Shard
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.stream import Span
@@ -169,7 +169,13 @@ def push_gradients(shard: Shard, wanted: U64, times: int) -> None:
 
 
 @pytest.mark.parametrize(
-    "optimizer", [FtrlProximal(), AdaGrad(), Kalman(redundancy=0.0, forgetting=0.0)]
+    "optimizer",
+    [
+        FtrlProximal(),
+        AdaGrad(),
+        SplitAdaGrad(linear_weights=1),
+        Kalman(redundancy=0.0, forgetting=0.0),
+    ],
 )
 def test_replicas_receive_the_uncertainty_statistics_of_each_row(optimizer: Optimizer) -> None:
     """By blocks, and by a base."""

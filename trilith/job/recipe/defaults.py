@@ -26,12 +26,21 @@ from trilith.model.models import MODELS
 from trilith.model.models.dcn import DcnModel
 from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.linear import LINEAR
+from trilith.model.models.pytorch.options import PyTorchModel
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
 from trilith.model.stages.stacking import STACKING, Stacking
 from trilith.model.stages.stage import PipelineSpec
 from trilith.ps.messages import STEP_SCALES
-from trilith.ps.optimizers import BASE_RATE, OPTIMIZERS, AdaGrad, Adam, FtrlProximal, Kalman
+from trilith.ps.optimizers import (
+    BASE_RATE,
+    OPTIMIZERS,
+    AdaGrad,
+    Adam,
+    FtrlProximal,
+    Kalman,
+    SplitAdaGrad,
+)
 from trilith.ps.optimizers.initializers import Initializer
 
 if TYPE_CHECKING:
@@ -48,6 +57,8 @@ if TYPE_CHECKING:
 
 # Model kinds that support per-example updates.
 BY_EXAMPLE = tuple(name for name, model in MODELS.items() if model.by_example)
+# The forms of AdaGrad that can be a default. The rules for the default rate and decay apply to both.
+_DEFAULT_ADAGRADS = (AdaGrad, SplitAdaGrad)
 # For multi-label models: the learning rate summed over all features, and its bounds per feature.
 _RATE_OF_ALL = 0.5
 _LEAST_RATE = 0.01
@@ -116,7 +127,7 @@ class Defaults:
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
         """Give a default AdaGrad a decay, which bounds its steps from below, if the model should keep adapting."""
-        if isinstance(default, AdaGrad) and not default.decay and self._keeps_adapting:
+        if isinstance(default, _DEFAULT_ADAGRADS) and not default.decay and self._keeps_adapting:
             decay = self._presets.decay
             return replace(default, decay=_DECAY if decay is None else decay)
         return default
@@ -287,11 +298,13 @@ class Defaults:
                 names.add(statistic.name)
         return frozenset(names)
 
-    def row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
-        """Return a table's optimizer from the job file, or the default."""
+    def row_optimizer(self, table: str, layout: FeatureLayout, linear_weights: int) -> Optimizer:
+        """Return a table's optimizer from the job file, or the default. Its rows start with `linear_weights`."""
         section = self.job.settings.tables.get(table)
         optimizer = None if section is None else section.optimizer
         optimizer = optimizer or self._with_decay(self._default_row_optimizer(table, layout))
+        if isinstance(optimizer, SplitAdaGrad):
+            return replace(optimizer, linear_weights=linear_weights)
         if not isinstance(optimizer, Kalman):
             return optimizer
 
@@ -301,12 +314,12 @@ class Defaults:
         return replace(optimizer, fields=max(1, layout.feature_count), variance_floor=floor)
 
     def _default_row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
-        stored = self._stored_optimizer(table)
-        if stored is None and self.loss.heads:
+        optimizer = self._stored_optimizer(table) or self._model_default_optimizer()
+        if self.loss.heads and isinstance(optimizer, _DEFAULT_ADAGRADS):
             # All features of an example correct the same error at once, so they share the rate.
             rate = _RATE_OF_ALL / max(1, layout.feature_count)
-            return AdaGrad(learning_rate=min(max(rate, _LEAST_RATE), _LARGEST_RATE))
-        return stored or self._model_default_optimizer()
+            return optimizer.with_learning_rate(min(max(rate, _LEAST_RATE), _LARGEST_RATE))
+        return optimizer
 
     def dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
         """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer."""
@@ -356,6 +369,9 @@ class Defaults:
     def _model_default_optimizer(self) -> Optimizer:
         if self._presets.row_optimizer is not None:
             return self._presets.row_optimizer
+        if self.recipe.splits_adagrad and isinstance(self._model_options, PyTorchModel):
+            # Modules have wide embeddings, whose size a sum of squares for each weight would nearly double.
+            return SplitAdaGrad()
         return Kalman() if self.supports_per_example else AdaGrad()
 
     def _stored_optimizer(self, table: str) -> Optimizer | None:

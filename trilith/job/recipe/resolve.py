@@ -85,6 +85,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         batches_if_wide=stored is None or stored.batches_if_wide,
         scales_batches=stored is None or stored.scales_batches,
         checks_towers=stored is None or stored.checks_towers,
+        splits_adagrad=stored is None or stored.splits_adagrad,
         evicts=inputs.is_new or (stored is not None and stored.evicts),
         state_follows_ids=earlier is None or earlier.state_follows_ids,
         settling_layers=defaults.has_settling_layers(stored),

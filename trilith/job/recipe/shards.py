@@ -251,7 +251,7 @@ def _table_spec(
     with job.located_at(*path, "initializer"):
         initializer = _initializer(section.initializer, defaults, model.leading_zeros)
 
-    optimizer = defaults.row_optimizer(name, features.layout)
+    optimizer = defaults.row_optimizer(name, features.layout, model.leading_zeros)
     if not isinstance(optimizer, Kalman):
         # Only some jobs need Kalman. require_compatible() raises if the job's keys match a rule for the stated fact,
         # and `at` only chooses the key at which it reports the error.

@@ -230,7 +230,7 @@ REJECTED = {
     },
     "model.kind: dcn, optimizer without confidence": {
         "serve.uncertainty": "uncertainty needs a linear weight for each ID, and an optimizer that tracks its "
-        "confidence; use logistic, fm or deepfm with kalman, ftrl or adagrad",
+        "confidence; use logistic, fm or deepfm with kalman, ftrl, adagrad or split_adagrad",
     },
     "negatives.draw": {
         "statistics, pair counts": "statistics count real impressions, not drawn negatives; leave negatives.draw out",

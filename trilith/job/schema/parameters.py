@@ -114,8 +114,8 @@ class InitializerSection:
 def _optimizer_field() -> Any:
     return key(
         "Optimizer and its settings. If null, embeddings of single-label logistic, fm and deepfm "
-        "models use kalman, the layers of a new deepfm with one binary label use adam unless the job has a label delay "
-        "or `join`, and all other weights use adagrad.",
+        "models use kalman, those of a new PyTorch module use split_adagrad, the layers of a new deepfm with one "
+        "binary label use adam unless the job has a label delay or `join`, and all other weights use adagrad.",
         {"kind": "adagrad", "learning_rate": 0.1},
         default=None,
     )
