@@ -30,8 +30,6 @@ class MergeRule(ABC):
 
     name: ClassVar[str]
     is_idempotent: ClassVar[bool] = True
-    # Whether the rule limits the number of rows, so that its table evicts whatever the memory policy is.
-    is_capped: ClassVar[bool] = False
 
     @property
     def stored_as(self) -> str:

@@ -101,11 +101,12 @@ class TrainSection:
         scope="both",
         default=None,
     )
-    on_full: Literal["refuse", "evict"] = key(
-        "What a shard does at its memory limit: refuse new IDs, or evict the least recently seen IDs.",
-        "evict",
+    on_full: Literal["refuse", "evict"] | None = key(
+        "What a shard does at its memory limit: refuse new IDs, or evict the IDs that have learned "
+        "least and were seen longest ago. null: evict, unless an earlier release created the model.",
+        "refuse",
         scope="both",
-        default="refuse",
+        default=None,
     )
     seed: int = key("Random seed for the initial weights.", 7, ge=0, lt=1 << 63, default=1)
     metrics: MetricsSection = key(

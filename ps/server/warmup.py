@@ -15,6 +15,7 @@ from trilith.ps.server.rollback import compare_table
 from trilith.ps.shard.delay import warm_up_compensation
 from trilith.ps.shard.shard import Shard
 from trilith.ps.stream import Span
+from trilith.ps.table.eviction import Evictor
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U64
@@ -52,12 +53,13 @@ def _warm_up_kernels(spec: ShardSpec) -> None:
     merge_blocks(blocks)
     warm_up_compensation()
 
-    # Compile the kernels of a restore, of expiry and of a rollback.
+    # Compile the kernels of a restore, of expiry, of a rollback and of eviction.
     restored.apply(leader.export(sealed_us=0))
     restored.expire(now_s=0, budget_rows=1)
     for name, rows in blocks[0].tables.items():
         compare_table(restored.table(name), rows)
         restored.table(name).remove(rows.fids[restored.table(name).contains(rows.fids)])
+        Evictor(leader.table(name), max_rows=0).after_push()
 
 
 def synthetic_fids(table: TableSpec) -> U64:

@@ -19,15 +19,13 @@ PAIRS = "@pairs"
 class LabelCounts(MergeRule):
     """Adds up float32 rows: the number of examples, then each label's total weight and weight of positives.
 
-    max_rows: Beyond this many rows, a shard evicts the least recently seen. Unlike a table's capacity, it
-        never prevents a restore or resharding.
+    max_rows: Beyond this many rows, a shard evicts the least valuable ones (ps.table.budget).
     """
 
     max_rows: int
 
     name = "label counts"
     is_idempotent = False
-    is_capped = True
 
     def merge(self, rows: F32, updates: F32) -> F32:
         from trilith.ps.state.kernels.label_counts import MOST_EXAMPLES, MOST_RARE

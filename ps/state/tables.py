@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cache
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -47,8 +47,7 @@ def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
     table.advance_clock(now_s)
     rows = table.rows
     fids = as_fids(fids[table.rows.filter_writable(fids)])
-    if table.spec.on_full == "error":
-        rows.free_capacity_for(fids)
+    rows.free_capacity_for(fids)
     removed = rows.reserve_removals(rows.max_removals(fids.size))
     _ensure_rows(
         rows.arrays,
@@ -73,7 +72,6 @@ def _load_add_counts() -> Callable[..., None]:
 def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     """Apply a checked update to a table with the rule LabelCounts."""
     rows = table.rows
-    limit = cast("LabelCounts", table.spec.rule).max_rows
     rows.advance_clock(now_s)
     writable = rows.filter_writable(fids)
     writable_fids = as_fids(fids[writable])
@@ -89,7 +87,7 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
         rows.epoch,
         writable_fids,
         flat_updates,
-        limit,
+        rows.capacity_rows,
         rows.clock_s,
         removed,
         *scratch(),

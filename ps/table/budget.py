@@ -1,10 +1,13 @@
-"""Keep the tables of a shard within a memory limit (docs/design/tables.md#memory-limit)."""
+"""Keep the tables of a shard within their capacities and a memory limit (docs/design/tables.md#memory-limit)."""
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
-from trilith.ps.merge_rules import AttachToEmbedding, MergeRule
+from trilith.ps.merge_rules import AttachToEmbedding
+from trilith.ps.state.label_counts import LabelCounts
+from trilith.ps.table.eviction import Evictor
 from trilith.ps.table.memory import row_bytes
 
 if TYPE_CHECKING:
@@ -21,7 +24,8 @@ _USABLE_ADDRESS_SHARE = 0.9
 class MemoryBudget:
     """The memory limit for a shard's rows. Once it is reached, each table keeps the size that it has.
 
-    A table does so either by evicting old rows after a push, or by being *closed*, so that it refuses new IDs.
+    A table does so either by evicting rows after a push, or by being *closed*, so that it refuses new IDs. A table that
+    exceeds a capacity of its own also evicts after the push.
 
     limit_bytes: The limit, or None for no limit.
     evicts: Whether all tables evict. Otherwise only those do that are not served, or whose spec asks for it.
@@ -29,20 +33,24 @@ class MemoryBudget:
 
     def __init__(self, tables: Iterable[Table], limit_bytes: int | None, *, evicts: bool) -> None:
         self.limit_bytes = limit_bytes
-        self._evicts = evicts
+        self.evicts = evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
-        # Each table's row limit. It is empty until the shard is full.
-        self._max_rows: dict[Table, int] = {}
-        # The row storage of each table that may evict, for this limit or for its own.
-        self._evictable_rows = [
-            table.rows for table in self._row_bytes if _is_capped(table) or self._may_evict(table)
-        ]
+        self._is_full = False
+        # The row limits of the tables that refuse new IDs. It is empty until the shard is full.
+        self._closing_rows: dict[Table, int] = {}
+
+        # The tables that evict, at least once the shard is full.
+        self._evictors: dict[Table, Evictor] = {}
+        for table in self._row_bytes:
+            capacity_rows = _evicting_capacity_rows(table)
+            if capacity_rows < math.inf or self._evicts_when_full(table):
+                self._evictors[table] = Evictor(table, capacity_rows)
 
     @property
     def used_fraction(self) -> float:
         """The share of the limit in use. Freed rows count, because only their own table can reuse them.
 
-        If a table without a configured capacity has used a larger share of its address space, that share counts instead.
+        If a table without a strict capacity has used a larger share of its address space, that share counts instead.
         """
         if self.limit_bytes is None:
             return 0.0
@@ -52,48 +60,56 @@ class MemoryBudget:
         for table, bytes_per_row in self._row_bytes.items():
             used_rows = table.rows.used_rows
             used_bytes += used_rows * bytes_per_row
-            if table.spec.capacity_rows is None:
+            if table.spec.strict_capacity_rows is None:
                 address_share = max(
                     address_share, used_rows / (_USABLE_ADDRESS_SHARE * table.rows.capacity_rows)
                 )
         return max(used_bytes / self.limit_bytes, address_share)
 
     def before_push(self) -> None:
-        """Prepare the rows for eviction, and decide which tables refuse the new IDs of the next push."""
-        # Eviction orders rows with equal event times by a stamp. Loaded rows have none yet (`unranked`), and this push
-        # needs a higher stamp than the last.
-        for rows in self._evictable_rows:
-            if rows.unranked:
-                rows.stamp_loaded_rows()
-            rows.advance_change_stamp()
-
-        if self.limit_bytes and not self._max_rows and self.used_fraction >= 1:
+        """Decide which tables refuse the new IDs of the next push."""
+        if self.limit_bytes and not self._is_full and self.used_fraction >= 1:
             self._freeze_table_sizes(self.limit_bytes)
-        for table, max_rows in self._max_rows.items():
-            table.rows.is_closed = len(table) >= max_rows and not self._may_evict(table)
+        for table, max_rows in self._closing_rows.items():
+            table.rows.is_closed = len(table) >= max_rows
+        for evictor in self._evictors.values():
+            evictor.before_push()
+
+    def after_push(self) -> None:
+        """Evict the rows that exceed a limit."""
+        for evictor in self._evictors.values():
+            evictor.after_push()
 
     def _freeze_table_sizes(self, limit_bytes: int) -> None:
         """Limit each table to its current size, or to the allowance of a small table."""
+        self._is_full = True
         for table, bytes_per_row in self._row_bytes.items():
             # The original strings of IDs are removed with their embeddings, so they need no limit.
             if isinstance(table.spec.rule, AttachToEmbedding):
                 continue
             possible_rows = min(limit_bytes / bytes_per_row, table.rows.capacity_rows)
             allowance = int(_SMALL_TABLE_SHARE * possible_rows)
-            self._max_rows[table] = max(table.rows.used_rows, allowance)
+            max_rows = max(table.rows.used_rows, allowance)
 
-    def after_push(self) -> None:
-        """Evict as many rows as the push has added beyond the limit."""
-        for table, max_rows in self._max_rows.items():
-            if len(table) > max_rows and self._may_evict(table):
-                table.rows.evict(len(table) - max_rows)
+            if self._evicts_when_full(table):
+                evictor = self._evictors[table]
+                evictor.max_rows = min(evictor.max_rows, max_rows)
+            else:
+                self._closing_rows[table] = max_rows
 
-    def _may_evict(self, table: Table) -> bool:
+    def _evicts_when_full(self, table: Table) -> bool:
+        if isinstance(table.spec.rule, AttachToEmbedding):
+            return False
         # Deduplication, whose table is not served, needs the newest events.
-        return self._evicts or not table.spec.is_served or table.spec.on_full == "evict"
+        return self.evicts or not table.spec.is_served or table.spec.on_full == "evict"
 
 
-def _is_capped(table: Table) -> bool:
-    """Return whether the table's merge rule evicts rows by itself."""
-    rule = table.spec.rule
-    return isinstance(rule, MergeRule) and rule.is_capped
+def _evicting_capacity_rows(table: Table) -> float:
+    """Return the number of rows beyond which a table evicts even if memory is free, or infinity."""
+    spec = table.spec
+    addressable_rows = _USABLE_ADDRESS_SHARE * table.rows.capacity_rows
+    if isinstance(spec.rule, LabelCounts):
+        return min(spec.rule.max_rows, addressable_rows)
+    if spec.on_full == "evict":
+        return min(spec.capacity_rows or math.inf, addressable_rows)
+    return math.inf

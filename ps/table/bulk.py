@@ -40,7 +40,6 @@ def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
     """Load saved rows and removals without marking them as changed.
 
     fresh: Whether all IDs are unique and new to the table, so that they need no lookup.
-    Setting `unranked` makes the table give the loaded rows their eviction stamps later.
     """
     check_delta(rows, change)
 
@@ -55,7 +54,6 @@ def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
         # This may free expired rows to make room, so the list is cut back again.
         upsert(rows, change.fids, change.weights, state, change.last_seen_s, mark=False)
         counters[index.REMOVED] = removal_count
-        rows.unranked = rows.used_rows
         return
 
     if len(rows) + change.fids.size > rows.capacity_rows:
@@ -70,7 +68,6 @@ def load_delta(rows: TableRows, change: TableDelta, *, fresh: bool) -> None:
         as_kernel_input(state).reshape(-1),
         mixed,
     )
-    rows.unranked = rows.used_rows
 
 
 def upsert(

@@ -43,8 +43,8 @@ def rows_to_reserve(spec: TableSpec, each_bytes: int | None = None) -> int:
 
     each_bytes: The size of a row, by default in a shard. The result shrinks if addresses become scarce.
     """
-    if spec.capacity_rows is not None:
-        return spec.capacity_rows
+    if spec.strict_capacity_rows is not None:
+        return spec.strict_capacity_rows
 
     # A table takes at most 1 / MOST_TABLES of the addresses that are left, but at least _LEAST_RESERVED_BYTES.
     size_bytes = min(physical_memory_bytes(), (_ADDRESS_POOL_BYTES - mapped_bytes()) // MOST_TABLES)

@@ -1,8 +1,8 @@
 """The row storage of one table, with its event clock, expiry and list of removed feature IDs.
 
 A row has `layout.stride` 32-bit words, and starts with its feature ID (fid). `words`, `meta` and `keys` are float32,
-uint32 and uint64 views of the same rows. The word at `layout.epoch_at` is the row's *stamp*, which orders rows with
-equal event times for eviction. It is 0 for a loaded row that has no stamp yet, and FREE_EPOCH for a free row.
+uint32 and uint64 views of the same rows. The word at `layout.epoch_at` is the row's *stamp*, which records when the
+row last changed. It is 0 for a loaded row that has not changed since, and FREE_EPOCH for a free row.
 
 The kernels keep their scalars in `arrays.counters`. For example, counters[REMOVED] is the number of entries in
 `removed`. A table without optimizer state (`with_state=False`) discards that list after each removal.
@@ -14,7 +14,7 @@ line (ps.kernels.index). `arrays.rows` is a view of that index, and not of the r
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -39,18 +39,9 @@ _ROWS_PER_BITMAP_WORD = 64
 _FIRST_REMOVALS = 1024
 # last_seen_s is an unsigned 32-bit integer, so the clock saturates instead of wrapping.
 _LAST_SECOND = (1 << 32) - 1
-_ONE = np.uint32(1)
-# The highest stamp.
-_LAST_EPOCH = int(layout.FREE_EPOCH) - 1
-# The rows sampled per eviction, so that evicted rows are among the oldest 6 %.
-_SAMPLES_PER_EVICTION = 16
-# stamp_loaded_rows() reads this many words per call, which takes a few milliseconds.
-_RANKED_WORDS = 1 << 20
-# A loaded row's stamp comes from the top 16 of the 31 bits of a float's magnitude, so it is at most _TOP_RANK.
-_RANK_SHIFT = 15
-_TOP_RANK = np.uint32(1 << 16)
-# NumPy is slow along a short axis, so rows with fewer columns than this are transposed.
-_NARROW_COLUMNS = 16
+# Before the stamps run out, they are all lowered by this even number.
+_STAMP_REDUCTION = 1 << 31
+_HIGHEST_STAMP = int(layout.FREE_EPOCH) - 1
 # The admission arrays of a closed table. The first gives every slot the policy 1. The second has the kind and the
 # parameter of the policies 0 and 1, of which the latter admits with the probability 0.
 _ALL_SLOTS = np.ones(1 << 16, np.uint8)
@@ -86,7 +77,6 @@ class TableRows:
     removed: The feature IDs removed since the last model version, followed by spare capacity.
     recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
     is_closed: Whether training refuses new IDs (ps.table.budget).
-    unranked: The rows below this number may have been loaded without a stamp.
     """
 
     __slots__ = (
@@ -101,7 +91,6 @@ class TableRows:
         "recent",
         "removed",
         "spec",
-        "unranked",
         "with_state",
     )
 
@@ -116,10 +105,9 @@ class TableRows:
         self.arrays = reserve_arrays(self.layout.stride, self.capacity_rows)
         self.reading = arrays_for_readers(self.arrays)
         self.removed: U64 = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
-        self.epoch = np.uint32(1)
+        self.epoch = np.uint32(2)  # the first stamp of tick 1
         self.recent: U64 | None = None
         self.is_closed = False
-        self.unranked = 0
         # The number of entries of `removed` that take_new_removals() has returned.
         self._reported = 0
 
@@ -149,7 +137,6 @@ class TableRows:
 
         self.reserve_removals(0)[: image.removed.size] = image.removed
         self.epoch = image.epoch
-        self.unranked = self.used_rows
 
     def _used_views(self) -> list[npt.NDArray[Any]]:
         """Return the rows, the index, its stash, the change bitmap, and the filter's cells, clock and changes."""
@@ -184,52 +171,32 @@ class TableRows:
     def set_clock(self, now_s: int) -> None:
         self.arrays.counters[index.CLOCK_S] = min(max(now_s, 0), _LAST_SECOND)
 
+    @property
+    def ticks(self) -> int:
+        """The time on the clock by which eviction measures the age of rows. See advance_ticks()."""
+        return int(self.epoch) // 2
+
+    def advance_ticks(self, ticks: int) -> None:
+        """Advance the clock of eviction by at least one tick, after a push.
+
+        Each tick has two stamps. A model version between two pushes takes the second one, and so changes no row's age.
+        """
+        self._raise_stamp(2 * (self.ticks + ticks))
+
     def advance_change_stamp(self) -> None:
-        """Stamp later changes with a higher number, at each model version and before a push that may evict.
+        """Give later changes another stamp than all earlier ones, so that the next model version has them."""
+        self._raise_stamp(int(self.epoch) + 1)
 
-        The stamps order rows with equal event times. Extra calls between pushes do not change that order.
-        """
-        if self.epoch == _LAST_EPOCH:
-            # The numbers have run out, so halve all stamps.
-            row_layout = self.layout
-            stamps = self.arrays.meta[
-                row_layout.epoch_at : self.used_rows * row_layout.stride : row_layout.stride
-            ]
-            stamps[stamps != layout.FREE_EPOCH] >>= 1
-            self.epoch = np.uint32(_LAST_EPOCH >> 1)
-        self.epoch += _ONE
-
-    def stamp_loaded_rows(self) -> None:
-        """Give the next chunk of loaded rows a stamp for eviction, because a checkpoint stores no stamps.
-
-        A row with more training evidence, or else with larger values, gets a higher stamp and is evicted later.
-        """
-        row_layout = self.layout
-        stride = row_layout.stride
-        # The chunk is the last rows below `unranked`.
-        chunk_rows = 1 + _RANKED_WORDS // stride
-        end = self.unranked
-        begin = max(end - chunk_rows, 0)
-        self.unranked = begin
-        # Rows that train from now on must not rank below the loaded ones.
-        self.epoch = max(self.epoch, _TOP_RANK)
-
-        rows = self.arrays.words[begin * stride : end * stride].reshape(-1, stride)
-        stamps = rows[:, row_layout.epoch_at].view(np.uint32)
-        state = rows[:, row_layout.state_at :][:, : row_layout.state_width]
-        evidence = self.spec.optimizer.evidence(state) if row_layout.state_width else None
-        if evidence is None:
-            values = rows[:, row_layout.weights_at :][:, : row_layout.width]
-        else:
-            values = evidence[:, None]
-
-        # A row's stamp is 1 plus the mean logarithm of its values' magnitudes. The bits of a positive float, read as an
-        # integer, stand in for its logarithm, and are 0 for an empty entry.
-        order: Literal["C", "F"] = "C" if values.shape[1] < _NARROW_COLUMNS else "F"
-        log_sizes = np.abs(values.T, order=order).view(np.uint32)  # [columns, rows]
-        log_sizes >>= _RANK_SHIFT
-        mean_log_sizes = log_sizes.sum(axis=0, dtype=np.uint32) // len(log_sizes)
-        np.copyto(stamps, 1 + mean_log_sizes, where=stamps == 0)
+    def _raise_stamp(self, stamp: int) -> None:
+        if stamp > _HIGHEST_STAMP:
+            stride = self.layout.stride
+            stamps = self.arrays.meta[self.layout.epoch_at : self.used_rows * stride : stride]
+            # Only the rows that are older than the reduction lose their exact age, and count as loaded.
+            is_live = stamps != layout.FREE_EPOCH
+            np.maximum(stamps, _STAMP_REDUCTION, out=stamps)
+            np.subtract(stamps, _STAMP_REDUCTION, out=stamps, where=is_live)
+            stamp -= _STAMP_REDUCTION
+        self.epoch = np.uint32(stamp)
 
     def contains(self, fids: U64, clock_s: int) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row at clock_s."""
@@ -316,30 +283,10 @@ class TableRows:
         self.arrays.counters[index.REJECTED] += fids.size - np.count_nonzero(has_row)
         return has_row
 
-    def evict(self, count: int) -> None:
-        """Free the `count` least recently seen rows of an evenly spaced sample."""
-        stride = self.layout.stride
-        counters = self.arrays.counters
-        meta = self.arrays.meta
-
-        # The sample's start varies between calls, but depends only on the table's state.
-        step = max(self.used_rows // (_SAMPLES_PER_EVICTION * count), 1)
-        start = hash((counters.item(index.EVICTED), len(self))) % step
-        rows = np.arange(start, self.used_rows, step)
-        rows = rows[meta[rows * stride + self.layout.epoch_at] != layout.FREE_EPOCH]
-
-        # The sort is stable, so that all CPUs choose the same rows.
-        stamps = meta[rows * stride + self.layout.epoch_at]
-        seen_s = meta[rows * stride + self.layout.last_seen_at]
-        oldest = rows[np.lexsort((stamps, seen_s))[:count]]
-        fids = self.arrays.keys[oldest * (stride // 2)]  # a key is two words wide
-        counters[index.EVICTED] += self.remove(fids)
-
     def max_removals(self, missing: Int) -> int:
-        """Return an upper bound on the rows that expire or are evicted when `missing` new rows are inserted."""
-        # Each ID may replace its own expired row (`expires` is 0 or 1), and may evict one other row.
-        removals_per_id = self.policies.expires + (self.spec.on_full == "evict")
-        return int(missing * removals_per_id)
+        """Return an upper bound on the rows that expire when `missing` new rows are inserted."""
+        # Each ID may replace its own expired row. `expires` is 0 or 1.
+        return int(missing * self.policies.expires)
 
     def reserve_removals(self, more: Int) -> U64:
         """Return the array of removed feature IDs, grown to hold `more` further entries."""

@@ -55,12 +55,13 @@ class Sealing:
         """
         self.check_not_sealing()
         rows = self._rows
-        rows.arrays = with_output_buffers(
-            rows.arrays, _count_changed_rows(rows), rows.layout, self._memory
-        )
+        changed_rows = _count_changed_rows(rows)
+        rows.arrays = with_output_buffers(rows.arrays, changed_rows, rows.layout, self._memory)
         self._removed = rows.drain_removals()
         cut.freeze_changed_rows(rows.arrays)
-        rows.advance_change_stamp()
+        # Otherwise no row has the current stamp, and the rows must not age while the stream is idle.
+        if changed_rows:
+            rows.advance_change_stamp()
 
     @property
     def pending_rows(self) -> int:

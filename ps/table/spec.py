@@ -55,7 +55,8 @@ class TableSpec:
     rule: An embedding table's optimizer, or a state table's merge rule.
     is_served: Whether replicas hold it.
     capacity_rows: The maximum number of rows, by default as many as memory allows.
-    on_full: At capacity, "error" rejects the push, and "evict" frees the least recently seen rows.
+    on_full: At capacity, "error" rejects the push. With "evict", the table takes the rows of any push or checkpoint,
+        and its shard frees the least valuable ones after each push (ps.table.budget).
     remembered_fids, admission_window_s: The size and time window of the filter that admits new IDs.
     served_as: The number format on replicas. Shards always keep float32.
     serves_evidence: Whether replicas also keep each row's uncertainty estimate (serving.replica.evidence).
@@ -94,6 +95,11 @@ class TableSpec:
                 f"table {self.name!r} has more than {_MAX_POLICIES - 1} different ttl_s and "
                 "learning_rate settings; use the same settings for several slots"
             )
+
+    @property
+    def strict_capacity_rows(self) -> int | None:
+        """The number of rows that the table cannot exceed even during a push or a restore, if it has one."""
+        return self.capacity_rows if self.on_full == "error" else None
 
     @property
     def update_width(self) -> int:

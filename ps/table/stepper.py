@@ -82,8 +82,7 @@ class ExampleStepper:
             arguments[_POSITION["now_s"]] = table.clock_s
 
         table.grow_filter()
-        if rows.spec.on_full == "error":
-            rows.free_capacity_for(self._fids)
+        rows.free_capacity_for(self._fids)
         if self._removals:
             arguments[_POSITION["removed"]] = rows.reserve_removals(self._removals)
 

@@ -190,9 +190,9 @@ class Table:
         self.check_capacity(gradients.fids, now_s=now_s)
 
     def check_capacity(self, fids: U64, *, now_s: int = 0) -> None:
-        """Raise TableFullError if eviction is off and the IDs may not fit. Expired rows count as free."""
+        """Raise TableFullError if the IDs may not fit. Expired rows count as free."""
         rows = self._rows
-        if len(rows) + fids.size > rows.capacity_rows and self.spec.on_full == "error":
+        if len(rows) + fids.size > rows.capacity_rows:
             # This raises TableFullError if too few rows have expired.
             rows.excess_rows(fids, max(now_s, rows.clock_s))
 
@@ -217,8 +217,7 @@ class Table:
         fids = as_fids(gradients.fids)
         now_s = self._advance_clock(now_s)
         counters = rows.arrays.counters
-        may_overflow = counters.item(index.LIVE) + fids.size > rows.capacity_rows
-        if may_overflow and self.spec.on_full == "error":
+        if counters.item(index.LIVE) + fids.size > rows.capacity_rows:
             rows.free_capacity_for(fids)
         admitted_before = counters.item(index.ADMITTED)
         rejected_before = counters.item(index.REJECTED)
@@ -286,8 +285,7 @@ class Table:
         kalman_state: The Kalman optimizer's state.
         """
         now_s = self._advance_clock(now_s)
-        if self.spec.on_full == "error":
-            self._rows.free_capacity_for(as_fids(examples.fids))
+        self._rows.free_capacity_for(as_fids(examples.fids))
         if self.spec.optimizer.kind == KALMAN:
             return train_kalman(
                 self._rows, examples, variable, kalman_state, now_s=now_s, salt=salt

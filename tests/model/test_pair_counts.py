@@ -12,6 +12,7 @@ from trilith.model.features.pair_counts import Buckets, Ids, PairCounts
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
 from trilith.ps.state.tables import add_label_counts, state_table_spec
 from trilith.ps.table import Table
+from trilith.ps.table.budget import MemoryBudget
 
 USER, BAND, PRICE = Ids("user", 1), Buckets("price", 0, 0, (0.0, 2.0)), Buckets("price", 0, 15)
 COUNTS = PairCounts(((USER,), (PRICE,), (BAND, USER)), {"click": 0, "buy": 2}, 1, 1_000)
@@ -71,9 +72,12 @@ def test_the_rate_of_a_frequent_key_follows_a_change_at_any_age():
 
 def test_a_full_table_evicts_old_rows_and_shrinks_to_a_lower_limit():
     def fill(table, seconds):
+        budget = MemoryBudget([table], limit_bytes=None, evicts=False)
         for now_s in seconds:
             fids = np.array([1, *range(20 * now_s, 20 * now_s + 20)], np.uint64)
+            budget.before_push()
             add_label_counts(table, fids, np.ones((21, 3), np.float32), now_s)
+            budget.after_push()
 
     fill(large := table_of(500), range(1, 51))
     (small := table_of(200)).apply(large.seal())
@@ -83,7 +87,7 @@ def test_a_full_table_evicts_old_rows_and_shrinks_to_a_lower_limit():
     assert small.pull(np.array([1, 20, 2_000], np.uint64))[:, 0].tolist() == [100, 0, 1]
 
 
-def test_one_update_equals_single_updates_while_rows_are_created_evicted_and_expired():
+def test_one_update_equals_single_updates_while_rows_are_created_and_expired():
     rng, ones = np.random.default_rng(0), np.ones((300, 3), np.float32)
     full = table_of(100)
     add_label_counts(full, np.arange(100, dtype=np.uint64), ones[:100], 0)
@@ -94,9 +98,10 @@ def test_one_update_equals_single_updates_while_rows_are_created_evicted_and_exp
         single.apply(full.export())
         for now_s in (1, 10):
             fids = rng.integers(120, size=300, dtype=np.uint64)
+            known = batched.contains(np.unique(fids)).sum()
             add_label_counts(batched, fids, ones, now_s)
             for fid in fids[:, None]:
                 add_label_counts(single, fid, ones[:1], now_s)
             assert batched.counter() == single.counter()
             np.testing.assert_array_equal(batched.pull(fids), single.pull(fids))
-        assert batched.counter().rows_expired == 40
+        assert batched.counter().rows_expired == known

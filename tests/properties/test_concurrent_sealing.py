@@ -20,6 +20,7 @@ from trilith.ps.optimizers import AdaGrad, FtrlProximal
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
+from trilith.ps.table.eviction import Evictor
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
@@ -60,6 +61,7 @@ class Twin:
         )
         self.width = width
         self.tables = [Table(spec, seed=2) for _ in range(2)]
+        self.evictors = [Evictor(table, max_rows=rows) for table in self.tables]
         self.dense = [DenseStore([DenseSpec("d", (2,), FtrlProximal())], 0) for _ in range(2)]
         self.now_s = 0
 
@@ -81,6 +83,8 @@ class Twin:
                 table.upsert(
                     fids_of(argument), weights, state, np.full(n, self.now_s, dtype=np.uint32)
                 )
+        for evictor in self.evictors:
+            evictor.after_push()
 
 
 def learn(table: Table, store: DenseStore, fids: np.ndarray, now_s: int) -> None:

@@ -17,6 +17,7 @@ from trilith.ps.optimizers import AdaGrad, FtrlProximal
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
+from trilith.ps.table.eviction import Evictor
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import TableDelta
@@ -185,19 +186,13 @@ def test_table_full_of_expired_rows_accepts_as_many_new_rows() -> None:
 
 def test_delta_lists_all_expiries_and_evictions_of_one_push() -> None:
     """What leaves is listed in full, though more leaves than the push has fids."""
-    spec = TableSpec(
-        "t",
-        1,
-        AdaGrad(),
-        slots=(SlotPolicy(1, ttl_s=10), SlotPolicy(2, ttl_s=10)),
-        capacity_rows=2_000,
-        on_full="evict",
-    )
+    spec = TableSpec("t", 1, AdaGrad(), slots=(SlotPolicy(1, ttl_s=10), SlotPolicy(2, ttl_s=10)))
     table = Table(spec)
     first = fids_of(range(2_000), slot=1)
     table.push(gradients(first), now_s=0)
     table.clear_changes()
     table.push(gradients(np.concatenate([fids_of(range(3_000), slot=2), first])), now_s=11)
+    Evictor(table, max_rows=2_000).after_push()
     change = table.seal()
     assert len(table) == 2_000
     counter = table.counter()

@@ -13,15 +13,12 @@ from tests.ps.fids import fids_of
 from tests.ps.logistic_reference import Reference
 from trilith.base.errors import TableFullError
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
-from trilith.ps.dense.spec import DenseSpec
-from trilith.ps.messages import ExamplePush
 from trilith.ps.optimizers import Sgd
-from trilith.ps.shard.shard import Shard, ShardSpec
-from trilith.ps.stream import Span
-from trilith.ps.table import SlotPolicy, TableSpec
+from trilith.ps.table import SlotPolicy
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
+    from trilith.ps.shard.shard import Shard
 
 
 def check(shard: Shard, stream: Stream, reference: Reference, found: F32, *, values: bool) -> None:
@@ -135,48 +132,7 @@ def test_poisson_admission_is_deterministic() -> None:
     assert shards[0].digest() == shards[1].digest()
 
 
-def test_fid_evicted_mid_example_does_not_update_its_reused_row() -> None:
-    """A new fid takes the row of another fid of the same example; that one must not learn in it.
-
-    With SGD of rate 1 and an example that is predicted at 1/2, every fid that has learned once
-    weighs 1/2, whichever of them are left.
-    """
-    table = TableSpec("t", 1, Sgd(1.0), capacity_rows=4, on_full="evict")
-    shard = Shard(ShardSpec("m", (table,), (DenseSpec("linear", (1,), Sgd(1e-9)),)))
-
-    def show(step: int, fids: list[int], label: float) -> None:
-        shard.train_examples(
-            ExamplePush(
-                (Span("p", step, step + 1),),
-                step * 1_000_000,
-                0,
-                0,
-                "t",
-                "linear",
-                fids_of(fids),
-                np.array([0, len(fids)]),
-                None,
-                np.empty((1, 0), np.float32),
-                np.array([label], np.float32),
-            )
-        )
-
-    for step, fid in enumerate((1, 2, 3, 4)):
-        show(step, [fid], 1.0)
-    assert shard.table("t").pull(fids_of([1, 2, 3, 4]))[:, 0].tolist() == [0.5] * 4
-    # 100 evicts 1, the longest unseen, before 1 is read: it comes back, as new, in the place of 2.
-    show(4, [100, 1], 1.0)
-    table_now = shard.table("t")
-    assert len(table_now) == 4
-    for fid in (100, 1):
-        row = table_now.inspect(fid)
-        assert row is not None
-        assert row.weights[0] == 0.5
-        assert row.last_seen_s == 4
-    assert table_now.contains(fids_of([2, 3, 4])).tolist() == [False, True, True]
-
-
-def test_eviction_mid_batch_leaves_the_table_consistent() -> None:
+def test_eviction_between_batches_leaves_the_table_consistent() -> None:
     stream = Stream(11, size=500, longest=20, vocabulary=2_000)
     shard = shard_of(capacity_rows=100, on_full="evict")
     found = learn(shard, stream, 37)

@@ -38,21 +38,3 @@ def test_examples_are_predicted_with_the_weights_at_the_start_of_their_slate(ker
         assert found[i] == reference.train_examples(alone)[0], i
     assert (found != plain.train_examples(stream.examples(0, SIZE))).any()
     assert shard.digest() == plain.digest()
-
-
-def test_a_prediction_never_reads_a_row_that_was_evicted():
-    stream = example_streams.Stream(4, 200, longest=6, vocabulary=400)
-    slates = np.arange(200) // 2
-
-    def new_shard():
-        return example_streams.shard_of(capacity_rows=16, on_full="evict")
-
-    found = new_shard().train_examples(replace(stream.examples(0, 200), slates=slates))
-    for first in range(0, 200, 2):
-        plain = new_shard()
-        if first:  # in one push too, because eviction prefers the rows of earlier pushes
-            plain.train_examples(stream.examples(0, first))
-        own = stream.examples(first + 1, first + 2)
-        bias, *weights = plain.pull_dense()["linear"]
-        logit = bias + own.inputs[0] @ weights + plain.table("t").pull(own.fids)[:, 0] @ own.values
-        assert found[first + 1] == pytest.approx(1 / (1 + np.exp(-logit)), abs=1e-5)

@@ -1,4 +1,4 @@
-"""Room in a table: full ones refuse or evict, and rows come back."""
+"""A table reuses freed rows, and rejects a push that exceeds its capacity."""
 
 from __future__ import annotations
 
@@ -64,49 +64,6 @@ def test_repeated_new_fid_needs_only_one_row() -> None:
     table.check_capacity(fids_of([77] * 20))
     with pytest.raises(TableFullError):
         table.check_capacity(fids_of([77] * 20 + [78]))
-
-
-def test_full_table_can_evict_the_least_recently_seen_row() -> None:
-    table = counting_table(capacity_rows=20, on_full="evict")
-    for number in reversed(range(20)):
-        table.push(gradients(fids_of([number])), now_s=100 - number)
-    table.seal()
-    table.push(gradients(fids_of([500, 501, 502])), now_s=200)
-    assert len(table) == 20
-    assert table.contains(fids_of([500, 501, 502, 19, 18, 17, 16])).tolist() == [
-        True, True, True, False, False, False, True,
-    ]  # fmt: skip
-    delta = table.seal()
-    assert sorted(delta.removed.tolist()) == [17, 18, 19]
-    assert table.stats().rows_evicted == 3
-
-
-def test_each_eviction_takes_the_oldest_of_the_next_32_rows() -> None:
-    table, hand = counting_table(capacity_rows=100, on_full="evict"), 0
-    fids = [*range(100)]
-    for fid in fids:
-        table.push(gradients(fids_of([fid])), now_s=0)
-    seen_s = [0] * 100
-    for now_s in range(1, 200):
-        again = now_s * 37 % 100
-        table.push(gradients(fids_of([fids[again], 100 + now_s])), now_s=now_s)
-        seen_s[again] = now_s
-        oldest = min(((hand + step) % 100 for step in range(32)), key=seen_s.__getitem__)
-        assert table.drain_removals().tolist() == fids_of([fids[oldest]]).tolist()
-        fids[oldest], seen_s[oldest], hand = 100 + now_s, now_s, hand + 32
-
-
-def test_batch_larger_than_the_table_evicts_its_own_rows() -> None:
-    table = counting_table(capacity_rows=16, on_full="evict")
-    for step in range(5):
-        table.push(gradients(fids_of(range(step * 50, step * 50 + 50))), now_s=step)
-        assert len(table) == 16
-        everything = table.export()
-        assert len(set(everything.fids.tolist())) == 16
-        assert (everything.weights == 1.0).all()
-    delta = table.seal()
-    assert sorted(delta.fids.tolist()) == sorted(everything.fids.tolist())
-    assert len(delta.removed) == 250 - 16
 
 
 def test_repeated_row_reuse_does_not_grow_the_table() -> None:

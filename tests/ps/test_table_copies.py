@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import pickle
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -42,9 +41,8 @@ def train(table, times):
 
 
 @copiers
-@pytest.mark.parametrize("spec", [SPEC, replace(SPEC, capacity_rows=200, on_full="evict")])
-def test_a_copy_continues_exactly_like_the_table(copied, spec):
-    table = Table(spec, seed=7)
+def test_a_copy_continues_exactly_like_the_table(copied):
+    table = Table(SPEC, seed=7)
     train(table, range(1, 6))
     table.seal()
     train(table, range(6, 15))

@@ -270,12 +270,13 @@ def _bytes_per_row(table: TableSpec) -> float:
 
 def _sparse_index_bytes(table: TableSpec) -> float:
     """Return the bytes per row of a sparse index, for a table's first million rows."""
-    if table.capacity_rows is None:
+    capacity_rows = table.strict_capacity_rows
+    if capacity_rows is None:
         return _SPARSE_INDEX_BYTES
     # The index cannot outgrow the space that is reserved for a full table, which ends where its overflow list begins.
-    _, overflow_offset_words = index.index_bytes(table.capacity_rows)
+    _, overflow_offset_words = index.index_bytes(capacity_rows)
     reserved = overflow_offset_words * _WORD_BYTES
-    return min(_SPARSE_INDEX_BYTES, reserved / min(table.capacity_rows, 1e6))
+    return min(_SPARSE_INDEX_BYTES, reserved / min(capacity_rows, 1e6))
 
 
 def _summarize_table(table: TableSpec, features: tuple[str, ...]) -> TableFacts:

@@ -186,7 +186,6 @@ def test_a_failed_import_leaves_no_model_and_a_hash_collision_is_no_duplicate():
         ({"init_from": {"embeddings": {"item": "items"}, "store": "other"}}, "either a store"),
         ({"tables": {"default": {"capacity_rows": 29}}}, "raise its capacity_rows"),
         ({"item": {"learning_rate": 0, "ttl": "1d"}}, "cannot be relearned"),
-        ({"item": {"learning_rate": 0}, "train": {"on_full": "evict"}}, "cannot be relearned"),
     ],
 )
 def test_unsuitable_settings_are_rejected(keys, message):

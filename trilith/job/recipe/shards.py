@@ -9,7 +9,7 @@ import hashlib
 import json
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 import numpy as np
@@ -96,7 +96,7 @@ def build_shard_specs(
             seed=job.settings.train.seed,
             features=described,
             memory_bytes=job.settings.train.memory_bytes,
-            evicts=job.settings.train.on_full == "evict",
+            evicts=_evicts_at_memory_limit(defaults),
             recipe=msgspec.json.encode(defaults.recipe).decode(),
             definition=Provenance.of(job, defaults.recipe).encode(),
             labels=tuple(labels) or None,
@@ -283,11 +283,23 @@ def _table_spec(
             initializer=initializer,
             slots=slots,
             capacity_rows=capacity_per_shard,
-            on_full=section.on_full,
+            on_full=_policy_at_capacity(defaults, section),
             served_as=section.served_as,
             serves_evidence=job.settings.serve.uncertainty,
             **optional,
         )
+
+
+def _evicts_at_memory_limit(defaults: Defaults) -> bool:
+    on_full = defaults.job.settings.train.on_full
+    return defaults.recipe.evicts if on_full is None else on_full == "evict"
+
+
+def _policy_at_capacity(defaults: Defaults, section: TableSection) -> Literal["error", "evict"]:
+    if section.on_full is not None:
+        return section.on_full
+    evicts_by_default = defaults.recipe.evicts and _evicts_at_memory_limit(defaults)
+    return "evict" if evicts_by_default and section.capacity_rows is not None else "error"
 
 
 def _row_width(job: LoadedJob, table: str, model: Model) -> int:
@@ -316,7 +328,7 @@ def _slot_policies(job: LoadedJob, features: FeatureSpec, table: str) -> tuple[S
             continue
         path: KeyPath = ("features", place)
         _check_feature(job, section, path)
-        _check_learning_rate(job, section, table, path)
+        _check_learning_rate(job, section, path)
 
         with job.located_at(*path):
             policy = _slot_policy(section, slot_of[section.name])
@@ -347,13 +359,9 @@ def _check_feature(job: LoadedJob, section: FidFeatureSection, path: KeyPath) ->
         )
 
 
-def _check_learning_rate(
-    job: LoadedJob, section: FidFeatureSection, table: str, path: KeyPath
-) -> None:
-    on_full = job.settings.tables.get(table, _NO_SETTINGS).on_full, job.settings.train.on_full
-    may_lose_rows = section.ttl or "evict" in on_full
-    if section.learning_rate == 0 and may_lose_rows:
-        problem = "frozen embeddings cannot be relearned; leave out ttl and on_full: evict"
+def _check_learning_rate(job: LoadedJob, section: FidFeatureSection, path: KeyPath) -> None:
+    if section.learning_rate == 0 and section.ttl:
+        problem = "frozen embeddings cannot be relearned; leave out ttl"
         job.reject((*path, "learning_rate"), problem)
     if 0 < (section.learning_rate or 0) < 1e-9:
         job.reject((*path, "learning_rate"), "it is too small; use 0, or at least 1e-9")

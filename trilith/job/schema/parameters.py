@@ -139,11 +139,12 @@ class TableSection:
         le=1 << 38,
         default=None,
     )
-    on_full: Literal["error", "evict"] = key(
+    on_full: Literal["error", "evict"] | None = key(
         "What to do when the table reaches capacity_rows: stop with an error, or evict the least "
-        "recently seen embeddings. evict also applies at the memory limit of a shard.",
-        "evict",
-        default="error",
+        "valuable embeddings. evict also applies at the memory limit of a shard. null: evict, unless "
+        "`train.on_full` is refuse or an earlier release created the model.",
+        "error",
+        default=None,
     )
     remembered_fids: int | None = key(
         "Number of not yet admitted IDs whose occurrences can be counted at once, at 32 bytes each. If "
