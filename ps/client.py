@@ -223,6 +223,7 @@ class RoutingClient(ShardHandle):
                 _origin_for_shard(push.origin, shard),
                 state[shard],
                 push.examples,
+                covered_us=push.covered_us,
             )
             for shard in range(len(self.shards))
         ]
@@ -314,13 +315,18 @@ class RoutingClient(ShardHandle):
             counts = gradients.counts[route.order]
             projections = gradients.projections
             projections = None if projections is None else projections[route.order]
+            occurrences = gradients.occurrences
+            occurrences = None if occurrences is None else occurrences[route.order]
 
             for number, part in enumerate(split):
                 if route.has_shard(number):
                     owned = route.shard_slice(number)
-                    shard_projections = None if projections is None else projections[owned]
                     part[table] = RowGradients(
-                        route.fids[owned], grads[owned], counts[owned], shard_projections
+                        route.fids[owned],
+                        grads[owned],
+                        counts[owned],
+                        None if projections is None else projections[owned],
+                        None if occurrences is None else occurrences[owned],
                     )
         return split
 

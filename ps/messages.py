@@ -17,12 +17,14 @@ from trilith.ps.optimizers.kalman import BASE_RATE
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.status import TableStats
     from trilith.ps.stream import Positions, Spans
 
 # In a pull or push, this suffix of a name means weights together with optimizer state (ps.per_example.working_copy).
 WITH_STATE = "\twith state"
+# In a pull, this suffix of a table's name requests float32[n, 1], with 1 for each ID that has a row and otherwise 0.
+HAS_ROW = "\thas row"
 # Among dense gradients, this key holds a short batch's share of a full one, float32[1]. It shortens Adam's steps.
 BATCH_SHARE = "\tbatch share"
 # This key holds the factors of the gradients (clipping) and of the step (warm-up), float32[2].
@@ -41,7 +43,9 @@ DensePull = bool | Literal["small", "views"]
 class RowGradients:
     """Summed gradients for the unique feature IDs of one table in one batch. Do not modify the arrays.
 
-    fids: uint64[n]. grads: float32[n, width], C-contiguous. counts: uint32[n], occurrences in the batch.
+    fids: uint64[n]. grads: float32[n, width], C-contiguous. counts: uint32[n], the terms of each sum.
+    occurrences: uint32[n], how many of those terms come from new examples, or None if all do. Only these count for
+        admission and renew a TTL.
     projections: float32[n] for delay compensation (ps.shard.delay), or None to apply the gradients unchanged.
     For a name that ends in WITH_STATE, `grads` are the offsets and `projections` the retentions: the shard sets each
     row to offset + retention * its current value.
@@ -51,6 +55,7 @@ class RowGradients:
     grads: F32
     counts: U32
     projections: F32 | None = None
+    occurrences: U32 | None = None
 
 
 class StateUpdate(NamedTuple):
@@ -144,6 +149,7 @@ class Push:
     rows: Gradients by embedding table. state: Updates by state table.
     turn: Set if workers take turns. Without spans, such a push only waits for its turn, or ends it.
     examples: The number of examples that the batch adds to the job's count.
+    covered_us: The event time that the batch spans, without its longest pause (ps.shard.gaps).
     """
 
     spans: Spans
@@ -156,6 +162,7 @@ class Push:
     state: Mapping[str, StateUpdate] = field(default_factory=dict)
     examples: int = 0
     turn: Turn | None = None
+    covered_us: int = 0
 
 
 @dataclass(slots=True)
@@ -187,6 +194,7 @@ class ExamplePush:
         inputs: float32[n, k], the inputs to the variable that `dense` names, which is float32[1 + k], bias first.
         logits: Optional float32[n] logit terms from other layers.
         slates: Optional int64[n] slate IDs. All examples of a slate are predicted before any is trained on.
+        is_new: Optional bool[n]. Only the examples that it marks count for admission and renew a TTL.
 
     The targets:
         labels: float32[n], in the form that `loss` (ps.kernels.losses) expects.
@@ -226,6 +234,8 @@ class ExamplePush:
     origin: Origin | None = None
     slates: I64 | None = None
     examples: int = 0
+    is_new: Bool | None = None
+    covered_us: int = 0
 
     def to_push(self, rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> Push:
         """Return a push of these updates for the same batch."""
@@ -239,6 +249,7 @@ class ExamplePush:
             self.origin,
             self.state,
             self.examples,
+            covered_us=self.covered_us,
         )
 
 

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
 
 _PUSHES = "Gradient pushes that a shard received: applied, or ignored as repeats."
+GAP_ADVICE = "to keep them, raise the ttl and continue from a model that was saved before the gap"
 
 
 @status_record
@@ -23,6 +24,8 @@ class ShardStatus:
     gradient_delay: The moving average of the number of pushes between a batch's pull and its push.
     event_time_spread_s: The moving average of the event-time gap between the slowest and fastest worker.
     batches_behind: The number of batches trained without count or history features because a worker lagged.
+    expiry_gap: The latest gap in the stream that expired most embeddings of a feature (ps.shard.gaps), or "".
+    refilled_us: The event time from which that gap is no longer a problem.
     """
 
     shard: int
@@ -54,6 +57,8 @@ class ShardStatus:
     failed_solves: int = counter(
         "shard_failed_solves", "Steps of a stacked regression that failed, and kept its weights."
     )
+    expiry_gap: str = ""
+    refilled_us: int = 0
 
 
 @status_record

@@ -21,6 +21,7 @@ from trilith.worker.accounting.recent_batches import RecentBatches
 from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, supervised_steps
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import trains_per_example
+from trilith.worker.learning.id_rules import IdRules
 from trilith.worker.learning.learners import BatchLearner, Ready, batches_with_lookups
 from trilith.worker.learning.pipeline import PipelinedLearner
 from trilith.worker.learning.step import (
@@ -64,6 +65,7 @@ class ModelParts:
     make_recommender: Creates the object that computes recommendations for the top-k metrics. It is set for a model
         with serve.recommend (docs/design/retrieval.md#metrics).
     stride: The job's model.stride, with which a retrieval loss trains on only one in this many examples, or 1.
+    id_rules: The admission rules and TTLs. By default, they are those of `shards`, and apply only to embeddings.
     """
 
     layout: FeatureLayout
@@ -73,6 +75,7 @@ class ModelParts:
     plans_pushes: bool = False
     make_recommender: Callable[[], Recommends] | None = None
     stride: int = 1
+    id_rules: IdRules | None = None
 
     def make_recent_batches(self, share: float = 1.0) -> RecentBatches:
         """Return an empty buffer for a share of the job's recent examples."""
@@ -94,6 +97,7 @@ class LearnerFactory:
         self._model = model
         self._parts = parts
         self._layout = parts.layout
+        self._id_rules = parts.id_rules or IdRules.of_embeddings(parts.shards)
         self._settings = settings
         self.stages = stages
         # Whether the current learner trains one example at a time.
@@ -279,6 +283,7 @@ class LearnerFactory:
             needs_lookups=learner.needs_lookups,
             in_flight=in_flight,
             sampler=self._sampler,
+            id_rules=self._id_rules,
         )
         steps = make_steps(context)
 
@@ -286,6 +291,8 @@ class LearnerFactory:
         if own_loss and "items" in own_loss.loss_arguments:
             # A retrieval loss has ItemSamplingStep as its last step, which _compute_own_loss() must run too.
             self._item_sampling = steps[-1]
+        if self._id_rules.tables:
+            steps = [*steps, self._id_rules.mark_occurrences]
         return StepRunner(steps, learner, in_flight, pacing)
 
     def _choose_learner(self, client: RoutingClient, generation: int, pacing: Pacing) -> Learner:

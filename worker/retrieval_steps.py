@@ -6,15 +6,18 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from trilith.model.recommender.exposure import Exposure
-from trilith.model.recommender.retrieval_logs import retrieval_logs, retrieval_updates
+from trilith.model.recommender.retrieval_logs import UserItemLog, retrieval_logs, retrieval_updates
 from trilith.ps.client import RoutingClient
+from trilith.ps.messages import StateUpdate
 from trilith.worker.learning.enrichment import EnrichmentStep, supervised_steps
 from trilith.worker.learning.item_sampling import ItemSamplingStep
 
 if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
+    from trilith.model.features.enricher import Pull
     from trilith.model.models.recommender import RecommenderCore
     from trilith.model.recommender.retrieval_logs import RetrievalLog
+    from trilith.worker.learning.id_rules import IdRules
     from trilith.worker.learning.learners import Ready
     from trilith.worker.learning.step_runner import BatchStep, StepContext
 
@@ -33,7 +36,7 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
     # Even a model without state needs the enrichment, which gives the items of catalog updates their embeddings.
     steps: list[BatchStep] = [EnrichmentStep(context)]
     if logs := retrieval_logs(features):
-        steps.append(partial(_log_positives, logs))
+        steps.append(partial(_log_positives, logs, context.id_rules, client.pull))
     if (exposure := Exposure.from_spec(features)) is not None:
         from trilith.worker.learning.feed import ViewCountStep
 
@@ -54,6 +57,20 @@ def recommender_steps(context: StepContext) -> list[BatchStep]:
     return [*supervised_steps(context), planner.check_catalog, planner.plan]
 
 
-def _log_positives(logs: tuple[RetrievalLog, ...], ready: Ready) -> Ready:
+def _log_positives(
+    logs: tuple[RetrievalLog, ...], rules: IdRules, pull: Pull, ready: Ready
+) -> Ready:
     """Add a batch's positive examples to the state that top-k retrieval reads."""
-    return ready.with_updates(retrieval_updates(logs, ready.prepared.without_replayed.batch))
+    batch = ready.prepared.without_replayed.batch
+    is_later_pass = batch.repeats is not None and batch.repeats.all()
+    if is_later_pass and rules.tables:  # it would renew these rows, and restore expired ones
+        return ready
+
+    updates = retrieval_updates(logs, batch)
+    # The sampling shares cover every item that can be drawn, so only the users' rows are filtered.
+    for log in logs:
+        if isinstance(log, UserItemLog) and log.table in updates:
+            users, entries = updates[log.table]
+            is_admitted = rules.admitted_mask(users, pull)
+            updates[log.table] = StateUpdate(users[is_admitted], entries[is_admitted])
+    return ready.with_updates(updates)

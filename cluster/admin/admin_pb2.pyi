@@ -410,6 +410,8 @@ class ShardStatus(google.protobuf.message.Message):
     MEMORY_FILL_FIELD_NUMBER: builtins.int
     MEMORY_FULL_IN_S_FIELD_NUMBER: builtins.int
     FAILED_SOLVES_FIELD_NUMBER: builtins.int
+    EXPIRY_GAP_FIELD_NUMBER: builtins.int
+    REFILLED_US_FIELD_NUMBER: builtins.int
     shard: builtins.int
     generation: builtins.int
     epoch: builtins.int
@@ -432,6 +434,9 @@ class ShardStatus(google.protobuf.message.Message):
     memory_full_in_s: builtins.float
     failed_solves: builtins.int
     """Steps of a stacked regression on this shard that failed, and kept its weights."""
+    expiry_gap: builtins.str
+    """The latest gap in the stream that expired most embeddings of a feature, and the event time one TTL later."""
+    refilled_us: builtins.int
     @property
     def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
     def __init__(
@@ -454,9 +459,11 @@ class ShardStatus(google.protobuf.message.Message):
         memory_fill: builtins.float = ...,
         memory_full_in_s: builtins.float | None = ...,
         failed_solves: builtins.int = ...,
+        expiry_gap: builtins.str = ...,
+        refilled_us: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "standby_epoch", b"standby_epoch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "failed_solves", b"failed_solves", "generation", b"generation", "gradient_delay", b"gradient_delay", "memory_fill", b"memory_fill", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "expiry_gap", b"expiry_gap", "failed_solves", b"failed_solves", "generation", b"generation", "gradient_delay", b"gradient_delay", "memory_fill", b"memory_fill", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "refilled_us", b"refilled_us", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_memory_full_in_s", b"_memory_full_in_s"]) -> typing.Literal["memory_full_in_s"] | None: ...
     @typing.overload

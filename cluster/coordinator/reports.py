@@ -25,7 +25,8 @@ LEVELS: tuple[Level, ...] = ("bad", "warning")
 # a shard lacks one. source: it is unreadable. learning, joining: it is stalled. trainer: the job that trains
 # a served model. following: a replica serves but gets no updates. weights: the served weights are stale.
 # quality: the model is worse than the base-rate baseline. loop: a closed loop has collapsed, earns no more
-# than random slates, or trains on candidates that were not shown.
+# than random slates, or trains on candidates that were not shown. expiry: a gap in the stream has
+# expired most embeddings of a feature.
 Kind = Literal[
     "job",
     "paused",
@@ -49,6 +50,7 @@ Kind = Literal[
     "quality",
     "loop",
     "memory",
+    "expiry",
 ]
 
 

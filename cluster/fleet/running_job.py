@@ -28,7 +28,7 @@ from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import diagnose, training_setup
-from trilith.ps.status import TableStats
+from trilith.ps.status import GAP_ADVICE, TableStats
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
@@ -106,6 +106,9 @@ class RunningJob:
         self._cached_loop_problem: tuple[float, LoopProblem | None] = float("-inf"), None
         # The time from which a problem of a closed loop may be logged again, by its cause.
         self._warn_at_s: dict[str, float] = {}
+        # The latest gap in the stream that a shard has reported, and the time from which another may be logged.
+        self._expiry_gap = ""
+        self._gap_warning_due_s = float("-inf")
 
         state = coordinator.job.members.merged_state()
         self._examples_before = 0 if state is None else state.examples
@@ -200,6 +203,11 @@ class RunningJob:
             for shard in range(self.coordinator.job.shard_count)
         }
 
+    def _count_state_rows(self) -> int:
+        shards = range(self.coordinator.job.shard_count)
+        tables = chain.from_iterable(self._tables.get(shard, ()) for shard in shards)
+        return sum(table.rows for table in tables if table.name in self._state_tables)
+
     def _problems(self, status: JobStatus) -> Sequence[Problem]:
         return find_problems(self._take_snapshot(status))
 
@@ -274,6 +282,21 @@ class RunningJob:
             job.notify(f"{phrases.WARNING_PREFIX} {problem}")
         return problem
 
+    def _report_expiry_gap(self, shards: Sequence[ShardStatus]) -> str:
+        """Log a new gap that has expired most embeddings, and return the warning for the latest gap of this run, or ""."""
+        job = self.coordinator.job
+        latest = max(shards, key=lambda shard: shard.refilled_us, default=None)
+        if latest is None or not latest.expiry_gap:
+            return self._expiry_gap
+
+        warning = f"{latest.expiry_gap}; {GAP_ADVICE}"
+        now_s = job.clock.monotonic_s()
+        if warning != self._expiry_gap and now_s >= self._gap_warning_due_s:
+            self._gap_warning_due_s = now_s + _WARN_S
+            job.notify(f"{phrases.WARNING_PREFIX} {warning}")
+        self._expiry_gap = warning
+        return warning
+
     def _compare_with_baseline(
         self, shards: Sequence[ShardStatus], final: ProgressiveMetrics | None = None
     ) -> Underperformance | None:
@@ -345,6 +368,8 @@ class RunningJob:
             rows=tables.rows,
             rows_admitted=tables.rows_admitted,
             rows_expired=tables.rows_expired,
+            state_rows=self._count_state_rows(),
+            expiry_gap=self._report_expiry_gap(shards),
             epoch=max((shard.epoch for shard in shards), default=0),
             staleness_p50_s=_max_or_none(replica.staleness_p50_s for replica in replicas),
             staleness_p99_s=_max_or_none(replica.staleness_p99_s for replica in replicas),

@@ -18,6 +18,7 @@ from trilith.cluster.status_page.process_health import (
     shard_problems,
 )
 from trilith.cluster.status_page.trainers import trainer_problems
+from trilith.ps.status import GAP_ADVICE
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,6 +53,7 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
             *(problem for rule in _RULES for problem in rule(job)),
             *_request_problems(job.lately),
             *_memory_problems(job),
+            *_expiry_problems(job),
             *_diagnosis_as_problems(job.loop_problem, "loop"),
             *_prediction_problems(job),
             *_diagnosis_as_problems(job.underperformance, "quality"),
@@ -62,6 +64,12 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
 def _memory_problems(job: JobSnapshot) -> Iterator[Problem]:
     if not job.evicts:  # a shard that evicts rows is meant to be full
         yield from filter(None, map(memory_problem, job.status.shards))
+
+
+def _expiry_problems(job: JobSnapshot) -> Iterator[Problem]:
+    recent = [shard for shard in job.status.shards if shard.event_ts_us < shard.refilled_us]
+    if recent:
+        yield Problem("warning", recent[0].expiry_gap, GAP_ADVICE, "expiry")
 
 
 def _diagnosis_as_problems(

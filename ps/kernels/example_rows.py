@@ -4,6 +4,7 @@ Lookup and training are separate loops, so that each fits in the CPU's registers
 creation does not depend on training results, unless the table evicts. See benchmarks.train, lr_vs_vw.
 
 offsets: int64[n + 1], the start of each example's feature IDs.
+is_new: uint8[n], 0 for an example that is no new occurrence of its IDs (ps.messages.ExamplePush). Empty means all 1.
 rows: int64[row_scratch_length(...)]. The row of fids[i] (or -1) is rows[i - offsets[chunk's first example]].
 recent: uint64[RECENT], a direct-mapped cache that lasts between calls. An entry has a hash tag in its upper 32 bits and
     a row number in its lower 32. It counts only if its row has the right key, so the cache is never invalidated and
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U8, U64, Int
 from trilith.base.jit.decorators import inlined, out_of_line
 from trilith.ps.kernels.expire import find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
@@ -47,6 +48,12 @@ def row_scratch_length(longest: int, longest_slates: int = 0) -> int:
     longest, longest_slates: The most feature IDs in one example, and in one group of overlapping slates.
     """
     return 2 * (max(RUN, longest) + longest_slates)
+
+
+@inlined
+def example_occurrences(is_new: U8, example: Int) -> Int:
+    """Return 1 if an example is a new occurrence of its IDs, and otherwise 0."""
+    return np.int64(load(is_new, example)) if is_new.shape[0] else np.int64(1)
 
 
 @inlined
@@ -163,6 +170,7 @@ def prepare_chunk_rows(
     policies: SlotPolicies,
     fids: U64,
     offsets: I64,
+    is_new: U8,
     ends: I64,
     first: Int,
     now_s: Int,
@@ -201,6 +209,7 @@ def prepare_chunk_rows(
             policies,
             fids,
             offsets[first : chunk_end + 1],
+            is_new[first:chunk_end],
             now_s,
             salt + np.uint64(first),
             epoch,
@@ -235,6 +244,7 @@ def create_missing_rows(
     policies: SlotPolicies,
     fids: U64,
     offsets: I64,
+    is_new: U8,
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
@@ -251,7 +261,7 @@ def create_missing_rows(
       because an earlier example may have evicted its row. `weights` receives each row's first weight, or 0 if missing.
       A weight is read when its ID is visited, and stays even if a later ID of the example evicts that row.
 
-    offsets: The bounds of these examples in `fids`. salt: That of the first example.
+    offsets: The bounds of these examples in `fids`. is_new, salt: They start at the first of these examples.
     rows: The rows of their IDs, starting at index 0. Afterward, -1 means that an ID was not admitted or was evicted.
     """
     key_stride = layout.stride // 2
@@ -276,8 +286,18 @@ def create_missing_rows(
             example_salt = salt + np.uint64(example)
             row = find_or_expire_row(t, layout, policies, fid, bits, removed)
             if row < 0:
+                count = example_occurrences(is_new, example)
                 row = create_row_if_admitted(
-                    t, layout, policies, fid, bits, 1, now_s, example_salt, capacity_rows, removed
+                    t,
+                    layout,
+                    policies,
+                    fid,
+                    bits,
+                    count,
+                    now_s,
+                    example_salt,
+                    capacity_rows,
+                    removed,
                 )
                 if row >= 0:
                     # Mark the new row dirty so that replicas get it even if it is never updated.

@@ -24,9 +24,14 @@ import math
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U8, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.example_rows import create_missing_rows, find_rows, prepare_chunk_rows
+from trilith.ps.kernels.example_rows import (
+    create_missing_rows,
+    example_occurrences,
+    find_rows,
+    prepare_chunk_rows,
+)
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
 from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.kalman import (
@@ -49,7 +54,7 @@ from trilith.ps.kernels.losses import (
 )
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient
 from trilith.ps.kernels.policy import SlotPolicies, policy_index
-from trilith.ps.kernels.rows import copy_floats, mark_seen
+from trilith.ps.kernels.rows import copy_floats, mark_seen, seen_time_s
 
 _ONE = np.float32(1.0)
 _ZERO = np.float32(0.0)
@@ -213,6 +218,7 @@ def learn_examples(
     policies: SlotPolicies,
     fids: U64,
     offsets: I64,
+    is_new: U8,
     steps: I64,
     ends: I64,
     field_offsets: I64,
@@ -251,6 +257,7 @@ def learn_examples(
 
     steps: An entry i predicts and trains on example i, and ~i only predicts it. If empty, step i is example i.
     ends: Keeps a chunk of examples from ending inside a slate (ps.table.slate_steps). It is empty if `steps` is.
+    is_new: The examples that count for admission and expiry (ps.kernels.example_rows).
     loss: A constant from ps.kernels.losses. Those from WEIGHTED_LOGISTIC on take numeric labels.
     fids: uint64[m]. Example i starts at offsets[i], and its field f at field_offsets[i * fields + f].
     field_offsets: int64[n * fields + 1], or empty if every field has exactly one feature ID.
@@ -314,6 +321,7 @@ def learn_examples(
                 policies,
                 fids,
                 offsets,
+                is_new,
                 ends,
                 chunk_end,
                 now_s,
@@ -341,6 +349,7 @@ def learn_examples(
                 policies,
                 fids,
                 offsets[example : example + 2],
+                is_new[example : example + 1],
                 now_s,
                 salt + np.uint64(example),
                 epoch,
@@ -440,7 +449,8 @@ def learn_examples(
             memory = max(_GAIN_MEMORY, _ONE / (labels_seen + _ONE))
             _step_gains(gains, slopes, error, memory, gain_rate)
         _step_weights(policies.hyper, columns, length, damped, flat, fading)
-        _write_rows(t, layout, example_rows, columns, now_s, epoch, rows_are_given)
+        seen_s = seen_time_s(now_s, example_occurrences(is_new, example))
+        _write_rows(t, layout, example_rows, columns, seen_s, epoch, rows_are_given)
         if dim == USUAL_DIM:
             step_vectors(
                 t, layout, *vector_args, damped, flat, variance_floor, factor_variance, USUAL_DIM

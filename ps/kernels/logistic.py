@@ -8,9 +8,14 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U8, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.example_rows import create_missing_rows, find_rows, prepare_chunk_rows
+from trilith.ps.kernels.example_rows import (
+    create_missing_rows,
+    example_occurrences,
+    find_rows,
+    prepare_chunk_rows,
+)
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.lanes import LANES, broadcast, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
@@ -18,7 +23,7 @@ from trilith.ps.kernels.losses import loss_example_weight, loss_probability, sig
 from trilith.ps.kernels.optimize import apply_gradient, ftrl_step
 from trilith.ps.kernels.policy import SlotPolicies
 from trilith.ps.kernels.push import update_row
-from trilith.ps.kernels.rows import mark_seen
+from trilith.ps.kernels.rows import mark_seen, seen_time_s
 
 _ZERO = np.float32(0.0)
 # The scratch array `columns` holds an example's weights, then their z, then their n, in `height` floats each. An FTRL row
@@ -92,6 +97,7 @@ def learn_logistic(
     policies: SlotPolicies,
     fids: U64,
     offsets: I64,
+    is_new: U8,
     steps: I64,
     ends: I64,
     values: F32,
@@ -123,6 +129,7 @@ def learn_logistic(
 
     steps: An entry i predicts and trains on example i, and ~i only predicts it. If empty, step i is example i.
     ends: Keeps a chunk of examples from ending inside a slate (ps.table.slate_steps). It is empty if `steps` is.
+    is_new: The examples that count for admission and expiry (ps.kernels.example_rows).
     loss: A constant from ps.kernels.losses.
     fids: uint64[m]. Example i has the feature IDs fids[offsets[i]:offsets[i + 1]].
     values: float32[m], or empty if all are 1. inputs: float32[n * k], the dense inputs.
@@ -160,6 +167,7 @@ def learn_logistic(
                 policies,
                 fids,
                 offsets,
+                is_new,
                 ends,
                 chunk_end,
                 now_s,
@@ -183,6 +191,7 @@ def learn_logistic(
             policies,
             fids,
             offsets[example : example + 2],
+            is_new[example : example + 1],
             now_s,
             salt + np.uint64(example),
             epoch,
@@ -226,13 +235,14 @@ def learn_logistic(
             error *= load(importance, example)
 
         # Update the rows all at once, or else one by one. The loop is empty in the first case.
+        seen_s = seen_time_s(now_s, example_occurrences(is_new, example))
         if is_vectorized:
-            _apply_ftrl_to_rows(t, layout, policies, example_rows, error, now_s, epoch, columns)
+            _apply_ftrl_to_rows(t, layout, policies, example_rows, error, seen_s, epoch, columns)
         for i in range(begin, begin if is_vectorized else end):
             row = load(example_rows, i - begin)
             if row >= 0:
                 store(grad, 0, error * load(values, i) if has_values else error)
-                update_row(t, layout, policies, row, load(fids, i), grad, 0, 1, now_s, epoch)
+                update_row(t, layout, policies, row, load(fids, i), grad, 0, 1, seen_s, epoch)
 
         # Update the bias and the weights of the dense inputs, as one row of 1 + k weights whose state follows them.
         store(dense_grads, 0, error)

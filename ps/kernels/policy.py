@@ -58,6 +58,12 @@ def policy_index(policies: SlotPolicies, fid: np.uint64) -> Int:
 
 
 @inlined
+def has_ttl(policies: SlotPolicies, fid: np.uint64) -> bool:
+    """Return whether the row of a feature ID can expire."""
+    return bool(load(policies.ttl_s, policy_index(policies, fid)) != NEVER_S)
+
+
+@inlined
 def is_row_expired(
     t: HasRows,
     layout: RowLayout,

@@ -3,6 +3,7 @@
 A push calls push_existing(), and then push_missing_rows() for the IDs that it lists as missing.
 
 now_s: The event time at which the rows count as seen. epoch: The stamp that marks a row as changed in this sync epoch.
+occurrences: How many of an ID's examples are new (ps.messages.RowGradients).
 salt: Seeds the admission draws. removed: Receives the IDs of the rows that expire or are evicted.
 mixed: One ID's hash, mix64(fid). In push_existing(), it and `found` are scratch arrays for ps.kernels.lookup.
 """
@@ -13,7 +14,7 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U32, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
-from trilith.ps.kernels.admit import observe_and_admit
+from trilith.ps.kernels.admit import has_admission_policy, observe_and_admit
 from trilith.ps.kernels.expire import evict_one, find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
 from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, grow_index, prefetch_lines
@@ -22,8 +23,8 @@ from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.optimize import HYPER_WIDTH, apply_gradient, init_state
-from trilith.ps.kernels.policy import SlotPolicies, is_row_expired, policy_index
-from trilith.ps.kernels.rows import allocate_row, mark_seen
+from trilith.ps.kernels.policy import SlotPolicies, has_ttl, is_row_expired, policy_index
+from trilith.ps.kernels.rows import allocate_row, mark_seen, seen_time_s
 
 # The prefetch distance for index lines, in fids.
 _AHEAD = 8
@@ -104,6 +105,7 @@ def push_existing(
     fids: U64,
     grads: F32,
     counts: U32,
+    occurrences: U32,
     now_s: Int,
     epoch: np.uint32,
     mixed: U64,
@@ -112,7 +114,7 @@ def push_existing(
 ) -> Int:
     """Apply gradients to the rows that exist, and return the number of feature IDs without a live row.
 
-    fids: uint64[n], unique. grads: float32[n * width], each summed over counts (uint32[n]) occurrences.
+    fids: uint64[n], unique. grads: float32[n * width], each summed over counts (uint32[n]) examples.
     missing: int64[n], receives the indices of the IDs whose row is missing or expired.
     """
     n = fids.shape[0]
@@ -135,7 +137,8 @@ def push_existing(
             if row >= 0 and not is_row_expired(t, layout, policies, row, fid, clock_s):
                 grad_at = i * layout.width
                 count = np.int64(load(counts, i))
-                update_row(t, layout, policies, row, fid, grads, grad_at, count, now_s, epoch)
+                seen_s = seen_time_s(now_s, np.int64(load(occurrences, i)))
+                update_row(t, layout, policies, row, fid, grads, grad_at, count, seen_s, epoch)
             else:
                 store(missing, n_missing, np.int64(i))
                 n_missing += 1
@@ -149,7 +152,7 @@ def create_row_if_admitted(
     policies: SlotPolicies,
     fid: np.uint64,
     mixed: np.uint64,
-    count: Int,
+    occurrences: Int,
     now_s: Int,
     salt: np.uint64,
     capacity_rows: Int,
@@ -157,11 +160,16 @@ def create_row_if_admitted(
 ) -> Int:
     """Create and return a row for a new feature ID, or return -1 if admission rejects the ID.
 
+    An ID without a new occurrence gets a row only if its feature has neither an admission policy nor a TTL.
     A full table evicts a row first. For tables that do not evict, the caller has checked the capacity.
     """
+    if not occurrences and (
+        has_admission_policy(fid, policies.admit_slot_policy) or has_ttl(policies, fid)
+    ):
+        return -1
     if not observe_and_admit(
         fid,
-        count,
+        occurrences,
         salt,
         policies.admit_slot_policy,
         policies.admit_policies,
@@ -171,7 +179,7 @@ def create_row_if_admitted(
         policies.admit_clock,
         policies.admit_changed,
     ):
-        t.counters[REJECTED] += count
+        t.counters[REJECTED] += occurrences
         return -1
     if t.counters[LIVE] >= capacity_rows:
         evict_one(t, layout, policies, removed)
@@ -187,6 +195,7 @@ def push_missing_rows(
     fids: U64,
     grads: F32,
     counts: U32,
+    occurrences: U32,
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
@@ -210,12 +219,14 @@ def push_missing_rows(
         mixed = mix64(fid)
         # The row was missing or expired, but a duplicate of this fid may have created it since.
         row = find_or_expire_row(t, layout, policies, fid, mixed, removed)
-        count = np.int64(load(counts, i))
+        new_count = np.int64(load(occurrences, i))
         if row < 0:
             row = create_row_if_admitted(
-                t, layout, policies, fid, mixed, count, now_s, salt, capacity_rows, removed
+                t, layout, policies, fid, mixed, new_count, now_s, salt, capacity_rows, removed
             )
         if row >= 0:
-            update_row(t, layout, policies, row, fid, grads, i * layout.width, count, now_s, epoch)
+            count = np.int64(load(counts, i))
+            seen_s = seen_time_s(now_s, new_count)
+            update_row(t, layout, policies, row, fid, grads, i * layout.width, count, seen_s, epoch)
 
     grow_index(t, layout.stride // 2, n_missing)

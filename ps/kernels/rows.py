@@ -98,6 +98,12 @@ def mark_row_dirty(t: TableArrays, layout: RowLayout, row: Int, epoch: np.uint32
 
 
 @inlined
+def seen_time_s(now_s: Int, occurrences: Int) -> Int:
+    """Return the time to pass to mark_seen(). Without a new occurrence it is 0, which keeps the row's own time."""
+    return now_s if occurrences else np.int64(0)
+
+
+@inlined
 def mark_seen(t: TableArrays, layout: RowLayout, row: Int, now_s: Int, epoch: np.uint32) -> None:
     """Mark a row as dirty and update its last-seen time before training it."""
     mark_row_dirty(t, layout, row, epoch)

@@ -129,6 +129,7 @@ def encode_push_request(push: Push) -> Packed:
     grads = {}
     counts = {}
     projections = {}
+    occurrences = {}
     state_fids = {}
     state = {}
     for table, part in push.rows.items():
@@ -143,6 +144,8 @@ def encode_push_request(push: Push) -> Packed:
         counts[table] = part.counts
         if part.projections is not None:
             projections[table] = part.projections
+        if part.occurrences is not None:
+            occurrences[table] = part.occurrences
     for table, update in push.state.items():
         update.check(table)
         state_fids[table], state[table] = update
@@ -158,11 +161,11 @@ def encode_push_request(push: Push) -> Packed:
         push.generation,
     ]
     numbers += (origin.versions[0], origin.fields, origin.weight) if origin else _NO_ORIGIN
-    numbers += push.examples, *(push.turn or _NO_TURN)
+    numbers += push.examples, *(push.turn or _NO_TURN), push.covered_us
     for span in push.spans:
         numbers += span.begin, span.end
 
-    groups = fids, grads, counts, projections, push.dense, state_fids, state
+    groups = fids, grads, counts, projections, push.dense, state_fids, state, occurrences
     return pack_message(
         MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans)
     )
@@ -172,16 +175,17 @@ def decode_push_request(message: ArrayMessage) -> Push:
     """Decode a push. The shard checks the shapes of its arrays."""
     _expect_kind(message, MessageKind.PUSH)
     event_ts_us, has_ingest, ingest_us, generation, version, fields, weight = message.numbers[:7]
-    examples, after, token, wait_ms, *span_bounds = message.numbers[7:]
-    fids, grads, counts, projections, dense, state_fids, state = message.groups
+    examples, after, token, wait_ms, covered_us, *span_bounds = message.numbers[7:]
+    fids, grads, counts, projections, dense, state_fids, state, occurrences = message.groups
 
     is_origin_valid = version >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
-    if generation < 0 or examples < 0 or not is_origin_valid:
+    if generation < 0 or examples < 0 or covered_us < 0 or not is_origin_valid:
         raise CorruptMessageError(
-            "a push has an invalid fencing token, origin or count of examples"
+            "a push has an invalid fencing token, origin, time span or count of examples"
         )
-    # Each trained table needs IDs, gradients and counts. Only those tables may have projections, which are optional.
-    are_gradients_complete = fids.keys() == grads.keys() == counts.keys() >= projections.keys()
+    # Each trained table needs IDs, gradients and counts. Only those tables may have the optional arrays.
+    optional = projections.keys() | occurrences.keys()
+    are_gradients_complete = fids.keys() == grads.keys() == counts.keys() >= optional
     if not are_gradients_complete or state_fids.keys() != state.keys():
         raise CorruptMessageError("a push lacks some arrays of a table")
     begins = span_bounds[::2]
@@ -194,7 +198,9 @@ def decode_push_request(message: ArrayMessage) -> Push:
     rows = {}
     updates = {}
     for table, ids in fids.items():
-        rows[table] = RowGradients(ids, grads[table], counts[table], projections.get(table))
+        rows[table] = RowGradients(
+            ids, grads[table], counts[table], projections.get(table), occurrences.get(table)
+        )
     for table, ids in state_fids.items():
         updates[table] = StateUpdate(ids, state[table])
 
@@ -203,7 +209,17 @@ def decode_push_request(message: ArrayMessage) -> Push:
     ingest_us = ingest_us if has_ingest else None
     turn = Turn(after, token, min(wait_ms, _LONGEST_TURN_WAIT_MS)) if wait_ms > 0 else None
     return Push(
-        spans, event_ts_us, ingest_us, generation, rows, dense, origin, updates, examples, turn
+        spans,
+        event_ts_us,
+        ingest_us,
+        generation,
+        rows,
+        dense,
+        origin,
+        updates,
+        examples,
+        turn,
+        covered_us,
     )
 
 

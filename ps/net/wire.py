@@ -105,6 +105,7 @@ _FIDS = _ArrayGroup("fids of table", np.dtype("<u8"), rank=1)
 _GRADIENTS = _ArrayGroup("gradients of table", np.dtype("<f4"), rank=2)
 _COUNTS = _ArrayGroup("counts of table", np.dtype("<u4"), rank=1)
 _PROJECTIONS = _ArrayGroup("projections of table", np.dtype("<f4"), rank=1)
+_OCCURRENCES = _ArrayGroup("occurrences of table", np.dtype("<u4"), rank=1)
 _ROWS = _ArrayGroup("rows of table", np.dtype("<f4"), rank=2)
 _DENSE = _ArrayGroup("dense variable", np.dtype("<f4"), rank=None)
 
@@ -112,10 +113,10 @@ _DENSE = _ArrayGroup("dense variable", np.dtype("<f4"), rank=None)
 _FORMATS: dict[int, _MessageFormat] = {
     MessageKind.PULL: _MessageFormat("2q", groups=(_FIDS,)),
     MessageKind.PUSH: _MessageFormat(
-        "6qd4q",
+        "6qd5q",
         per_label="2q",  # the first and the end offset in a partition
-        # The last two groups are the updates of state tables.
-        groups=(_FIDS, _GRADIENTS, _COUNTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS),
+        # The second _FIDS and _ROWS are the updates of state tables.
+        groups=(_FIDS, _GRADIENTS, _COUNTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS, _OCCURRENCES),
     ),
     MessageKind.PULLED: _MessageFormat("q", groups=(_ROWS, _DENSE)),
     MessageKind.RECEIPT: _MessageFormat("4q"),

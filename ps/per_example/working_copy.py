@@ -96,12 +96,19 @@ class WorkingCopy:
         return rows
 
     def train(
-        self, examples: ExamplePush, fids: U64, counts: U32, places: I64, weights: PulledWeights
+        self,
+        examples: ExamplePush,
+        fids: U64,
+        counts: U32,
+        places: I64,
+        weights: PulledWeights,
+        occurrences: U32 | None = None,
     ) -> tuple[F32, Push]:
         """Train a copy of the pulled rows, and return the predictions and the push.
 
         fids, counts: The batch's unique IDs, and how often each occurs.
         places: The index in `fids` of each of the examples' IDs.
+        occurrences: See RowGradients.
 
         The push has the rows' offsets in place of gradients, and their retentions in place of projections. A dense
         variable's update is [offsets, retentions]. Examples without an origin come from the job's only worker, so all
@@ -156,7 +163,9 @@ class WorkingCopy:
             offset = trained_dense[name] - retention * pulled_dense[name]
             # If the batch already has an update under this key, it restarts the variable, and takes precedence.
             updates.setdefault(name + WITH_STATE, np.array([offset, retention]))
-        changes = {examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions)}
+        changes = {
+            examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions, occurrences)
+        }
         return predictions, examples.to_push(changes, updates)
 
     def train_examples(

@@ -621,6 +621,7 @@ def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
     spread_s, batches_behind = aligner.skew_stats()
     stats = shard.stats()
     positions = shard.positions()
+    gap = shard.gaps.latest
     return RecentShardStatus(
         cursor=shard.cursor,
         positions=positions,
@@ -640,6 +641,8 @@ def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
             memory_limit_bytes=shard.budget.limit_bytes,
             memory_fill=shard.budget.used_fraction,
             failed_solves=shard.dense.failure_count(),
+            expiry_gap="" if gap is None else gap.text,
+            refilled_us=0 if gap is None else gap.refilled_us,
         ),
         rolled_back_at=shard.owners().get(_ROLLBACK, 0),
     )

@@ -42,7 +42,9 @@ def correct_stale_gradients(gradients: RowGradients, rows: F32, fields: int) -> 
     flat = rows.ravel()
     # The kernel replaces the rows in `flat` with the corrected gradients.
     compensate(grads.ravel(), flat, rows.shape[1], counts, as_kernel_input(projections), fields)
-    return RowGradients(gradients.fids, flat.reshape(grads.shape), counts)
+    return RowGradients(
+        gradients.fids, flat.reshape(grads.shape), counts, occurrences=gradients.occurrences
+    )
 
 
 def warm_up_compensation() -> None:

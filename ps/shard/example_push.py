@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.ps.dense.store import DenseStore
     from trilith.ps.messages import ExamplePush, RowGradients
+    from trilith.ps.shard.gaps import GapWatch
     from trilith.ps.shard.progress import Progress
     from trilith.ps.stream import Span
     from trilith.ps.table import Table, TableSpec
@@ -154,12 +155,14 @@ class ShardSteps:
         dense: DenseStore,
         progress: Progress,
         budget: MemoryBudget,
+        gaps: GapWatch,
         example: ExamplePush,
     ) -> None:
         self._table = table
         self._dense = dense
         self._progress = progress
         self._budget = budget
+        self._gaps = gaps
         self._stepper = ExampleStepper(
             table, example, dense.kernel_args(example.dense), _read_kalman_state(dense, example)
         )
@@ -184,8 +187,10 @@ class ShardSteps:
     def train_one(self, event_ts_us: int, statistics: Mapping[str, F32] | None = None) -> float:
         """Train on the example, and return its prediction before that. Raises TableFullError."""
         progress = self._progress
+        now_s = progress.now_s(event_ts_us)
+        self._gaps.before_push(now_s)
         self._budget.before_push()
-        prediction = self._stepper.train_one(progress.now_s(event_ts_us), progress.random_seed())
+        prediction = self._stepper.train_one(now_s, progress.random_seed())
         self._budget.after_push()
         if statistics:
             self._dense.apply(statistics)

@@ -36,6 +36,10 @@ def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: boo
     if gradients.counts.shape != (n,) or gradients.counts.dtype != UINT32:
         raise ShapeError(f"table {spec.name!r}: feature ID counts must be uint32[{n}]")
 
+    occurrences = gradients.occurrences
+    if occurrences is not None and (occurrences.shape != (n,) or occurrences.dtype != UINT32):
+        raise ShapeError(f"table {spec.name!r}: occurrences must be uint32[{n}]")
+
     projections = gradients.projections
     if with_state and projections is None:
         raise ShapeError(f"table {spec.name!r}: rows with optimizer state need retentions")
@@ -86,6 +90,9 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
         raise ShapeError(f"table {name!r}: logits must be float32[{labels.size}]")
     if examples.slates is not None and examples.slates.shape != labels.shape:
         raise ShapeError(f"table {name!r}: slate IDs must be int64[{labels.size}]")
+    is_new = examples.is_new
+    if is_new is not None and (is_new.shape != labels.shape or is_new.dtype != np.bool_):
+        raise ShapeError(f"table {name!r}: the mask of new examples must be bool[{labels.size}]")
     if examples.vectors is not None:
         check_gradients(spec, examples.vectors)
     if not _is_absent_or_float32(examples.values, fids.shape):

@@ -22,7 +22,7 @@ from trilith.ps.table.arrays import as_fids
 from trilith.ps.table.slate_steps import plan_slate_steps
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U8, U64
     from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.kernels.layout import RowLayout
     from trilith.ps.messages import ExamplePush
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 _NO_VALUES: F32 = np.empty(0, dtype=np.float32)
 _NO_OFFSETS: I64 = np.empty(0, dtype=np.int64)
 _NO_FIDS: U64 = np.empty(0, dtype=np.uint64)
+_ALL_NEW: U8 = np.empty(0, dtype=np.uint8)
 
 
 class KalmanState(NamedTuple):
@@ -118,6 +119,7 @@ def kalman_kernel_args(
         # The examples.
         fids,
         as_kernel_input(examples.offsets),
+        _new_example_flags(examples),
         order.steps,
         order.ends,
         _NO_OFFSETS if examples.field_offsets is None else as_kernel_input(examples.field_offsets),
@@ -179,6 +181,7 @@ def train_single_weight_rows(
         # The examples.
         fids,
         as_kernel_input(examples.offsets),
+        _new_example_flags(examples),
         order.steps,
         order.ends,
         _values_or_empty(examples.values),
@@ -221,6 +224,10 @@ def _lookup_buffers(rows: TableRows, length: int) -> tuple[U64, U64, I64, I64]:
 
 def _max_example_length(examples: ExamplePush) -> int:
     return int(np.diff(examples.offsets).max(initial=0))
+
+
+def _new_example_flags(examples: ExamplePush) -> U8:
+    return _ALL_NEW if examples.is_new is None else as_kernel_input(examples.is_new.view(np.uint8))
 
 
 def _values_or_empty(values: F32 | None) -> F32:

@@ -58,11 +58,14 @@ _push_existing = bypass_dispatch(push.push_existing)
 _push_missing = bypass_dispatch(push.push_missing_rows)
 
 
-def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32]:
-    """Return the gradients and their counts with the types for which the kernels are resolved."""
+def _flatten_gradients(gradients: RowGradients) -> tuple[F32, U32, U32]:
+    """Return the gradients, counts and new occurrences with the types for which the kernels are resolved."""
     grads = np.asarray(gradients.grads, FLOAT32)
-    counts = np.asarray(gradients.counts, UINT32)
-    return as_kernel_input(grads).ravel(), as_kernel_input(counts)
+    counts = as_kernel_input(np.asarray(gradients.counts, UINT32))
+    occurrences = counts
+    if gradients.occurrences is not None:
+        occurrences = as_kernel_input(np.asarray(gradients.occurrences, UINT32))
+    return as_kernel_input(grads).ravel(), counts, occurrences
 
 
 def _can_use_fast_path(spec: TableSpec, hyper: F32) -> bool:
@@ -222,7 +225,7 @@ class Table:
         admitted_before = counters.item(index.ADMITTED)
         rejected_before = counters.item(index.REJECTED)
 
-        grads, counts = _flatten_gradients(gradients)
+        grads, counts, occurrences = _flatten_gradients(gradients)
         policies = rows.admission_policies()
         has_state = grads.size > fids.size * self.spec.width
         retentions = gradients.projections if has_state else None
@@ -231,19 +234,20 @@ class Table:
         if retentions is not None and not (rows.is_closed or retentions.any()):
             policies = self._zero_policies
 
-        arguments = rows.arrays, rows.layout, policies, fids, grads, counts, now_s, np.uint64(salt)
+        target = rows.arrays, rows.layout, policies, fids, grads
+        arguments = occurrences, now_s, np.uint64(salt), rows.epoch
         # The kernels list here the IDs whose rows they free, by expiry or eviction.
         removed = rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
             retentions = as_kernel_input(retentions)
             _merge_rows(
-                *arguments, rows.epoch, retentions, rows.capacity_rows, removed, *self._scratch
+                *target, *arguments, retentions, rows.capacity_rows, removed, *self._scratch
             )
         else:
-            missing = self._update_existing_rows(fids, grads, counts, now_s)
+            missing = self._update_existing_rows(fids, grads, counts, occurrences, now_s)
             if missing.size:
                 _push_missing(
-                    *arguments, rows.epoch, missing, missing.size, rows.capacity_rows, removed
+                    *target, counts, *arguments, missing, missing.size, rows.capacity_rows, removed
                 )
 
         admitted = counters.item(index.ADMITTED) - admitted_before
@@ -255,15 +259,16 @@ class Table:
 
         Call ps.table.checks.check_gradients() first.
         """
-        grads, counts = _flatten_gradients(gradients)
         self._update_existing_rows(
-            as_fids(gradients.fids), grads, counts, self._advance_clock(now_s)
+            as_fids(gradients.fids), *_flatten_gradients(gradients), self._advance_clock(now_s)
         )
 
-    def _update_existing_rows(self, fids: U64, grads: F32, counts: U32, now_s: int) -> I64:
+    def _update_existing_rows(
+        self, fids: U64, grads: F32, counts: U32, occurrences: U32, now_s: int
+    ) -> I64:
         """Apply gradients to the rows that exist, and return the indices of the other feature IDs."""
         rows = self._rows
-        arguments = rows.arrays, rows.layout, rows.policies, fids, grads, counts, now_s
+        arguments = rows.arrays, rows.layout, rows.policies, fids, grads, counts, occurrences, now_s
         missing = np.empty(fids.size, dtype=np.int64)
         missing_count = _push_existing(*arguments, rows.epoch, *self._scratch, missing)
         return missing[:missing_count]

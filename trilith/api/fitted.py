@@ -250,6 +250,8 @@ class Fitted:
                 for name, column in self._served_inputs_column(Frame([record])).items()
             }
         fitted.single_record_runner.train_one(record)
+        if fitted.engine.shards[0].gaps.has_ttl:
+            fitted.check_gaps()
         if records is not None:
             records.append(deepcopy(record))
             if len(records) == _MATCHED_RECORDS and fitted.engine.match_import:
@@ -363,6 +365,11 @@ class Fitted:
                 "raise train.memory, or set a ttl or an admission rule"
             )
 
+    def check_gaps(self) -> None:
+        """Warn once of a gap in the data that has expired most embeddings of a feature."""
+        if warning := self.engine.expiry_gap:
+            self._warn_once(warning)
+
     def train(self, data: TableData | FileData, *, is_first: bool) -> None:
         """Train on the data, and warn about its problems. An exception gets a note on how far the call got."""
         engine = self.flushed_engine()
@@ -468,6 +475,7 @@ class Fitted:
         if ledger.metrics.unchecked > unchecked_before and not is_first:
             self._check_repeated_passes()
         self.check_memory()
+        self.check_gaps()
         _warn_of_retimed(ledger.counters.retimed - retimed_before)
         _warn_of_late(ledger.counters.late - late_before, is_file=rows is None)
         if engine.shards[0].trained.records == records_before and not is_resumed:

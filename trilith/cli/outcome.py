@@ -57,7 +57,7 @@ def show_run_results(results: dict[str, Any], json_file: Path | None) -> None:
         style = "bold red" if label["verdict_good"] is False else ""
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
 
-    for key in ("served_notice", "freshness_verdict"):
+    for key in ("expiry_notice", "served_notice", "freshness_verdict"):
         if notice := results.get(key):
             screen.print(notice, soft_wrap=True, highlight=False, markup=False)
     if reason := results.get("idle_workers_reason"):
@@ -92,6 +92,9 @@ def outcome_table(results: dict[str, Any]) -> Table:
     table.add_row("rows", f"{results['rows']:,}")
     table.add_row("rows admitted", f"{results['rows_admitted']:,}")
     table.add_row("rows expired", f"{results['rows_expired']:,}")
+    if results["state_rows"]:
+        table.add_row("rows of other state", f"{results['state_rows']:,}")
+        table.add_row("rows in all tables", f"{results['total_rows']:,}")
     table.add_row("records quarantined", f"{results['quarantined']:,}")
     for reason, count in formatting.limit_reason_counts(results["quarantined_by_reason"]):
         table.add_row(f"  {reason}", f"{count:,}")

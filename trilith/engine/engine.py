@@ -25,7 +25,7 @@ from trilith.model.recent_examples import RecentExamples
 from trilith.ps.client import RoutingClient
 from trilith.ps.deletions import NO_DELETIONS, Deletions
 from trilith.ps.shard.shard import Shard
-from trilith.ps.status import TableStats
+from trilith.ps.status import GAP_ADVICE, TableStats
 from trilith.ps.store.description import describe_model
 from trilith.ps.stream import min_positions, parse_stage_partition
 from trilith.ps.withdrawals import ServedWithdrawals
@@ -169,6 +169,14 @@ class Engine:
         """The latest event time trained on."""
         return self.shards[0].trained.event_ts_us
 
+    @property
+    def expiry_gap(self) -> str:
+        """A warning about the latest gap in the stream that expired most embeddings of a feature, or ""."""
+        gaps = [shard.gaps.latest for shard in self.shards if shard.gaps.latest is not None]
+        if not gaps:
+            return ""
+        return f"{max(gaps, key=lambda gap: gap.refilled_us).text}; {GAP_ADVICE}"
+
     def train(
         self,
         source: Source,
@@ -287,6 +295,9 @@ class Engine:
         names = [table.name for table in self.shards[0].spec.tables if not table.is_state_table]
         stats = (shard.table(name).stats() for shard in self.shards for name in names)
         tables = sum_records(TableStats, stats)
+        all_rows = sum(
+            table.rows for shard in self.shards for table in shard.stats().tables.values()
+        )
         return RunProgress(
             examples=ledger.examples,
             recipe=explained_decisions(spec.recipe, spec.mode),
@@ -298,6 +309,8 @@ class Engine:
             rows=tables.rows,
             rows_admitted=tables.rows_admitted,
             rows_expired=tables.rows_expired,
+            state_rows=all_rows - tables.rows,
+            expiry_gap=self.expiry_gap,
             **ledger.counters.counts(),
             passes=ledger.passes.pass_count_summary() if ledger.passes else None,
             quarantined=ledger.quarantine.reasons,

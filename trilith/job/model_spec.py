@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import WeightSource
     from trilith.worker.learner_factory import ModelParts
+    from trilith.worker.learning.id_rules import IdRules
     from trilith.worker.settings import TrainingSettings
 
 
@@ -156,6 +157,18 @@ class ModelSpec:
             task.plans_pushes,
             partial(self._make_recommender, recommend) if recommend else None,
             features.stride or 1,
+            self.id_rules(),
+        )
+
+    def id_rules(self) -> IdRules:
+        """Return the admission rules and TTLs that a worker applies. A stored model may apply them only to embeddings."""
+        from trilith.worker.learning.id_rules import IdRules
+
+        if not self.recipe.state_follows_ids:
+            return IdRules.of_embeddings(self.shards)
+        draws_negatives = bool(self.builder and self.builder.job.settings.drawn_negatives)
+        return IdRules.of_all_state(
+            self.shards, self.examples.features, draws_negatives=draws_negatives
         )
 
     def _make_recommender(self, settings: RecommendSettings) -> TrainingRecommender:

@@ -258,4 +258,10 @@ class _ShardFactory:
             require_compatible(self.defaults.job.document, "several tables")
         specs = build_shard_specs(self.defaults, features, model, shards)
         specs = with_task_tables(task_of(self.defaults.job), specs, features, model)
-        return with_state_tables(specs, features, self.unique, self.defaults.learned)
+        return with_state_tables(
+            specs,
+            features,
+            self.unique,
+            self.defaults.learned,
+            follows_ids=self.defaults.recipe.state_follows_ids,
+        )

@@ -233,12 +233,14 @@ class Lookup:
     counts: How often each ID occurs in the batch, uint32[u].
     inverse: For each feature, the index into `fids` of each of its IDs, int64[m].
     whole: All arrays of `inverse` concatenated, if that is already available. It saves inverse_index() a copy.
+    occurrences: The part of `counts` that admission and expiry count, or None if they count all of it.
     """
 
     fids: U64
     counts: U32
     inverse: Mapping[str, I64]
     whole: I64 | None = None
+    occurrences: U32 | None = None
 
     def inverse_index(self, names: Sequence[str]) -> I64:
         """Return the concatenated inverse indices of the named features. Do not modify the result."""

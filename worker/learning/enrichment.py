@@ -67,6 +67,7 @@ class EnrichmentStep:
         self._lookups = LookupBuilder(context.layout.tables)
         self._needs_lookups = context.needs_lookups
         self._in_flight = context.in_flight
+        self._id_rules = context.id_rules
 
         self._delayed: DelayedLabels | None = None
         if waiting is not None:
@@ -176,7 +177,8 @@ class EnrichmentStep:
         )
 
         results = self._enrichment.run(examples, self._pull_state_rows)
-        for enricher, result in results:
+        admitted = self._id_rules.without_filtered_rows(results, examples, self._client.pull)
+        for enricher, result in admitted:
             # A row is empty if its first word is 0. If the table expires, an empty update still renews a stored row.
             first_words = result.updates[:, 0].view(np.uint32)
             if enricher.expires:

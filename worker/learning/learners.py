@@ -26,7 +26,7 @@ from trilith.worker.learning.step import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.batch import Lookup, SampledItems
     from trilith.model.features import FeatureLayout
     from trilith.model.features.flatten import Flat
@@ -87,6 +87,7 @@ class Ready(NamedTuple):
     sample: The recommendations for some of the examples, which the top-k metrics score.
     plan: A recommender's push, which a step computes in advance.
     items: The sampled items of a retrieval loss.
+    is_new: A mask of the examples that count for admission and expiry, or None if all do.
     """
 
     prepared: PreparedBatch
@@ -97,6 +98,7 @@ class Ready(NamedTuple):
     sample: RetrievalSample | None = None
     plan: PlannedPush | None = None
     items: SampledItems | None = None
+    is_new: Bool | None = None
 
     def inputs(self, pulled: PulledWeights) -> Inputs:
         """Return the model's inputs, given the weights that were pulled for `lookups`."""

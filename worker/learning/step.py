@@ -152,6 +152,7 @@ class TrainingStep:
             self.origin,
             updates,
             examples,
+            covered_us=prepared.covered_us,
         )
 
     def check(self) -> None:
@@ -204,8 +205,9 @@ class Compensation:
 
 def add_gradient_projections(gradients: RowGradients, rows: F32) -> RowGradients:
     """Return the gradients together with their projections on the pulled embeddings, for delay compensation."""
+    projections = row_dot_products(gradients.grads, rows)
     return RowGradients(
-        gradients.fids, gradients.grads, gradients.counts, row_dot_products(gradients.grads, rows)
+        gradients.fids, gradients.grads, gradients.counts, projections, gradients.occurrences
     )
 
 
@@ -326,7 +328,9 @@ def _step_excluding_rows(
         probabilities=predictions if final is logits else loss.predictions(final),
         unshrunk=None if final is corrected else loss.predictions(corrected),
         rows={
-            table: RowGradients(lookup.fids, gradients.rows[table], lookup.counts)
+            table: RowGradients(
+                lookup.fids, gradients.rows[table], lookup.counts, occurrences=lookup.occurrences
+            )
             for table, lookup in inputs.lookups.items()
         },
         names=id_string_updates(batch),

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
+    from trilith.worker.learning.id_rules import IdRules
     from trilith.worker.learning.learners import BatchOutcome, Learner, Ready
     from trilith.worker.learning.retrieval_sampler import RetrievalSampler
     from trilith.worker.metrics.stages import StageTimer
@@ -36,6 +37,7 @@ class StepContext(NamedTuple):
     needs_lookups: Whether the learner takes batches with deduplicated feature IDs.
     in_flight: The earlier batches that the shards have not acknowledged yet, oldest first.
     sampler: Computes recommendations for the top-k metrics. It is set for a supervised job with serve.recommend.
+    id_rules: The job's admission rules and TTLs.
     """
 
     model: Model
@@ -49,6 +51,7 @@ class StepContext(NamedTuple):
     needs_lookups: bool
     in_flight: Sequence[Ready]
     sampler: RetrievalSampler | None
+    id_rules: IdRules
 
 
 class StepRunner:

@@ -63,6 +63,8 @@ class RunProgress(TrainingCounters):
     """The progress of a run at one moment. Rates and metrics are None until they are known.
 
     examples: Examples trained on so far, including `examples_before` from earlier runs.
+    rows, state_rows: The number of embeddings, and that of the rows in all other tables, such as pair counts.
+    expiry_gap: A warning about the latest gap in the stream that expired most embeddings of a feature, or "".
     quarantined: Rejected records, by reason.
     passes: See PassProgress.pass_count_summary().
     window_*: Metrics of the last closed event-time window.
@@ -95,6 +97,8 @@ class RunProgress(TrainingCounters):
     rows: int = 0
     rows_admitted: int = 0
     rows_expired: int = 0
+    state_rows: int = 0
+    expiry_gap: str = ""
     epoch: int = 0
     staleness_p50_s: float | None = None
     staleness_p99_s: float | None = None

@@ -76,6 +76,7 @@ class PreparedBatch:
         `batch` among several copies of each record.
     frozen: The predictions that worker.lookahead made in advance for some examples of this or later batches. It maps a
         key from example_keys() to one prediction per label.
+    covered_us: In a job with a TTL, the event time that the batch spans, without its longest pause.
 
     The training examples (`batch`) and the state records (`seen.batch`) can have different rows. `seen.training_rows`
     links them: for each training example, it has the row of `seen.batch` at which the example reads the state, or -1 if
@@ -97,6 +98,7 @@ class PreparedBatch:
     notes: Collection[str] = ()
     counts: F32 | None = None
     frozen: Mapping[int, Sequence[float]] | None = None
+    covered_us: int = 0
 
     def example_keys(self) -> list[int]:
         """Return a key for each example that is not replayed, from its features and its index in the stream.

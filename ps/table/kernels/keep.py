@@ -20,7 +20,7 @@ from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import prefetch_ahead
 from trilith.ps.kernels.policy import SlotPolicies, policy_index
 from trilith.ps.kernels.push import create_row, create_row_if_admitted
-from trilith.ps.kernels.rows import mark_seen
+from trilith.ps.kernels.rows import mark_seen, seen_time_s
 
 
 @kernel
@@ -61,7 +61,7 @@ def merge_rows(
     policies: SlotPolicies,
     fids: U64,
     offsets: F32,
-    counts: U32,
+    occurrences: U32,
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
@@ -73,8 +73,8 @@ def merge_rows(
 ) -> None:
     """Set each admitted row's weights and optimizer state to offset + retention * current (docs/design/parallel-training.md#copies).
 
-    offsets: float32[n * (width + state_width)]. retentions: float32[n]. counts: uint32[n], the occurrences for
-    admission. An existing row of a frozen feature is only marked as seen.
+    offsets: float32[n * (width + state_width)]. retentions: float32[n]. occurrences: uint32[n], those for
+    admission and expiry. An existing row of a frozen feature is only marked as seen.
     """
     width = layout.width + layout.state_width  # a row's state directly follows its weights
     admitted_before = t.counters[ADMITTED]
@@ -83,18 +83,19 @@ def merge_rows(
     for i in range(fids.shape[0]):
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
-        count = np.int64(load(counts, i))
+        count = np.int64(load(occurrences, i))
+        seen_s = seen_time_s(now_s, count)
         row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             row = create_row_if_admitted(
                 t, layout, policies, fid, mix64(fid), count, now_s, salt, capacity_rows, removed
             )
         elif policy_index(policies, fid) == policies.frozen:
-            mark_seen(t, layout, row, now_s, epoch)
+            mark_seen(t, layout, row, seen_s, epoch)
             continue
 
         if row >= 0:
-            mark_seen(t, layout, row, now_s, epoch)
+            mark_seen(t, layout, row, seen_s, epoch)
             at = row * layout.stride + layout.weights_at
             for j in range(0, simd_width, LANES):
                 lanes = broadcast(load(retentions, i)) * load_lanes(t.words, at + j)

@@ -33,6 +33,16 @@ def test_healthy_job_has_no_problems() -> None:
     assert find_problems(job) == []
 
 
+@pytest.mark.parametrize(("left_us", "expected"), [(1, [("A gap", "expiry")]), (0, [])])
+def test_a_gap_that_expired_embeddings_is_a_problem_until_they_are_refilled(left_us, expected):
+    shards = [
+        replace(shard, expiry_gap="A gap", refilled_us=shard.event_ts_us + left_us)
+        for shard in WELL.status.shards
+    ]
+    problems = find_problems(replace(WELL, status=replace(WELL.status, shards=shards)))
+    assert [(problem.text, problem.kind) for problem in problems] == expected
+
+
 def test_problems_are_sorted_by_severity() -> None:
     job, _, _ = unhealthy_job()
     found = find_problems(job)

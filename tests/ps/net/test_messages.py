@@ -78,6 +78,7 @@ def pushes(draw: st.DrawFn) -> Push:
         draw(numbers),
         rows=rows,
         examples=draw(numbers),
+        covered_us=draw(numbers),
         dense=dense_of(draw),
         state={
             f"@{table}": StateUpdate(update.fids[::-1], floats(draw, len(update.fids), draw(sizes)))
@@ -116,6 +117,13 @@ def test_push_message_round_trips(push: Push) -> None:
     assert is_bit_identical(
         messages.decode_push_request(round_trip(messages.encode_push_request(push))), push
     )
+
+
+def test_push_message_keeps_the_new_occurrences() -> None:
+    rows = replace(ROWS, occurrences=np.arange(5, dtype=np.uint32) % 2)
+    push = Push((Span("p", 0, 5),), 1, rows={"t": rows, "u": ROWS})
+    decoded_push = messages.decode_push_request(round_trip(messages.encode_push_request(push)))
+    assert is_bit_identical(decoded_push, push)
 
 
 @given(st.dictionaries(names, st.lists(st.integers(0, 2**64 - 1))), st.booleans())
@@ -335,7 +343,18 @@ def test_sizes_inconsistent_with_the_payload_are_rejected(arrays, dimensions) ->
 
 @pytest.mark.parametrize(
     ("at", "value"),
-    [(3, -1), (4, -1), (5, -1), (5, 1 << 17), (6, 1.5), (6, np.nan), (7, -1), (11, -1), (11, 6)],
+    [
+        (3, -1),
+        (4, -1),
+        (5, -1),
+        (5, 1 << 17),
+        (6, 1.5),
+        (6, np.nan),
+        (7, -1),
+        (11, -1),
+        (12, -1),
+        (12, 6),
+    ],
 )
 def test_a_push_with_an_invalid_token_origin_or_span_is_rejected(at: int, value: float) -> None:
     message = round_trip(PUSH)
@@ -344,7 +363,7 @@ def test_a_push_with_an_invalid_token_origin_or_span_is_rejected(at: int, value:
         messages.decode_push_request(message._replace(numbers=changed))
 
 
-@pytest.mark.parametrize("group", [0, 1, 2, 3, 5, 6])
+@pytest.mark.parametrize("group", [0, 1, 2, 3, 5, 6, 7])
 def test_push_with_an_array_that_belongs_to_no_table_is_rejected(group: int) -> None:
     message = round_trip(PUSH)
     message.groups[group]["other"] = ROWS.fids

@@ -3,8 +3,8 @@
 *Pair counts* are label counts for single features and pairs of features, with one table row per *key*. *Stacking* is
 a regression on these counts, which adds a correction to the logit of the *core*, the main model.
 
-For each record, the caller runs fill_pair_counts(), and then apply_correction() to predict or train_one() to train.
-It calls flush() at the end. The kernels are bound to fixed arrays once, and each record overwrites these arrays.
+For each record, the caller runs fill_pair_counts(), and then apply_correction() to predict. To train, it
+runs select_admitted_keys() and train_one(). It calls flush() at the end. The kernels are bound to fixed arrays once, and each record overwrites these arrays.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from trilith.ps.table.arrays import scratch
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
     from trilith.model.loss import NumericLoss
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers.links import Link
     from trilith.ps.shard.example_push import ShardSteps
     from trilith.ps.shard.shard import Shard
+    from trilith.worker.learning.id_rules import IdRules
 
 
 class PlainPairs:
@@ -52,7 +53,13 @@ class PlainPairs:
     _link: Link = "logit"
 
     def __init__(
-        self, features: FeatureSpec, shard: Shard, steps: ShardSteps, fids: U64, numbers: F32
+        self,
+        features: FeatureSpec,
+        id_rules: IdRules,
+        shard: Shard,
+        steps: ShardSteps,
+        fids: U64,
+        numbers: F32,
     ) -> None:
         counts = features.pair_counts
         assert counts is not None  # noqa: S101  # the caller checks it
@@ -84,6 +91,16 @@ class PlainPairs:
         self._negative = negative.ravel()
         self._positive = positive.ravel()
         self._keys = keys
+
+        # A key is not counted while one of its IDs waits for admission. `_is_owner[key, field]` marks its IDs.
+        self._admitted_mask = None
+        if id_rules.filtered_slots:
+            self._admitted_mask = partial(id_rules.admitted_mask, fids, shard.pull)
+        field_names = features.layout.field_names
+        self._is_owner = np.array(
+            [[name in owners for name in field_names] for owners in counts.key_owners]
+        )
+        self._is_counted: Bool | None = None
 
         # These calls compute the keys, read their rows, and write the pair counts into `numbers`.
         buffers = [array.copy() for array in scratch()]
@@ -153,6 +170,12 @@ class PlainPairs:
             for call in self._reads:
                 call()
 
+    def select_admitted_keys(self) -> None:
+        """Choose the keys that train_one() counts. Call this before the core trains, as a batch does."""
+        if self._admitted_mask is not None:
+            waiting_owners = self._is_owner[:, ~self._admitted_mask()]
+            self._is_counted = waiting_owners.sum(axis=1) == 0
+
     def apply_correction(self, prediction: float) -> float:
         """Return the core's prediction with the regression's correction."""
         if prediction != self._prediction:
@@ -196,9 +219,9 @@ class PlainPairs:
                 self._now_s = now_s
 
         table = self._table
-        keys = self._keys
+        # All keys get the same amounts, so `amounts` needs no filtering.
+        keys = self._keys if self._is_counted is None else self._keys[self._is_counted]
         if table.is_closed:
-            # All keys get the same amounts, so `amounts` needs no filtering.
             keys = keys[table.filter_writable(keys)]
         self._add_counts(
             table.epoch, keys, amounts, self._max_rows, self._now_s, self._removed, *self._buffers

@@ -85,6 +85,7 @@ class PlainRecords:
         self._plain_labels = (0, 1) if encoding == USUAL_ENCODING else ()
 
         self._shard = engine.shards[0]
+        self._id_rules = engine.spec.id_rules()
         self._model = Pipeline.from_model(engine.spec.make_model())
         # Views into the shard's dense variables. finish() invalidates these views.
         self._variables: Mapping[str, F32] = {}
@@ -193,6 +194,7 @@ class PlainRecords:
             prediction = steps.train_one(event_ts_us, updates)
         else:
             self._pairs.fill_pair_counts()
+            self._pairs.select_admitted_keys()
             prediction = self._pairs.train_one(
                 steps.train_one(event_ts_us, updates), label, event_ts_us
             )
@@ -238,7 +240,7 @@ class PlainRecords:
         self._variables = {name: self._steps.dense_weights(name) for name in self._variable_names}
         if self._features.pair_counts is not None:
             record = self._fids, self._batch.dense
-            arguments = self._features, self._shard, self._steps, *record
+            arguments = self._features, self._id_rules, self._shard, self._steps, *record
             if self._loss.of_numbers:
                 self._pairs = NumericPairs(self._model, self._batch, self._variables, *arguments)
             else:

@@ -41,7 +41,7 @@ _BUCKET_HALVINGS = 0, 2, 4
 
 
 def with_cross_counts(
-    inputs: RecipeInputs, features: FeatureSpec
+    inputs: RecipeInputs, features: FeatureSpec, *, follows_ids: bool
 ) -> tuple[FeatureSpec, Decision[int | None]]:
     """Add the job's pair counts to its features, and return the number of pairs. Raises JobFileError."""
     job = inputs.job
@@ -74,6 +74,7 @@ def with_cross_counts(
         first=features.dense_width,
         max_rows=section.max_rows,
         shares=shares,
+        follows_ids=follows_ids,
     )
     with job.located_at("pairs"):
         extended = (*features.features, *counts.features)

@@ -56,7 +56,8 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
     item = _item_feature(inputs, features)
     features = replace(features, slate_columns=slate_columns, item=item)
 
-    features, pairs = with_cross_counts(inputs, features)
+    state_follows_ids = _state_follows_ids(earlier)
+    features, pairs = with_cross_counts(inputs, features, follows_ids=state_follows_ids)
     features, statistics = with_statistics(inputs, features, slates.value)
     has_counts = statistics.value or features.pair_counts
     stacking = decide_stacking(inputs) if has_counts else Decision(False)
@@ -87,7 +88,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         checks_towers=stored is None or stored.checks_towers,
         splits_adagrad=stored is None or stored.splits_adagrad,
         evicts=inputs.is_new or (stored is not None and stored.evicts),
-        state_follows_ids=earlier is None or earlier.state_follows_ids,
+        state_follows_ids=state_follows_ids,
         settling_layers=defaults.has_settling_layers(stored),
         fast_layers=defaults.has_fast_layers(stored),
         item=item,
@@ -95,6 +96,10 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         generations=_bandit_generations(inputs, features),
     )
     return recipe, features
+
+
+def _state_follows_ids(earlier: ModelRecipe | None) -> bool:
+    return earlier is None or earlier.state_follows_ids
 
 
 def _check_bias_key_is_kept(inputs: RecipeInputs, initial_bias: Decision[float | None]) -> None:

@@ -9,13 +9,14 @@ from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST, SCORE
 from trilith.job.schema.columns import used_columns
 from trilith.job.tasks import task_of
 from trilith.model.features import ENRICHERS
-from trilith.model.features.pair_counts import PairCounts
+from trilith.model.features.pair_counts import ID_PAIR_SLOTS, PairCounts
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.state.tables import state_table_spec
+from trilith.ps.table.spec import SlotPolicy
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from trilith.job.model_spec import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.table.spec import TableSpec
     from trilith.worker.stream.event_keys import UniqueEvents
 
 # State that the job no longer needs gets the shortest TTL, so that expiry removes it.
@@ -47,10 +49,14 @@ def with_state_tables(
     features: FeatureSpec,
     unique: UniqueEvents | None,
     learned: TrainedModel | None,
+    *,
+    follows_ids: bool,
 ) -> tuple[ShardSpec, ...]:
     """Add state tables to the shard specs, for event deduplication and for stateful features.
 
     If a checkpoint has state that the job no longer needs, that state is set to expire.
+
+    follows_ids: ModelRecipe.state_follows_ids.
     """
     # These are the checkpoint's state tables, except those that the job resets and those of original ID strings.
     stored = {}
@@ -65,12 +71,13 @@ def with_state_tables(
 
     slots = {feature.name: feature.slot for feature in features.fid_features}
     tables = list(shards[0].tables)
+    id_ttl_s = _slot_ttls(table for table in tables if not table.is_state_table)
     if unique is not None:
         tables.append(unique.table_spec())
     if features.statistics is not None:
-        tables.append(features.statistics.table_spec(slots))
-    # If several tables have a slot, the TTL of the last one applies.
-    ttl_s = {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
+        tables.append(features.statistics.table_spec(slots, id_ttl_s if follows_ids else None))
+    # In a model of an earlier release, the tables of names and of statistics override an ID's own TTL.
+    ttl_s = id_ttl_s if follows_ids else _slot_ttls(tables)
 
     stateful: list[Enricher | RetrievalLog] = [*features.enrichers]
     if features.recommended is not None:
@@ -81,7 +88,10 @@ def with_state_tables(
     # Add a table for each stateful component. The table of the statistics was added above.
     for enricher in stateful:
         if isinstance(enricher, PairCounts):
-            tables.append(enricher.table_spec(ttl_s, len(shards)))
+            stored_slots = stored[enricher.table].slots if enricher.table in stored else ()
+            tables.append(
+                _with_removed_pairs(enricher.table_spec(ttl_s, len(shards)), stored_slots)
+            )
         elif enricher is not features.statistics:
             width = enricher.width
             slot_ttls = {slots[name]: ttl_s[slots[name]] for name in enricher.key_features}
@@ -100,6 +110,18 @@ def with_state_tables(
             unused = state_table_spec(name, stored_table.width, rule, slot_ttls)
             tables.append(replace(unused, is_served=False))
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
+
+
+def _slot_ttls(tables: Iterable[TableSpec]) -> dict[int, int | None]:
+    """Return the TTL of each slot. If several tables have a slot, the last one decides."""
+    return {policy.slot: policy.ttl_s for table in tables for policy in table.slots}
+
+
+def _with_removed_pairs(table: TableSpec, stored_slots: Iterable[int]) -> TableSpec:
+    """Return the table of pair counts with the slots of the stored pairs that the job lacks, so that these expire."""
+    unused = {*stored_slots} - {policy.slot for policy in table.slots}
+    removed = [SlotPolicy(slot, _UNUSED_TTL_S) for slot in sorted(unused) if slot in ID_PAIR_SLOTS]
+    return replace(table, slots=(*table.slots, *removed))
 
 
 def counter_record_columns(job: LoadedJob) -> frozenset[str] | None:

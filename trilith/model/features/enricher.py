@@ -44,12 +44,14 @@ class Enriched(NamedTuple):
     rows: The updated rows of `fids`. An enricher whose merge rule is idempotent may return the old rows instead.
     updates: The change to each row. A row or update counts as empty if its first 32-bit word is 0.
     event_ts_us: The shards' event-time clock advances at least to this time.
+    places: As in Keys, for `fids`. An enricher sets it only if it adds keys, and otherwise training does.
     """
 
     fids: U64
     rows: F32
     updates: F32
     event_ts_us: int = 0
+    places: I64 | None = None
 
 
 class ChangedColumns(dict[str, "FidColumn"]):
@@ -168,6 +170,11 @@ class Enricher(ABC):
         return ()
 
     @property
+    def key_owners(self) -> Sequence[tuple[str, ...]]:
+        """For each row of Enriched.places, the ID features that its keys belong to. Further rows belong to none."""
+        return [(name,) for name, _ in self.salted_keys]
+
+    @property
     def id_columns(self) -> tuple[str, ...]:
         """The names of the categorical features that this enricher fills in."""
         return tuple(feature.name for feature in self.features if isinstance(feature, FidFeature))
@@ -231,8 +238,11 @@ class Enrichment:
                 rows.update(pull(wanted))
 
             enriched = enricher.fill(examples, keys[enricher.table], rows[enricher.table], pull)
-            if enriched is not None:
-                results.append((enricher, enriched))
+            if enriched is None:
+                continue
+            if enriched.places is None and examples.ticks is not None:
+                enriched = enriched._replace(places=keys[enricher.table].places)
+            results.append((enricher, enriched))
         return results
 
 

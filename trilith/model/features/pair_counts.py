@@ -15,13 +15,13 @@ from trilith.model.features.counted import CountingEnricher
 from trilith.model.features.enricher import Enriched, Keys
 from trilith.model.features.kernels.pair_counts import read_and_count, write_pair_keys
 from trilith.model.features.statistic import CounterKey, Statistic
-from trilith.model.features.statistics import PAIR_SLOT
+from trilith.model.features.statistics import ALL_SLOT, PAIR_SLOT
 from trilith.model.fids import IDENTITY_BITS
 from trilith.ps.state.label_counts import PAIRS, LabelCounts
 from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.model.features.enricher import Examples, Pull
@@ -38,6 +38,8 @@ _OF_NUMBERS: tuple[Measure, ...] = ("odds", "seen", "shrunk odds")
 _PRIOR = 16.0
 # A late action adds this much to a row's examples, because an update that starts with 0 counts as empty.
 _NEARLY_ZERO = 2.0**-30
+# The slots of the keys that have two ID features. Features are numbered from 1, so they rarely have one of these.
+ID_PAIR_SLOTS = range(1 << 15, ALL_SLOT)
 _Boundary = Annotated[float, bounded(ge=-1e30, le=1e30)]
 
 
@@ -128,6 +130,7 @@ class PairCounts(CountingEnricher):
     first: The dense column of the first input.
     shares: Set if the model's only label is numeric (model.labeling.shares). Given the labels and the dense variables,
         it returns the fraction of a positive that each label counts as, and the fraction of the label 0.
+    follows_ids: Whether a key expires with the shortest TTL of its ID features, instead of with that of the first.
     """
 
     counted: tuple[tuple[Member, ...], ...]
@@ -135,6 +138,7 @@ class PairCounts(CountingEnricher):
     first: int
     max_rows: int
     shares: Callable[[F32, Mapping[str, F32]], tuple[F32, F32]] | None = None
+    follows_ids: bool = False
 
     table = PAIRS
     expires = False
@@ -174,15 +178,31 @@ class PairCounts(CountingEnricher):
     def key_features(self) -> list[str]:
         return [*dict.fromkeys(member.name for members in self.counted for member in members)]
 
+    @cached_property
+    def key_owners(self) -> Sequence[tuple[str, ...]]:
+        return [
+            tuple(member.name for member in members if isinstance(member, Ids))
+            for members in [(), *self.counted]
+        ]
+
     def table_spec(self, ttl_s: Mapping[int, int | None], shards: int) -> TableSpec:
-        """Return one shard's state table. A row has the slot and the TTL of its key's first ID feature."""
-        ttl_by_slot = {
-            slot: ttl_s[slot]
-            for slot in map(_key_slot_for_features, self.counted)
-            if slot != PAIR_SLOT
-        }
+        """Return one shard's state table, given the TTLs of the features' slots."""
+        longest_s = {PAIR_SLOT: math.inf}
+        for members in self.counted:
+            id_slots = self._id_slots(members)
+            shortest_s = min((ttl_s[slot] or math.inf for slot in id_slots), default=math.inf)
+            # If keys share a slot, none of them may expire early.
+            slot = _key_slot(id_slots)
+            longest_s[slot] = max(shortest_s, longest_s.get(slot, 0))
+
+        ttls = {slot: None if ttl == math.inf else int(ttl) for slot, ttl in longest_s.items()}
         rule = LabelCounts(math.ceil(self.max_rows / shards))
-        return state_table_spec(self.table, self.width, rule, ttl_by_slot | {PAIR_SLOT: None})
+        return state_table_spec(self.table, self.width, rule, ttls)
+
+    def _id_slots(self, members: tuple[Member, ...]) -> set[int]:
+        """Return the slots of the ID features whose TTLs apply to a key."""
+        slots = [member.slot for member in members if isinstance(member, Ids)]
+        return set(slots if self.follows_ids else slots[:1])
 
     @cached_property
     def key_rules(self) -> KeyRules:
@@ -203,7 +223,7 @@ class PairCounts(CountingEnricher):
         for members in [(), *self.counted]:
             first, second, *_ = (*members, None, None)
             member_codes.append([codes.index(first), codes.index(second)])
-            prefixes.append(_key_slot_for_features(members) << IDENTITY_BITS)
+            prefixes.append(_key_slot(self._id_slots(members)) << IDENTITY_BITS)
 
         return KeyRules(
             ids=[member.name for member in ids],
@@ -275,6 +295,10 @@ class PairCounts(CountingEnricher):
         return dense[:, self.first : self.first + len(self.features)]
 
 
-def _key_slot_for_features(members: tuple[Member, ...]) -> int:
-    """Return the slot of a key's first ID feature, or PAIR_SLOT if it has none."""
-    return next((member.slot for member in members if isinstance(member, Ids)), PAIR_SLOT)
+def _key_slot(id_slots: set[int]) -> int:
+    """Return the slot of a key whose ID features have these slots. It does not change with their TTLs."""
+    if len(id_slots) < 2:
+        return min(id_slots, default=PAIR_SLOT)
+    # Number the pairs (0, 1), (0, 2), (1, 2), (0, 3) and so on. The numbers are distinct for slots up to 255.
+    low, high = sorted(id_slots)
+    return ID_PAIR_SLOTS[(high * (high - 1) // 2 + low) % len(ID_PAIR_SLOTS)]

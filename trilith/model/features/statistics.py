@@ -37,7 +37,7 @@ from trilith.ps.state.event_order import event_sort_keys
 from trilith.ps.state.tables import state_table_spec
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from trilith.base.arrays import F32, F64, I64, U8, U32, U64
     from trilith.model.features.enricher import Examples, Pull
@@ -173,11 +173,37 @@ class Statistics(CountingEnricher):
     def key_features(self) -> list[str]:
         return [*dict.fromkeys(name for counter in self.counted for name in counter.of)]
 
-    def table_spec(self, slots: Mapping[str, int]) -> TableSpec:
-        """Return the specification of the state table for the counters. `slots` maps features to slots."""
-        single_slots = {slots[counter.of[0]] for counter in self.counted if len(counter.of) == 1}
-        ttl_s = _WINDOWS_KEPT * max(self.windows_s)
-        ttls = dict.fromkeys({*single_slots, ALL_SLOT, PAIR_SLOT, AFTER_SLOT}, ttl_s)
+    @cached_property
+    def key_owners(self) -> Sequence[tuple[str, ...]]:
+        owners = [(), *(counter.of for counter in self._unconditioned_keys)]
+        if self._last_action_key is not None:
+            _, item = self._last_action_key.of
+            owners.append((item,))
+        return owners
+
+    def table_spec(
+        self, slots: Mapping[str, int], id_ttl_s: Mapping[int, int | None] | None = None
+    ) -> TableSpec:
+        """Return the specification of the state table for the counters.
+
+        slots: The slot of each feature.
+        id_ttl_s: The TTLs of the IDs by slot, if these shorten the TTL of their counters. All pairs share a slot, which
+            gets the longest TTL that any of them needs.
+        """
+        longest_s = _WINDOWS_KEPT * max(self.windows_s)
+        id_ttl_s = id_ttl_s or {}
+        needed_s: dict[int, int] = {}
+        for counter in self.counted:
+            if counter.after:
+                slot = AFTER_SLOT
+                owners = counter.of[1:]  # both IDs of a transition are items
+            else:
+                slot = slots[counter.of[0]] if len(counter.of) == 1 else PAIR_SLOT
+                owners = counter.of
+            ttl_s = min(longest_s, *(id_ttl_s.get(slots[name]) or longest_s for name in owners))
+            needed_s[slot] = max(ttl_s, needed_s.get(slot, 0))
+
+        ttls = dict.fromkeys((ALL_SLOT, PAIR_SLOT, AFTER_SLOT), longest_s) | needed_s
         return state_table_spec(self.table, self.width, self.rule, ttls)
 
     @cached_property
@@ -238,7 +264,7 @@ class Statistics(CountingEnricher):
             return None
         # Advance the event clock to the start of the newest tick that was counted.
         newest = int(updates.view(np.uint32)[:, LAST].max())
-        return Enriched(keys.fids, rows, updates, (newest - 1) * _TICK_US)
+        return Enriched(keys.fids, rows, updates, (newest - 1) * _TICK_US, keys.places)
 
     def _compute_statistics(
         self,

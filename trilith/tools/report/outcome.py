@@ -96,7 +96,11 @@ def _progress_counts(progress: RunProgress) -> dict[str, Any]:
         "rows": progress.rows,
         "rows_admitted": progress.rows_admitted,
         "rows_expired": progress.rows_expired,
+        "state_rows": progress.state_rows,
+        "total_rows": progress.rows + progress.state_rows,
     }
+    if progress.expiry_gap:
+        results["expiry_notice"] = f"{progress.expiry_gap}."
     if progress.workers > 1:
         results |= {name: getattr(progress, name) for name in _OF_WORKERS}
     results |= progress.skew._asdict()
