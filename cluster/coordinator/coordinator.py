@@ -312,14 +312,16 @@ class Coordinator:
         # Extra shard instances are left over from an interrupted or recent resharding.
         self.supervisor.retire()
 
+        unsaved = self.supervisor.unsaved
         threads: dict[str, Callable[[], None]] = {
             "supervise": self.supervisor.run,
             "deal": partial(self.supervisor.run_assignment_loop, must_wait),
             "watch": self.supervisor.run_watch_loop,
             "purge": self.schedule.purge_loop,
+            "save-early": partial(self.schedule.early_save_loop, unsaved),
         }
         if self.plan.store is not None:
-            threads["commit"] = partial(self.schedule.checkpoint_loop, self._unsaved_bytes)
+            threads["commit"] = partial(self.schedule.checkpoint_loop, lambda: unsaved.size_bytes)
             threads["lease"] = self.schedule.lease_loop
         # Replicas and standbys need regular model versions. Without such readers, the versions that checkpoints
         # create are enough. A job with neither readers nor a store still seals, but at a slower pace.
@@ -346,13 +348,6 @@ class Coordinator:
                     return
         except TrilithError as error:
             self.job.notify(f"init_from was not compared with the records: {error}")
-
-    def _unsaved_bytes(self) -> int:
-        """Return the most memory that any process needs for its leaders' unsaved changes."""
-        servers = self.supervisor.seen.values()
-        sizes = [server.unsaved_bytes for server in servers if server.role == "leading"]
-        # A fleet with shared CPUs runs all shards in one process, so their sizes add up.
-        return max(sizes, default=0) if self.job.fleet.shared_cpu_count is None else sum(sizes)
 
     def _milestone(self) -> object:
         """Return a value that changes when the served weights become obsolete.
@@ -591,6 +586,7 @@ class Coordinator:
     def _stop_threads(self, join_s: float = _JOIN_S) -> None:
         self.job.lifecycle.stopped.set()
         self.job.lifecycle.woken.set()
+        self.supervisor.unsaved.save_due.set()  # wakes early_save_loop() so that it exits
         self.job.fleet.request_heartbeat()  # wakes threads that wait for a fleet change, if the fleet supports it
         for thread in self._threads:
             if thread is not threading.current_thread():

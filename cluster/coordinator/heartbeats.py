@@ -72,14 +72,18 @@ class HeartbeatHandler:
             # The worker already has these, and they may be large.
             assignment = replace(assignment, state=None, retired={})
 
+        barrier = job.barrier.request_id
+        # A barrier stops training too, and a waiting worker could not confirm it.
+        waits_for_save = self._supervisor.unsaved.pauses_training and barrier is None
+
         return DesiredWorkerState(
             routing_table,
             assignment=assignment,
-            barrier=job.barrier.request_id,
+            barrier=barrier,
             # Read these after the barrier. A worker that leaves the pause of a purge then knows the purged IDs.
             deletions=job.deletions.current,
             state_request=self._checkpoints.state_request,
-            wait=self._checkpoints.is_cutting,
+            wait=self._checkpoints.is_cutting or waits_for_save,
             beat_s=heartbeat_interval_s(job.fleet.workers),
             stop=self.ending,
         )

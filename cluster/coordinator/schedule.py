@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
+    from trilith.cluster.coordinator.checkpointing.unsaved_changes import UnsavedChanges
     from trilith.cluster.coordinator.context import CoordinatorContext
 
 # Renew the lease at least this often, for observers that cannot see whether this process is alive.
@@ -39,6 +40,8 @@ LONG_SYNC_INTERVAL_S = 5.0
 _MILESTONE_POLL_S = 0.5
 # Unsaved changes may fill this share of store.compact_after.memory, because their buffers need room to grow.
 _UNSAVED_SHARE = 0.75
+# The least time between two early saves, which keeps a shard that cannot save from causing a busy loop.
+_EARLY_SAVE_PAUSE_S = 0.1
 # Versions that nobody reads only detect divergence and clear the lists of changes, so each spans several intervals.
 UNREAD_INTERVALS = 4
 
@@ -179,7 +182,7 @@ class Schedule:
                 return True
             if budget.allows_checkpoint(job.members.worker_heartbeats().values(), now_s):
                 return True
-            # Save anyway before the unsaved changes outgrow their memory.
+            # Save anyway before the block outgrows the memory of its compaction.
             return unsaved_bytes() >= _UNSAVED_SHARE * store.compact_after.memory_bytes
 
         def commit() -> None:
@@ -189,6 +192,34 @@ class Schedule:
                 budget.spend(0 if manifest is None else manifest.bytes_written, now_s)
 
         self._run_periodically(min(every_s, _RENEW_S), commit)
+
+    def early_save_loop(self, unsaved: UnsavedChanges) -> None:
+        """Commit a checkpoint whenever the unsaved changes need that, whatever the intervals are.
+
+        Without a store, a model version is enough to free the changes.
+        """
+        job = self._job
+
+        def save() -> bool:
+            if job.plan.store is None:
+                self._checkpoints.seal()
+                return True
+            if not self._may_be_worth_saving():
+                return False
+            return self._checkpoints.commit(is_wanted=self._is_worth_saving) is not None
+
+        def save_when_due() -> None:
+            unsaved.save_due.wait()
+            if job.lifecycle.stopped.is_set():
+                return
+            try:
+                has_saved = save()
+            finally:
+                unsaved.record_save_attempt()
+            if has_saved:
+                job.lifecycle.woken.set()  # the next poll of the shards resumes paused workers
+
+        self._run_periodically(_EARLY_SAVE_PAUSE_S, save_when_due)
 
     def purge_loop(self) -> None:
         """Complete the pending deletions of IDs, including those that a rollback has reopened."""

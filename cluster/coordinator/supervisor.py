@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import PsError, error_signature
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.checkpointing.layer_schedule import ReplayTracker
+from trilith.cluster.coordinator.checkpointing.unsaved_changes import UnsavedChanges
 from trilith.cluster.coordinator.pace import shard_poll_interval_s
 from trilith.cluster.coordinator.shards.memory import MemoryForecast
 from trilith.cluster.coordinator.state.leaders import live_processes
@@ -62,6 +63,7 @@ class Supervisor:
         self._next_poll_s = 0.0
         self._polled_routing_version: tuple[int, int] | None = None
         self.memory = MemoryForecast(job.notify)
+        self.unsaved = UnsavedChanges(job)
         self.replay = ReplayTracker()
         self.seen: dict[str, ShardServerStatus] = {}
 
@@ -190,6 +192,7 @@ class Supervisor:
         # Keep the previous status of processes that did not respond.
         late = {name: self.seen[name] for name in replies.errors if name in self.seen}
         self.seen = {**late, **statuses}
+        self.unsaved.observe(self.seen, polled_s)
         self._record_progress(statuses, polled_s)
 
     def _record_progress(self, responses: Mapping[str, ShardServerStatus], polled_s: float) -> None:

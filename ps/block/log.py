@@ -32,15 +32,21 @@ def block_bytes(block: Block) -> int:
 
 def payload_bytes(block: Block) -> int:
     """Return the size of a model update's IDs, weights and other arrays."""
-    total = 0
-    for table in block.tables.values():
-        for array in (table.fids, table.last_seen_s, table.weights, table.state, table.removed):
-            total += array.nbytes
+    total = table_bytes(block)
     for variable in block.dense.values():
         total += variable.weights.nbytes + variable.state.nbytes
         total += 0 if variable.indexes is None else variable.indexes.nbytes
     for change in block.filters.values():
         total += change.lines.nbytes + change.cells.nbytes
+    return total
+
+
+def table_bytes(block: Block) -> int:
+    """Return the size of a model update's rows and removed IDs."""
+    total = 0
+    for table in block.tables.values():
+        for array in (table.fids, table.last_seen_s, table.weights, table.state, table.removed):
+            total += array.nbytes
     return total
 
 

@@ -28,6 +28,8 @@ _INDEX_BYTES_PER_ENTRY = 16  # 4 bytes per slot, 2 to 4 slots per entry
 # A set grows toward its expected size by at most this multiple of the entries that it needs. Large steps are cheap:
 # pages that are never written cost no memory, but each copy of the rows faults in new ones.
 _GROWTH = 8
+# The entries that are moved at once, which bounds the temporary copy.
+_MOVED_ENTRIES = 4096
 
 
 class ChangeSet:
@@ -115,18 +117,44 @@ class ChangeSet:
         return self._grouped
 
     def to_delta(self) -> TableDelta:
-        """Return the accumulated changes as one update: the newest rows, and the removed feature IDs."""
-        n = self._count
-        is_removed = self.kinds[:n] == merge.REMOVED
-        # Without removals, a slice avoids copying the columns.
-        rows: slice | npt.NDArray[np.bool_] = ~is_removed if is_removed.any() else slice(0, n)
+        """Return the accumulated changes as one update: the newest rows, and the removed feature IDs.
+
+        The update shares its memory with this set, so it is valid only until the next merge.
+        """
+        n = self._move_removals_to_end()
         return TableDelta(
-            fids=self.fids[:n][rows],
-            last_seen_s=self.last_seen_s[:n][rows],
-            weights=self.weights[: n * self.width].reshape(n, self.width)[rows],
-            state=self.state[: n * self.state_width].reshape(n, self.state_width)[rows],
-            removed=self.fids[:n][is_removed],
+            fids=self.fids[:n],
+            last_seen_s=self.last_seen_s[:n],
+            weights=self.weights[: n * self.width].reshape(n, self.width),
+            state=self.state[: n * self.state_width].reshape(n, self.state_width),
+            removed=self.fids[n : self._count],
         )
+
+    def _move_removals_to_end(self) -> int:
+        """Reorder the entries in place, so that the written rows come first. Return their number."""
+        count = self._count
+        is_removed = self.kinds[:count] == merge.REMOVED
+        n = count - int(np.count_nonzero(is_removed))
+        # Each removal among the first n entries trades places with a written row after them.
+        holes = np.flatnonzero(is_removed[:n])
+        sources = n + np.flatnonzero(~is_removed[n:])
+        if not holes.size:
+            return n
+
+        for column in (self.fids, self.kinds, self.last_seen_s):
+            at_holes = column[holes]
+            column[holes] = column[sources]
+            column[sources] = at_holes
+        # A removal has no values, so these move in one direction only.
+        for floats, width in ((self.weights, self.width), (self.state, self.state_width)):
+            rows = floats[: count * width].reshape(count, width)
+            for first in range(0, holes.size, _MOVED_ENTRIES):
+                chunk = slice(first, first + _MOVED_ENTRIES)
+                rows[holes[chunk]] = rows[sources[chunk]]
+
+        self._grouped = None
+        merge.fill_index(self._index, self.fids, count)
+        return n
 
     def _build_index(self, entries: int) -> None:
         # An empty set uses the kernel too, so that it compiles in the warm-up and not when a set first grows.

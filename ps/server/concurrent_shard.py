@@ -35,7 +35,7 @@ from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.status import ShardStatus
-from trilith.ps.table.sealing import changed_bytes
+from trilith.ps.table.sealing import unpublished_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -195,13 +195,14 @@ class ConcurrentShard:
         return replace(self._last_status, examples=self._shard.trained.examples)
 
     def unsaved_bytes(self) -> int:
-        """Estimate the memory for the changes that no save has taken. This needs no lock.
+        """Estimate the memory for the changes of rows that no checkpoint has yet. This needs no lock.
 
-        It counts the rows changed since the last cut, and the amount by which the unsaved blocks exceed the log.
+        The newest blocks share their memory with the log, so they count only if they exceed its limit.
         """
         tables = (self._shard.table(table.name).rows for table in self.spec.tables)
-        sealed_bytes = max(self.uncommitted.waiting_bytes() - self.log.size_bytes, 0)
-        return sealed_bytes + sum(map(changed_bytes, tables))
+        logged_bytes = min(self.log.size_bytes, self._limits.log_bytes)
+        sealed_bytes = max(self.uncommitted.rows_bytes() - logged_bytes, 0)
+        return sealed_bytes + sum(map(unpublished_bytes, tables))
 
     def pull(self, fids: Mapping[str, U64], *, dense: DensePull) -> PulledWeights:
         """Read weights for a worker. Raises NotLeadingError if this process is not the shard's leader."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.allocator import trim_heap
 from trilith.base.errors import BlockGapError, ForeignBlockError, JobBusyError, PsError
+from trilith.ps.block.log import block_bytes
 from trilith.ps.block.merge import merge_blocks
 
 if TYPE_CHECKING:
@@ -28,6 +29,8 @@ _RETRY_S = 0.5
 _ATTEMPTS_AT_ONCE = 2
 # Updates that wait for their layers are merged at this number, so that a frequent row takes memory only once.
 _MOST_WAITING = 32
+# After receiving this much, a standby looks up the newest checkpoint, and frees the updates that it includes.
+_TRIM_AFTER_BYTES = 64 << 20
 
 
 class Replication:
@@ -75,6 +78,9 @@ class Replication:
         self._source_lock = threading.Lock()
         self._ended = threading.Event()
         self._attempts = 0  # the rebuilds since blocks were last read without a gap
+        # Whether the server's shard was loaded from a checkpoint, and no read has continued from it yet.
+        self._holds_only_checkpoint = False
+        self._untrimmed_bytes = 0  # received since the last _trim_uncommitted()
         self._thread = threading.Thread(target=self._run_loop, name=f"follow-{name}", daemon=True)
 
     def start(self) -> None:
@@ -131,6 +137,7 @@ class Replication:
             after = self._waiting[-1].cursor if self._waiting else standby.uncommitted.newest_cursor
             for block in source.read(after, 0.0 if is_probe else _POLL_S):
                 self._waiting.append(block)
+                self._untrimmed_bytes += block_bytes(block)
                 if not block.lacks_layers:
                     blocks = self._waiting
                     self._waiting = []
@@ -145,15 +152,17 @@ class Replication:
             return
 
         self._attempts = 0
+        self._holds_only_checkpoint = False
         # The read succeeded, so a pending shard matches the leader. One built from a snapshot also needs one update.
         if standby is self._pending_shard:
             if has_applied or not self._started_mid_epoch:
                 self._install_standby(standby)
-        elif standby.uncommitted.needs_merge():
+        elif self._untrimmed_bytes >= _TRIM_AFTER_BYTES or standby.uncommitted.needs_merge():
             self._trim_uncommitted(standby)
 
     def _trim_uncommitted(self, held: ConcurrentShard) -> None:
         """Free memory by dropping the model updates that are already in a checkpoint and merging the rest."""
+        self._untrimmed_bytes = 0
         try:
             saved = self._bootstrap.saved_cursor()
         except PsError as error:
@@ -185,6 +194,9 @@ class Replication:
         self._attempts += 1
         self._started_mid_epoch = standby is None
         if standby is None:
+            # The store can supply that shard again, and the process has no memory for two copies.
+            if self._holds_only_checkpoint:
+                self._install_standby(None)
             standby = self._bootstrap.from_leader_snapshot(source.base())
         trim_heap()  # release the memory used for loading
 
@@ -192,10 +204,13 @@ class Replication:
             self._pending_shard = standby
         else:
             self._install_standby(standby)
+            # Without a checkpoint, the shard is empty.
+            self._holds_only_checkpoint = standby.uncommitted.saved_cursor.epoch > 0
 
     def _install_standby(self, held: ConcurrentShard | None) -> None:
         """Make the server hold this shard, or drop its shard if `held` is None."""
         self._pending_shard = None
+        self._holds_only_checkpoint = False
         if self._install(self, held):
             self._held = held
             self._replaces = held is not None

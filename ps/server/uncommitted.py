@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import BlockGapError
 from trilith.ps.block.header import block_header
-from trilith.ps.block.log import block_bytes
+from trilith.ps.block.log import block_bytes, table_bytes
 from trilith.ps.block.merge import ChangeSet, changed_row_bytes, merge_blocks
 
 if TYPE_CHECKING:
@@ -156,16 +156,16 @@ class UncommittedBlocks:
                     taken += run
             return before, taken
 
-    def waiting_bytes(self) -> int:
-        """Return the memory of the updates that follow the last save."""
+    def rows_bytes(self) -> int:
+        """Return the memory of the updates' rows. It includes those of a save that is in flight or has failed."""
         with self._lock:
-            run = self._runs_between_saves(self._blocks)[-1]
+            entries = self._blocks.copy()
         merging_bytes = sum(
             len(changes) * changed_row_bytes(changes.width, changes.state_width)
-            for entry in run
+            for entry in entries
             for changes in entry.merging.values()
         )
-        return merging_bytes + sum(block_bytes(entry.block) for entry in run)
+        return merging_bytes + sum(table_bytes(entry.block) for entry in entries)
 
     def needs_merge(self) -> bool:
         """Return whether the unmerged model updates are numerous or large enough to need merging."""

@@ -1,4 +1,7 @@
-"""The memory that a table's rows need, and the number of rows for which to reserve address space."""
+"""The memory that rows and their changes need, and the number of rows for which to reserve address space.
+
+A process with up to R bytes of rows takes at most PROCESS_BYTES + PEAK_FACTOR * R (docs/guides/memory.md).
+"""
 
 from __future__ import annotations
 
@@ -20,10 +23,15 @@ _WORD_BYTES = 4
 # Half of the address space of x86-64.
 _ADDRESS_POOL_BYTES = 1 << 46
 _LEAST_RESERVED_BYTES = 8 << 30
-# A process needs this much (1.5 GiB) for libraries, batches, the block log, unsaved blocks and compaction.
-_PROCESS_BYTES = 3 << 29
-# The peak memory use for each byte of rows.
-_PEAK_FACTOR = 1.3
+# A process needs this much (1.5 GiB) for libraries, batches, the block log and _BASE_CHANGE_BYTES.
+PROCESS_BYTES = 3 << 29
+# The peak memory use for each byte of rows. The excess is for their changes.
+PEAK_FACTOR = 1.3
+# The memory for changes that even the smallest limit has.
+_BASE_CHANGE_BYTES = 512 << 20
+# The peak memory use for each byte of unsaved changes. Their blocks have spare capacity, a save merges them into a
+# copy, and two earlier blocks may still be cached for readers.
+_CHANGE_COPIES = 5
 
 
 def row_bytes(spec: TableSpec) -> int:
@@ -31,11 +39,22 @@ def row_bytes(spec: TableSpec) -> int:
     return _WORD_BYTES * row_layout(spec.width, spec.state_width).stride + _INDEX_BYTES
 
 
-def row_memory_budget(process_bytes: int, copies: float = 1.0) -> int:
-    """Return how much of a process's memory its rows may take, if it holds up to `copies` of them."""
-    # Even a small process gives a quarter of its memory to rows.
-    available_bytes = max(process_bytes - _PROCESS_BYTES, process_bytes / 4)
-    return math.ceil(available_bytes / max(_PEAK_FACTOR, copies))
+def row_memory_budget(
+    memory_bytes: int, peak_factor: float = PEAK_FACTOR, fixed_bytes: int = PROCESS_BYTES
+) -> int:
+    """Return the bytes of rows for which fixed_bytes + peak_factor * rows fits into this memory."""
+    # Even a small process or a crowded machine gives a quarter of its memory to rows.
+    available_bytes = max(memory_bytes - fixed_bytes, memory_bytes / 4)
+    return math.ceil(available_bytes / peak_factor)
+
+
+def change_memory_budget(limit_bytes: int, rows_bytes: float) -> float:
+    """Return how many bytes of changes may wait for a checkpoint, given a memory limit and the size of the rows.
+
+    Changes may also use the part of the limit that the rows have not reached, so a small model rarely saves early.
+    """
+    spare_bytes = _BASE_CHANGE_BYTES + PEAK_FACTOR * limit_bytes - min(rows_bytes, limit_bytes)
+    return spare_bytes / _CHANGE_COPIES
 
 
 def rows_to_reserve(spec: TableSpec, each_bytes: int | None = None) -> int:

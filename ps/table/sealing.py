@@ -92,7 +92,7 @@ class Sealing:
         return sealed
 
     def prepare(self) -> None:
-        self._memory.preallocate(changed_bytes(self._rows))
+        self._memory.preallocate(_changed_bytes(self._rows))
 
     def clear_changes(self) -> None:
         self.check_not_sealing()
@@ -102,7 +102,15 @@ class Sealing:
         rows.advance_change_stamp()
 
 
-def changed_bytes(rows: TableRows) -> int:
+def unpublished_bytes(rows: TableRows) -> int:
+    """Return the size of the changed rows, removed IDs and rows being sealed, which no block holds yet."""
+    arrays = rows.arrays
+    sealing_bytes = sum(output_buffer_bytes(arrays.out_fids.size, rows.layout))
+    removed_bytes = arrays.counters.item(index.REMOVED) * rows.removed.itemsize
+    return _changed_bytes(rows) + removed_bytes + sealing_bytes
+
+
+def _changed_bytes(rows: TableRows) -> int:
     """Return the size of the rows that have changed since the last model version."""
     return sum(output_buffer_bytes(_count_changed_rows(rows), rows.layout))
 

@@ -181,7 +181,7 @@ def test_only_colocated_shards_and_replicas_lower_the_default_memory_limit() -> 
         return shared_rows_budget(plan, shards, [(memory, ["shard"]), (memory, roles)])
 
     assert limit("worker") is None
-    assert limit("shard", "shard") == pytest.approx((memory - 1.5 * 2**30 - 0.3e9) / 1.3 / 2)
+    assert limit("shard", "shard") == pytest.approx((memory / 2 - 1.5 * 2**30) / 1.3)
     assert limit("replica", shards=8) == pytest.approx(2 * limit("replica", shards=16))
     resources = replace(plan.cluster.resources, shard=ResourcesSection(memory_bytes=1 << 30))
     plan = replace(plan, cluster=replace(plan.cluster, resources=resources))

@@ -6,7 +6,7 @@ import math
 from typing import TYPE_CHECKING
 
 from trilith.base.formatting import format_bytes
-from trilith.ps.table.memory import row_bytes, row_memory_budget
+from trilith.ps.table.memory import PEAK_FACTOR, PROCESS_BYTES, row_bytes, row_memory_budget
 from trilith.serving.replica.row_store import ServingTable
 
 if TYPE_CHECKING:
@@ -32,30 +32,32 @@ def shared_rows_budget(
     if plan.cluster.resources.shard.memory_bytes:
         return None
 
+    budgets = []
+    for memory_bytes, roles in machines:
+        shard_processes = roles.count("shard")
+        replicas = roles.count("replica")
+        with_rows = shard_processes + replicas
+        is_lone_shard = list(roles) == ["shard"]
+        if not with_rows or is_lone_shard:
+            continue
+
+        fixed_bytes = PROCESS_BYTES * with_rows + _EMPTY_PROCESS_BYTES * (len(roles) - with_rows)
+        peak = PEAK_FACTOR * shard_processes + replicas * shards * replica_peak_factor(plan, shards)
+        if peak:
+            budgets.append(row_memory_budget(memory_bytes, peak, fixed_bytes))
+    return min(budgets, default=None)
+
+
+def replica_peak_factor(plan: JobConfig, shards: int) -> float:
+    """Return the peak memory of one replica process for each byte of rows in the job's shards."""
     spec = plan.shards[0]
     parts = plan.serve.parts
     served = (table for table in spec.tables if table.is_served)
     # The mix of tables is unknown, so assume the one that is largest in a replica.
-    replica_to_shard_ratio = max(
+    size_ratio = max(
         (ServingTable(table, spec.seed).row_bytes / row_bytes(table) for table in served), default=0
     )
-
-    budgets = []
-    for memory_bytes, roles in machines:
-        # `copies` is the size of all rows on this machine, in units of one shard's rows. Each replica
-        # process holds 1 / parts of the rows of all shards.
-        in_replicas = roles.count("replica") * replica_to_shard_ratio * shards / parts
-        copies = roles.count("shard") + in_replicas
-        is_lone_shard = list(roles) == ["shard"]
-        if not copies or is_lone_shard:
-            continue
-
-        other_processes_bytes = _EMPTY_PROCESS_BYTES * (len(roles) - 1)
-        # However many processes there are, count at least a quarter of the machine as free.
-        free_bytes = max(memory_bytes - other_processes_bytes, memory_bytes // 4)
-        peak = _reload_peak_factor(parts, shards) if in_replicas else 1.0
-        budgets.append(math.ceil(row_memory_budget(free_bytes, peak) / copies))
-    return min(budgets, default=None)
+    return _reload_peak_factor(parts, shards) * size_ratio / parts
 
 
 def check_replica_memory(job: LoadedJob, plan: JobConfig, stored: Mapping[str, int]) -> None:
@@ -132,6 +134,7 @@ def _reload_peak_factor(parts: int, shards: int) -> float:
     """Return a replica's memory while it serves its rows and reloads one shard, as a multiple of its rows.
 
     A replica holds 1 / parts of the model, and a shard holds 1 / shards. The second copy of a shard's rows therefore
-    adds up to parts / shards of the replica's rows, but never more than all of them.
+    adds up to parts / shards of the replica's rows, but never more than all of them. The updates that it
+    receives need PEAK_FACTOR in any case.
     """
-    return 1 + min(parts / shards, 1)
+    return max(1 + min(parts / shards, 1), PEAK_FACTOR)

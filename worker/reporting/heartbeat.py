@@ -131,6 +131,7 @@ class DesiredWorkerState:
     barrier: If set, pause with no call in flight and report this number.
     state_request: When this increases, report the current state for a checkpoint.
     wait: After that report, pause until this is cleared, so that the checkpoint falls between two batches.
+        It is also set while a shard has no memory for more unsaved changes.
     beat_s: If set, the heartbeat interval for the current number of workers.
     deletions: The IDs whose records to skip.
     """

@@ -18,7 +18,7 @@ from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.merging.tasks import run_tasks_serially
 from trilith.ps.store.opening import open_location
-from trilith.ps.table.memory import row_memory_budget
+from trilith.ps.table.memory import PEAK_FACTOR, row_memory_budget
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -106,6 +106,18 @@ class LocalWorker:
                 on_end.notify_all()
 
 
+def _peak_factor(plan: Plan, replicas: int) -> float:
+    """Return this process's peak memory for each byte of rows, of which leaders, standbys and replicas have a copy."""
+    in_shards = PEAK_FACTOR * (1 + plan.train.standbys)
+    if not replicas:
+        return in_shards
+
+    from trilith.job.replica_memory import replica_peak_factor
+
+    # The job can be resharded to one shard, with which a replica has its highest peak.
+    return in_shards + replicas * replica_peak_factor(plan, shards=1)
+
+
 class LocalFleet:
     """Runs a job's shard servers, workers and replicas in this process. Nothing restarts by itself.
 
@@ -131,12 +143,10 @@ class LocalFleet:
         self._open_stream = open_stream
         self._node = socket.gethostname()
 
-        # The leaders, their standbys and the replicas each keep a copy of the rows on this machine.
-        copies = 1 + plan.train.standbys + replicas // plan.serve.parts
         self._limits = ShardServerLimits(
             has_readers=bool(replicas or plan.train.standbys),
             has_store=plan.store is not None,
-            rows_bytes=row_memory_budget(memory_limit_bytes()) // copies,
+            rows_bytes=row_memory_budget(memory_limit_bytes(), _peak_factor(plan, replicas)),
             is_shared=True,
         )
 

@@ -133,10 +133,10 @@ def test_leaders_report_unsaved_changes_and_free_them_at_the_commit(
     world.start()
     world.train_to(10)
     world.coordinator.supervisor.poll_shards()
-    assert world.coordinator._unsaved_bytes() > 0
+    assert world.coordinator.supervisor.unsaved.size_bytes > 0
     world.coordinator.checkpoints.commit()
     world.scheduler.sleep(1.5)
-    assert world.coordinator._unsaved_bytes() == 0
+    assert world.coordinator.supervisor.unsaved.size_bytes == 0
     held = [server._held_shard for _, server in world.cluster.servers.values()]
     assert {shard.uncommitted.saved_cursor for shard in held} == {
         chain.cursor for chain in world.coordinator.job.store.chains

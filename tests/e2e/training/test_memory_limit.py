@@ -27,9 +27,10 @@ pytestmark = pytest.mark.system
 def test_job_at_its_memory_limit_warns_serves_and_survives_a_failover(
     tmp_path, monkeypatch, request, fleet
 ):
-    # Either memory leaves each of the two shards 500 rows of 32 bytes. One process holds three copies.
+    # Either memory leaves each of the two shards 500 rows of 32 bytes. One process holds three copies, of
+    # which the leaders and standbys count 1.3 times each, and the replica's rows of 24 bytes twice.
     if fleet == "local":
-        monkeypatch.setattr(local_fleet, "memory_limit_bytes", lambda: 6 * 83_200)
+        monkeypatch.setattr(local_fleet, "memory_limit_bytes", lambda: 524_800)
         started = running.running_locally(tmp_path)
     else:
         started = running.running_on_cluster(

@@ -67,6 +67,7 @@ def test_a_change_set_equals_the_numpy_merge(seed: int, first: int, width: int) 
     chain = [b.tables["users"] for b in random_chain(seed, 5, fids=4000, most=1500)]
     changes = ChangeSet(*SHAPES["users"], first, first + width)
     for change in chain:
+        changes.to_delta()  # it reorders the set, which must still find its entries
         changes.merge_newer(change)
     expected = rows.merge_newest(
         [rows.rows_in_buckets(change, first, first + width) for change in chain]

@@ -37,6 +37,26 @@ def test_store_larger_than_the_memory_share_loads_fully_and_never_shrinks(tmp_pa
     assert after.tables()[0].rows == before.tables()[0].rows  # this table has no ttl
 
 
+def test_unsaved_bytes_count_removed_ids_and_blocks_until_their_commit(tmp_path) -> None:
+    world = World(tmp_path)
+    leader = world.start_leader("a", ShardServerLimits(has_readers=False))
+    push(leader, 1, 0)
+    changed_bytes = leader.hello().unsaved_bytes
+    leader.cut(1, 1, 0)
+    assert leader.hello().unsaved_bytes == changed_bytes > 0
+
+    world.seal(leader)
+    world.save(leader)
+    assert leader.hello().unsaved_bytes == changed_bytes
+    leader.drop_saved(world.store_cursor)
+    assert leader.hello().unsaved_bytes == 0
+
+    tables = [SPEC.tables[0].name]
+    fids = leader.list_fids(tables)
+    leader.remove(1, tables, fids)
+    assert leader.hello().unsaved_bytes == fids.nbytes > 0
+
+
 @pytest.mark.system
 def test_standby_also_applies_the_memory_share(tmp_path) -> None:
     world = World(tmp_path)

@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from tests.conditions import until
 from tests.ps.server.servers import DEADLINE_S, World, push, seal_until_synced, wait_for_catch_up
 from trilith.base.errors import BlockGapError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
+from trilith.ps.server import replication
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.store.reading.verify import verify_store
 
@@ -146,6 +148,39 @@ def test_standby_discovers_the_store_cursor_by_itself(world: World) -> None:
     world.seal(standby)
     assert world.save(standby).head.positions == {"p": 41}
     assert world.restored().digest() == standby.digest()
+
+
+@pytest.mark.system
+def test_standby_frees_a_large_saved_block_when_the_next_one_arrives(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replication, "_TRIM_AFTER_BYTES", 1)
+    leader = world.start_leader("a")
+    standby = world.standby("b", leader)
+    learn(world, 0, 1)
+    wait_for_catch_up(standby, world.sealed)
+    world.save(leader)
+    learn(world, 1, 1)
+    until(lambda: standby._held_shard.uncommitted.saved_cursor == world.store_cursor)
+
+
+@pytest.mark.system
+def test_standby_drops_an_outdated_checkpoint_before_it_copies_the_leader(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = world.start_leader("a", ShardServerLimits(log_blocks=1))
+    learn(world, 0, 1)
+    world.save(leader)
+    learn(world, 1, 3)
+
+    held_at_copy = []
+    base = leader.base
+    monkeypatch.setattr(
+        leader, "base", lambda: held_at_copy.append(world.servers["b"].hello().cursor) or base()
+    )
+    standby = world.standby("b", leader)
+    seal_until_synced(standby, world, leader)
+    assert held_at_copy[0] is None
 
 
 @pytest.mark.system

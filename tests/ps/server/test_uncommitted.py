@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.base.errors import BlockGapError
 from trilith.ps.block.block import Block, Cursor
-from trilith.ps.block.log import block_bytes
+from trilith.ps.block.log import table_bytes
 from trilith.ps.block.merge import ChangeSet, merge_blocks
 from trilith.ps.server.saving import has_no_data_changes
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
@@ -126,9 +126,11 @@ def test_each_change_is_merged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     merge = create_autospec(ChangeSet.merge_newer, side_effect=ChangeSet.merge_newer)
     monkeypatch.setattr(ChangeSet, "merge_newer", merge)
     held = merged_often(blocks := blocks_of(1, [True] * 40))
-    assert held.waiting_bytes() > sum(map(block_bytes, blocks[-9:]))
+    assert held.rows_bytes() > sum(map(table_bytes, blocks[-9:]))
     restore_from_blocks(held, Cursor(0, 0))
-    assert held.waiting_bytes() == 0
+    assert held.rows_bytes() > 0  # the save is not committed yet
+    held.drop_through(blocks[-1].cursor)
+    assert held.rows_bytes() == 0
     changed = sum(rows.fids.size for block in blocks for rows in block.tables.values())
     assert sum(call.args[1].fids.size for call in merge.call_args_list) == changed
 

@@ -118,8 +118,8 @@ spec:
                           sys.exit(any(status("shop", port) != 200 for port in PORTS))
               livenessProbe: {tcpSocket: {port: 6380}, failureThreshold: 6}
               resources:
-                requests: {cpu: "3", memory: 4Gi}
-                limits: {memory: 4Gi}
+                requests: {cpu: "3", memory: 6Gi}
+                limits: {memory: 6Gi}
               securityContext: *confined
               volumeMounts: *mounts
           volumes:
