@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
-from trilith.base.errors import JobBusyError, StoreError, TrilithError
+from trilith.base.errors import JobBusyError, OperationCancelledError, StoreError, TrilithError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.base.formatting import summarize_reasons
 from trilith.base.priority import deprioritize_below_training
@@ -80,6 +81,8 @@ if TYPE_CHECKING:
 # Each coordinator numbers its barriers from its term times this, so the numbers only rise.
 _BARRIERS_PER_TERM = 1 << 32
 _JOIN_S = 5.0
+# How often a wait for the leaders checks for a request to stop.
+_STOP_POLL_S = 0.05
 # How long a deletion from the events service waits to complete. This fits into a relayed call.
 _FORGET_S = 2.0
 # How long to wait for capacity. An earlier resharding may have increased the shard count.
@@ -380,14 +383,15 @@ class Coordinator:
         has_caught_up = self.supervisor.replay.has_caught_up(self.job.leaders.routing_table.version)
         return self._milestone() if has_caught_up or self.is_finished else None
 
-    def wait_for_leaders(self, timeout_s: float) -> None:
+    def wait_for_leaders(self, timeout_s: float, stop: threading.Event | None = None) -> None:
         """Wait until every shard has a leader. At job start, an older checkpoint replaces a damaged one.
 
-        After `timeout_s` without progress, raises CodeMismatchError if a shard's process was rejected, else
-        JobBusyError. Raises NoCheckpointError if no checkpoint is readable.
+        Raises a shard's permanent error at once, NoCheckpointError if no checkpoint is readable, and
+        OperationCancelledError if `stop` is set. After `timeout_s` without progress, raises CodeMismatchError if a
+        shard's process was rejected, else JobBusyError.
         """
         job = self.job
-        if self._await_leaders_with_fallbacks(timeout_s):
+        if self._await_leaders_with_fallbacks(timeout_s, stop):
             return
 
         missing = [
@@ -398,34 +402,43 @@ class Coordinator:
                 rejection = job.compatibility.rejection_reason(instance.name)
                 if rejection is not None:
                     raise rejection
+        errors = self.leadership.errors
         why = summarize_reasons(
-            self.leadership.errors.get(shard, f"shard {shard}") for shard in missing
+            f"shard {shard} has no leader yet: {errors.get(shard, 'it is still loading')}"
+            for shard in missing
         )
         raise JobBusyError(f"not all shards were ready within {timeout_s:g} s: {why}")
 
-    def _await_leaders_with_fallbacks(self, timeout_s: float) -> bool:
+    def _await_leaders_with_fallbacks(self, timeout_s: float, stop: threading.Event | None) -> bool:
         """Return whether all shards got a leader. Fall back to an older checkpoint whenever a restore finds damage."""
         job = self.job
+        leadership = self.leadership
         # Each restore that makes progress extends this timer.
-        time_left_s = self.leadership.make_stall_timer(timeout_s)
+        time_left_s = leadership.make_stall_timer(timeout_s)
+        poll_s = math.inf if stop is None else _STOP_POLL_S
         # The damaged files that a fallback has already avoided.
         avoided: set[str] = set()
 
         def is_interrupted() -> bool:
-            has_new_damage = bool(self.leadership.damaged - avoided)
-            return has_new_damage or job.lifecycle.stopped.is_set()
+            has_new_damage = bool(leadership.damaged - avoided) and not self._is_successor
+            has_failed = leadership.permanent_error is not None
+            return has_new_damage or has_failed or job.lifecycle.stopped.is_set()
 
-        while not job.leaders.wait_for_leaders(time_left_s(), is_interrupted):
-            # The wait may have timed out just before the timer was extended, or before the last leader was elected.
-            if not is_interrupted() and (time_left_s() > 0 or job.leaders.has_all_leaders):
-                continue
+        while not job.leaders.wait_for_leaders(min(time_left_s(), poll_s), is_interrupted):
+            if stop is not None and stop.is_set():
+                raise OperationCancelledError("the job was stopped while its shards were loading")
 
-            damaged = set(self.leadership.damaged)
-            can_fall_back = bool(damaged - avoided) and not self._is_successor
-            if not can_fall_back:
-                return False
-            avoided |= damaged
-            self._resume_from_undamaged(damaged)
+            # A restore records its damaged files before its error, so read them in the opposite order.
+            error = leadership.permanent_error
+            damaged = set(leadership.damaged)
+            if damaged - avoided and not self._is_successor:
+                avoided |= damaged
+                self._resume_from_undamaged(damaged)
+            elif error is not None:
+                raise error
+            elif job.lifecycle.stopped.is_set() or time_left_s() <= 0:
+                # The last leader may have been elected just after the wait timed out.
+                return job.leaders.has_all_leaders
         return True
 
     @property
@@ -445,6 +458,11 @@ class Coordinator:
             if self.job.lifecycle.stopped.is_set()
             else self._training.is_finished
         )
+
+    @property
+    def failure(self) -> Exception | None:
+        """The error that must end the job, or None. For the errors of workers, see failed_worker_heartbeat."""
+        return self.job.lifecycle.replaced or self.schedule.state_error or self.leadership.failure
 
     @property
     def history(self) -> HistoryProgress | None:
@@ -578,6 +596,7 @@ class Coordinator:
                 self._restore_stream(recovery.manifest)
             store.next_generation()
             self.checkpoints.commit_chains()
+            self.leadership.forget_errors()
 
         for shard in range(job.shard_count):
             self.leadership.ensure_leader(shard, may_keep=False)

@@ -162,7 +162,7 @@ def shard_statuses(coordinator: Coordinator) -> list[ShardStatus]:
 def training_state(coordinator: Coordinator, paused: Sequence[Pausable]) -> str:
     """Return the job's training state, given what an operator has paused."""
     job = coordinator.job
-    if coordinator.failed_worker_heartbeat is not None or job.lifecycle.replaced is not None:
+    if coordinator.failed_worker_heartbeat is not None or coordinator.failure is not None:
         return "failed"
     if job.lifecycle.stopped.is_set():
         return "finished" if coordinator.is_finished else "stopped"

@@ -126,7 +126,7 @@ class TableRows:
         # The image may come from a process that reserved more or less address space.
         stash_at = self.arrays.counters[index.STASH_AT]
         if image.counters[index.NEXT_ROW] > self.capacity_rows or index_entries.size > stash_at:
-            raise TableFullError(self.spec.name, self.capacity_rows)
+            raise TableFullError.while_loading(self.spec.name, self.capacity_rows)
 
         # The counters and the filter's clock determine the sizes of the parts.
         self.arrays.counters[:] = image.counters

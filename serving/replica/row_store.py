@@ -191,7 +191,7 @@ class RowReader:
         self._arrays.header[:] = state["header"]
         # A table has two more slots than rows (row_memory).
         if state["header"][layout.NEXT_SLOT] > self.memory.capacity_rows + 2:
-            raise TableFullError(table.spec.name, self.memory.capacity_rows)
+            raise _full_error(table, self.memory.capacity_rows)
         for part, saved in zip(self._used_views(), state["parts"], strict=True):
             part[:] = saved
 
@@ -310,7 +310,7 @@ class TableStore(RowReader):
             if done == fids.size:
                 return
             if len(self) >= self.memory.capacity_rows:
-                raise TableFullError(table.spec.name, self.memory.capacity_rows)
+                raise _full_error(table, self.memory.capacity_rows)
             self._grow_index(len(self) + (fids.size - done))
 
     def set_clock(self, now_s: int) -> None:
@@ -378,3 +378,10 @@ def make_store_factories(
         name: TableStores(ServingTable(spec, specs[0].seed), shared)
         for name, spec in tables.items()
     }
+
+
+def _full_error(table: ServingTable, capacity_rows: int) -> TableFullError:
+    has_set_capacity = table.spec.capacity_rows is not None
+    return TableFullError.in_replica(
+        table.spec.name, capacity_rows, has_set_capacity=has_set_capacity
+    )

@@ -6,7 +6,7 @@ group, which tells the caller what to do. Each error keeps its details as attrib
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Self
 
 from trilith.base.redaction import redact_text
 
@@ -91,15 +91,51 @@ class NonFiniteWeightsError(PsError, DataError):
 
 
 class TableFullError(PsError, OperationalError):
-    """A table reached capacity_rows and eviction is disabled. No update was applied."""
+    """A table has no room for more rows. No update was applied.
 
-    def __init__(self, table: str, capacity_rows: int) -> None:
+    `capacity_rows` is the table's capacity in one shard. The default message is for a table that fills up in training.
+    """
+
+    def __init__(self, table: str, capacity_rows: int, message: str = "") -> None:
         self.table = table
         self.capacity_rows = capacity_rows
         super().__init__(
-            f"table {table!r} is full at {capacity_rows:,} rows; raise capacity_rows, set "
-            "on_full: evict, or shorten ttl_s of its slots"
+            message
+            or f"table {table!r} is full at {capacity_rows:,} rows in one shard; raise its capacity_rows, "
+            "set on_full: evict, or give its features a shorter ttl"
         )
+
+    @classmethod
+    def while_loading(
+        cls, table: str, capacity_rows: int, *, shards: int = 1, suggests_evict: bool = False
+    ) -> Self:
+        """Return the error for stored rows that do not fit into one of `shards` shards."""
+        message = f"table {table!r} has room for {capacity_rows:,} rows"
+        if shards > 1:
+            message += (
+                f" in each of {shards} shards, but the stored model has more for one of them, as IDs never "
+                "divide quite evenly"
+            )
+        else:
+            message += ", but the stored model has more"
+        message += "; raise its capacity_rows"
+        if suggests_evict:
+            message += ", or set on_full: evict to drop the excess"
+        return cls(table, capacity_rows, message)
+
+    @classmethod
+    def in_replica(cls, table: str, capacity_rows: int, *, has_set_capacity: bool) -> Self:
+        """Return the error for a serving replica, which never evicts rows by itself."""
+        advice = (
+            "raise the table's capacity_rows to that of the job which trains it"
+            if has_set_capacity
+            else "give the replica more memory, or split the model with serve.parts"
+        )
+        message = (
+            f"a replica has room for {capacity_rows:,} rows of table {table!r} per shard, but the model "
+            f"has more; {advice}"
+        )
+        return cls(table, capacity_rows, message)
 
 
 class PositionGapError(PsError, OperationalError):
@@ -159,7 +195,13 @@ class StoreError(PsError, OperationalError):
 
 
 class StoreUnavailableError(StoreError, TemporaryError):
-    """A checkpoint store operation failed or timed out. Partial writes are never visible to readers."""
+    """A checkpoint store operation failed or timed out. Partial writes are never visible to readers.
+
+    Attributes:
+        is_denied: Whether the store responded, but this process lacks a permission.
+    """
+
+    is_denied = False
 
 
 class StoreInUseError(StoreError):
@@ -338,6 +380,29 @@ class CodeMismatchError(PsError, OperationalError):
             f"{where} on node {node} runs {found}, but the job runs {own}; install the same versions of "
             "trilith and Python on that node, and restart it"
         )
+
+
+_PERMANENT = (
+    ArgumentError,
+    TableFullError,
+    NonFiniteWeightsError,
+    CorruptBlockError,
+    CorruptFileError,
+    FileMissingError,
+    ForeignFileError,
+    NoCheckpointError,
+    NotSharedError,
+)
+
+
+def is_permanent(error: BaseException) -> bool:
+    """Return whether the failed call will fail again until someone changes the job or repairs its store.
+
+    The result depends only on the error's class and attributes, so it is the same after a call over Ray or gRPC.
+    """
+    if isinstance(error, StoreUnavailableError):
+        return error.is_denied
+    return isinstance(error, _PERMANENT)
 
 
 def error_signature(message: str) -> str:

@@ -92,7 +92,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
     from trilith.base.units import AddressMessage, RoutineMessage
     from trilith.cli.predict import describe_freshness
     from trilith.cli.reporter import open_reporter
-    from trilith.cli.run_setup import exit_if_compiling, run_unless_stopped
+    from trilith.cli.run_setup import exit_if_starting, run_unless_stopped
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events_endpoint
     from trilith.job.opening.checkpoint import open_checkpoint
@@ -117,7 +117,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
 
     with (
         StopOnSignal(reloads=True) as signals,
-        exit_if_compiling(plan.name, signals, is_done=True),
+        exit_if_starting(plan.name, signals, is_done=True),
         open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
     ):
         reporter.show_step("reading the model")
@@ -161,6 +161,7 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
                     reporter.notify(AddressMessage(f"serving HTTP at {url}"))
                 activity = f"serving {plan.name}"
             cleanup.callback(server.stop)
+            signals.deadline = None  # the server has its own deadline for the requests in flight
 
             version = replica.version()
             freshness = describe_freshness(version, version.staleness_s(clock.now_us()))

@@ -8,9 +8,12 @@ from concurrent.futures import wait
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 from trilith.base.background import run_in_background
+from trilith.base.errors import NoStoreError, OperationCancelledError
+from trilith.cli.exit_codes import Exit
+from trilith.cli.signals import StopDeadline
 
 if TYPE_CHECKING:
     import threading
@@ -30,6 +33,11 @@ if TYPE_CHECKING:
 
 # The grace period for compilation after a signal. Cached kernels may finish loading within it.
 _POLL_S = 0.1
+# After a signal, a starting command gets this long to release its store. It has trained nothing that could be lost.
+_START_STOP_S = 5.0
+# After a signal, a running job gets this long without saving anything. A call to a remote store times out after a
+# minute, so the job can usually report the store's own error first.
+_RUN_STOP_S = 75.0
 
 
 def build_plan(
@@ -112,8 +120,6 @@ def resume_spec(
     plan: Plan, epoch: int | None, reset: Sequence[str] | None, *, accepts_change: bool
 ) -> ResumeSpec:
     """Return the checkpoint to resume from and the weights to reset. Raises NoStoreError without a store."""
-    from trilith.base.errors import NoStoreError
-
     if plan.store is None and (epoch is not None or reset):
         raise NoStoreError("resuming from a checkpoint")
     from trilith.ps.store.resume import ResumeSpec
@@ -142,14 +148,14 @@ def export_for_servers(plan: JobConfig, reporter: Reporter, stop: threading.Even
         return
     if core := find_module_core(plan.make_model()):
         reporter.show_step("preparing the model for servers")
-        with suppress(CompilingStoppedError):
+        with suppress(StartStoppedError):
             run_unless_stopped(partial(core.export_for_servers, plan.store.url), stop)
 
 
 def run_unless_stopped(compile_all: Callable[[], object], stop: threading.Event | None) -> None:
     """Run `compile_all` in a background thread, and wait until it finishes or `stop` is set.
 
-    Raises the compilation's own error, or CompilingStoppedError if `stop` was set first.
+    Raises the compilation's own error, or StartStoppedError if `stop` was set first.
     """
     if stop is None:
         compile_all()
@@ -157,26 +163,64 @@ def run_unless_stopped(compile_all: Callable[[], object], stop: threading.Event 
     done = run_in_background(compile_all, "compile")
     while wait([done], _POLL_S).not_done:
         if stop.is_set():
-            raise CompilingStoppedError
+            raise StartStoppedError
     done.result()
 
 
-class CompilingStoppedError(Exception):
-    """A signal arrived while kernels were compiling."""
+class StartStoppedError(Exception):
+    """A signal arrived while kernels were compiling or shards were loading."""
 
 
 @contextmanager
-def exit_if_compiling(name: str, signals: StopOnSignal, *, is_done: bool) -> Iterator[None]:
-    """Exit the process without interpreter cleanup if a signal interrupted kernel compilation.
+def exit_if_starting(
+    name: str, signals: StopOnSignal, *, is_done: bool, drain_s: float = 0.0
+) -> Iterator[None]:
+    """Exit the process without interpreter cleanup if a signal interrupts its start.
 
-    A normal shutdown would unload LLVM while the compiler thread uses it. With `is_done`, the exit code is 0.
+    A normal shutdown would wait for a shard to load, or unload LLVM while the compiler thread uses it. A step that
+    cannot be interrupted is abandoned after a few seconds, until the caller replaces `signals.deadline`.
+
+    is_done: Whether the exit code is 0.
+    drain_s: The extra time for servers that already answer requests during the start.
     """
+
+    def exit_now() -> NoReturn:
+        message = f"{name}: stopped by {signals.signal_name} while starting"
+        _exit_without_cleanup(message, 0 if is_done else signals.exit_code)
+
+    signals.deadline = StopDeadline(_START_STOP_S + drain_s, exit_now)
     try:
         yield
-    except CompilingStoppedError:
-        sys.stderr.write(f"{name}: stopped by {signals.signal_name} while starting\n")
-        sys.stderr.flush()
-        os._exit(0 if is_done else signals.exit_code)
+    except StartStoppedError:
+        exit_now()
+    finally:
+        signals.deadline = None
+
+
+def drain_time_s(plan: JobConfig) -> float:
+    """Return how long a job's servers may take to stop."""
+    return plan.serve.notice_s + plan.serve.grace_s
+
+
+def _run_deadline(run: LocalRun, signals: StopOnSignal) -> StopDeadline:
+    """Return the deadline for stopping a running job, which its shards extend while they write a checkpoint."""
+    plan = run.coordinator.plan
+    timeout_s = _RUN_STOP_S + (drain_time_s(plan) if run.fleet.replicas else 0.0)
+
+    def exit_now() -> NoReturn:
+        message = f"{plan.name}: stopped by force, because the job was stuck for {timeout_s:g} s after {signals.signal_name}"
+        if plan.store is None:
+            _exit_without_cleanup(message, signals.exit_code)
+        advice = "check that its store responds. The next run resumes from the newest checkpoint"
+        _exit_without_cleanup(f"{message}; {advice}", Exit.UNSAVED)
+
+    return StopDeadline(timeout_s, exit_now, is_busy=lambda: run.is_saving)
+
+
+def _exit_without_cleanup(message: str, code: int) -> NoReturn:
+    sys.stderr.write(f"{message}\n")
+    sys.stderr.flush()
+    os._exit(code)
 
 
 def create_local_run(
@@ -220,12 +264,17 @@ def create_local_run(
 
 
 @contextmanager
-def start_run(run: LocalRun, reporter: Reporter) -> Iterator[LocalRun]:
-    """Start the run's servers, print their addresses, and close the run on exit."""
+def start_run(run: LocalRun, reporter: Reporter, signals: StopOnSignal) -> Iterator[LocalRun]:
+    """Start the run's servers, print their addresses, and close the run on exit. Raises StartStoppedError."""
     from trilith.base.units import AddressMessage, RoutineMessage
 
     with run:
-        run.start_servers()
+        try:
+            run.start_servers(signals.stop)
+        except OperationCancelledError as error:
+            raise StartStoppedError from error
+        signals.deadline = _run_deadline(run, signals)
+
         message_type = AddressMessage if run.fleet.replicas else RoutineMessage
         if run.admin_address is not None:
             reporter.notify(message_type(f"ps-admin reaches this job at {run.admin_address}"))

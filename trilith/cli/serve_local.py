@@ -13,7 +13,13 @@ from trilith.base.priority import renice_process_below_serving
 from trilith.base.rpc.tracing import start_tracing
 from trilith.base.units import AddressMessage, RoutineMessage
 from trilith.cli.reporter import open_reporter
-from trilith.cli.run_setup import compile_kernels, create_local_run, exit_if_compiling, start_run
+from trilith.cli.run_setup import (
+    compile_kernels,
+    create_local_run,
+    drain_time_s,
+    exit_if_starting,
+    start_run,
+)
 from trilith.cli.signals import StopOnSignal
 from trilith.cluster.fleet.job_ports import claim_shared_ports
 from trilith.cluster.fleet.job_processes import stop_replicas
@@ -36,9 +42,10 @@ if TYPE_CHECKING:
 
 def serve_locally(plan: Plan, resume: ResumeSpec, *, wait: bool, plain: bool, quiet: bool) -> None:
     """Train and serve until a signal arrives. With `wait`, first wait for the store's current job to exit."""
+    drain_s = drain_time_s(plan) if wait else 0.0
     with (
         StopOnSignal(reloads=True) as signals,
-        exit_if_compiling(plan.name, signals, is_done=True),
+        exit_if_starting(plan.name, signals, is_done=True, drain_s=drain_s),
         open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
         ExitStack() as stack,
     ):
@@ -69,7 +76,7 @@ def serve_locally(plan: Plan, resume: ResumeSpec, *, wait: bool, plain: bool, qu
                 stop_replicas(waiting.replicas, signals.shutdown_delay_s(plan.serve.notice_s))
                 return
 
-        with start_run(run, reporter):
+        with start_run(run, reporter, signals):
             _report_addresses(plan, run.fleet.replica_processes, reporter)
             if all(replica.uses_child_processes for replica in run.fleet.replica_processes):
                 renice_process_below_serving()

@@ -7,13 +7,33 @@ import os
 import signal
 import socket
 import threading
-from typing import Self
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Self
 
+from trilith.base.clock import SystemClock
 from trilith.base.watched_files import force_reload_all
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 logger = logging.getLogger(__name__)
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_POLL_S = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class StopDeadline:
+    """A limit on how long a command may take to stop after a signal.
+
+    timeout_s: The time without progress after which the process exits.
+    exit: Ends the process. It is called in a background thread.
+    is_busy: Returns whether the command is making progress with work that is worth waiting for.
+    """
+
+    timeout_s: float
+    exit: Callable[[], object]
+    is_busy: Callable[[], bool] = lambda: False
 
 
 class StopOnSignal:
@@ -21,6 +41,8 @@ class StopOnSignal:
 
     Enter this context manager in the main thread. A background thread reads signals from the wakeup socket
     and no handler takes a lock, so signals work while the main thread waits or runs a kernel.
+
+    The command may set `deadline` at any time, also after the signal, for steps that cannot check `stop`.
     """
 
     def __init__(self, *, reloads: bool = False) -> None:
@@ -29,6 +51,8 @@ class StopOnSignal:
         self._had_terminal = _has_terminal()
         self.stop = threading.Event()
         self.signal: signal.Signals | None = None
+        self.deadline: StopDeadline | None = None
+        self._has_left = threading.Event()
         self._reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         self._thread = threading.Thread(target=self._handle_signals, name="signals", daemon=True)
@@ -63,6 +87,7 @@ class StopOnSignal:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self._has_left.set()
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
         signal.set_wakeup_fd(self._previous_wakeup_fd)
@@ -86,6 +111,22 @@ class StopOnSignal:
                     os._exit(128 + number)
                 self.signal = signal.Signals(number)
                 self.stop.set()
+                threading.Thread(
+                    target=self._enforce_deadline, name="deadline", daemon=True
+                ).start()
+
+    def _enforce_deadline(self) -> None:
+        """End the process once its deadline has passed. A new deadline or progress restarts the time."""
+        clock = SystemClock()
+        deadline = self.deadline
+        since_s = clock.monotonic_s()
+        while not self._has_left.wait(_POLL_S):
+            if deadline is None or deadline is not self.deadline or deadline.is_busy():
+                deadline = self.deadline
+                since_s = clock.monotonic_s()
+            elif clock.monotonic_s() - since_s >= deadline.timeout_s:
+                deadline.exit()
+                return
 
     def _sighup_means_reload(self) -> bool:
         """Return whether SIGHUP requests a reload. If the terminal has gone, it is a real hangup instead."""

@@ -190,7 +190,7 @@ def _train(
     from trilith.cli.reporter import open_reporter
     from trilith.cli.run_setup import (
         create_local_run,
-        exit_if_compiling,
+        exit_if_starting,
         export_for_servers,
         start_run,
     )
@@ -200,7 +200,7 @@ def _train(
 
     with StopOnSignal() as signals:
         with (
-            exit_if_compiling(plan.name, signals, is_done=False),
+            exit_if_starting(plan.name, signals, is_done=False),
             open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
             start_run(
                 create_local_run(
@@ -213,6 +213,7 @@ def _train(
                     on_scored=predictions.on_scored,
                 ),
                 reporter,
+                signals,
             ) as run,
         ):
             at_start = run.progress()

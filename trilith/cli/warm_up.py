@@ -13,7 +13,7 @@ import typer
 
 from trilith.cli.exit_codes import exit_on_error
 from trilith.cli.options import Plain, Quiet
-from trilith.cli.run_setup import exit_if_compiling, run_unless_stopped
+from trilith.cli.run_setup import exit_if_starting, run_unless_stopped
 
 if TYPE_CHECKING:
     from trilith.base.jit.kernel_folder import WritableKernelFolder
@@ -78,7 +78,7 @@ def warm_up(
     with (
         exit_on_error(_NAME, as_json=as_json),
         StopOnSignal() as signals,
-        exit_if_compiling(_NAME, signals, is_done=False),
+        exit_if_starting(_NAME, signals, is_done=False),
         open_reporter(_NAME, plain=plain, quiet=quiet) as reporter,
         ExitStack() as stack,
     ):

@@ -117,6 +117,8 @@ class Checkpoints:
         # By shard: the row count of each table at the last save, and the signature of the last fault.
         self._rows: dict[int, Mapping[str, int]] = {}
         self._last_errors: dict[int, str] = {}
+        # The signature of the error with which seals are failing, or None.
+        self._last_seal_error: str | None = None
         # A counter that is incremented to ask the workers to report their state for a checkpoint.
         self.state_request = 0
         # Whether workers must pause between two batches.
@@ -157,7 +159,20 @@ class Checkpoints:
             if has_large_layers:  # they take longer to seal
                 deadline_s = max(deadline_s, _SEAL_S)
             epoch = self._job.epochs.next_epoch()
-            return self._seal_shards("seal", deadline_s, epoch, readers).epoch
+            try:
+                self._seal_shards("seal", deadline_s, epoch, readers)
+            except Exception as error:
+                self._log_failed_seal(error)
+                raise
+            self._last_seal_error = None
+            return epoch
+
+    def _log_failed_seal(self, error: Exception) -> None:
+        """Log an unexpected error once per series. The PsErrors of a seal end the job, which reports them."""
+        fault = f"{type(error).__name__}: {error}"
+        if not isinstance(error, PsError) and error_signature(fault) != self._last_seal_error:
+            self._last_seal_error = error_signature(fault)
+            self._job.notify(f"no new model version was created; will retry: {fault}")
 
     def _add_due_layers(self, layers: Layers) -> Layers | None:
         """Return the readers that get the layers with the next version, or None if every version has them."""

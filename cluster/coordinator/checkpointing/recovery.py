@@ -6,12 +6,14 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Generic
 
 from trilith.base import phrases
+from trilith.base.errors import IncompatibleModelError
 from trilith.base.units import RoutineMessage
 from trilith.job.changes.review import Review, Use, review_change
 from trilith.job.model_spec import TrainedModel
 from trilith.job.plan import AnyConfig
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.lifecycle.change_snapshots import KEPT_DAYS, keep_model_before_change
 from trilith.ps.store.names import GUARD
 from trilith.ps.store.opening import open_location
@@ -125,6 +127,7 @@ def check_plan(
         restorer = Restorer(location, catalog, messages.append, memory_bytes)
 
         if manifest := restorer.check(fitted.plan.shards, wanted):
+            _check_rows_fit(location.url, manifest, fitted.plan.shards, wanted.reset)
             use = Use.of_training(wanted)
             review = review_change(
                 fitted.plan, location, manifest, use, reset=wanted.reset, notify=notify
@@ -178,6 +181,7 @@ def plan_recovery(
 
     def review_checkpoint(manifest: Manifest) -> None:
         nonlocal review
+        _check_rows_fit(store.url, manifest, specs, wanted.reset)
         use = Use.of_training(wanted)
         review = review_change(
             plan, store.location, manifest, use, reset=wanted.reset, notify=notify
@@ -210,6 +214,32 @@ def plan_recovery(
         is_new=is_older or chosen.is_rewritten or review.is_changed,
         messages=tuple(messages),
     )
+
+
+def _check_rows_fit(
+    url: str, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]
+) -> None:
+    """Raise IncompatibleModelError if the manifest shows that a table which does not evict is too small.
+
+    If the manifest cannot show it, as for one overfull shard, loading raises TableFullError later.
+    """
+    problems = []
+    for table in specs[0].tables:
+        may_drop_rows = table.on_full == "evict" or table.has_ttl
+        if table.capacity_rows is None or may_drop_rows:
+            continue
+        stored_rows = manifest.rows.get(table.name, 0)
+        if stored_rows > table.capacity_rows * len(specs):
+            problems.append(
+                f"table {table.name!r} has {stored_rows:,} stored rows, which is more than its capacity_rows"
+            )
+
+    # A conversion may drop rows, and a warm start, which has no offsets, counts the rows before its conversion.
+    if not problems or not manifest.positions:
+        return
+    if not build_reset_filter(manifest, specs, reset).changes_anything:
+        advice = "raise capacity_rows, or set on_full: evict to drop the excess"
+        raise IncompatibleModelError(url, problems, advice)
 
 
 def _keep_previous_model(store: CheckpointStore, manifest: Manifest, clock: Clock) -> str:

@@ -11,11 +11,15 @@ from trilith.base.errors import (
     OperationCancelledError,
     PsError,
     SpecError,
+    is_permanent,
 )
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
+from trilith.cluster.coordinator.context import without_worker_state
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S
 from trilith.cluster.coordinator.reports import FailoverReport
+from trilith.cluster.coordinator.state.leaders import make_deadline_extender
+from trilith.ps.server.port import LOAD_S
 from trilith.ps.shard.layer_sync import Layers
 
 if TYPE_CHECKING:
@@ -38,12 +42,12 @@ def fail_over(
     """Replace a shard's leader. Training pauses meanwhile in a single-process job, and continues on a cluster.
 
     1. Wait briefly for a standby to reach the newest model version.
-    2. If none does, commit a checkpoint, so that nothing has to be retrained.
+    2. If none does, commit a checkpoint, so that nothing has to be retrained, and check that it is readable.
     3. Make the most up-to-date standby, or a restored process, the leader at a new generation.
 
     Updates that the new leader lacks are retrained from the stream, and the other shards ignore them. A crash
-    or cancellation before step 3 keeps the old leader. Raises SpecError, or JobBusyError if there is no
-    leader in time; the election then continues.
+    or cancellation before step 3 keeps the old leader. Raises SpecError, the error of a shard that cannot be
+    loaded, or JobBusyError if there is no leader in time; the election then continues.
     """
     job = coordinator.job
     check_shard_exists(job, shard)
@@ -80,16 +84,23 @@ def _replace_leader(
             raise
         except PsError as error:
             job.notify(f"failover of shard {shard}: {error}; continuing without a newer checkpoint")
+        _check_checkpoint_is_readable(coordinator, shard, requested)
 
     requested.mark_uncancelable()
+    earlier_failure = coordinator.leadership.failures.get(shard)
     crash_point("failover.elect")
     coordinator.leadership.ensure_leader(
         shard, avoid=None if old_leader is None else old_leader.process
     )
+    if earlier_failure is not None:
+        coordinator.leadership.retry_elections()
 
     leader = job.leaders.leader_of(shard)
     time_left_s = coordinator.leadership.make_stall_timer(_LED_S)
     while leader is None or leader is old_leader or coordinator.leadership.is_electing(shard):
+        failure = coordinator.leadership.failures.get(shard)
+        if failure is not None and failure is not earlier_failure:
+            raise failure
         if time_left_s() <= 0 or job.lifecycle.stopped.is_set():
             why = coordinator.leadership.errors.get(shard, "no process has responded")
             raise JobBusyError(f"failover of shard {shard}: the shard has no leader yet: {why}")
@@ -105,6 +116,34 @@ def _replace_leader(
         positions=_resume_positions(coordinator),
         seconds=job.clock.monotonic_s() - began_s,
     )
+
+
+def _check_checkpoint_is_readable(
+    coordinator: Coordinator, shard: int, requested: WaitReporter
+) -> None:
+    """Raise a permanent error of loading the shard, while its leader still holds the only good copy."""
+    job = coordinator.job
+    leader = job.leaders.leader_of(shard)
+    manifest = job.store.latest_manifest()
+    if leader is None or manifest is None:
+        return
+    responsive = [
+        candidate.status.process for candidate in coordinator.leadership.candidates(shard)
+    ]
+    if leader.process not in responsive:
+        return
+
+    responses = job.fanout.call_all(
+        "read its checkpoint",
+        {shard: leader},
+        lambda _, leader: leader.instance.port.compare(without_worker_state(manifest)),
+        LOAD_S,
+        requested,
+        make_deadline_extender("load"),
+    )
+    error = responses.errors.get(shard)
+    if error is not None and is_permanent(error):
+        raise error
 
 
 def _wait_for_standby(coordinator: Coordinator, shard: int, requested: WaitReporter) -> bool:

@@ -16,6 +16,7 @@ from trilith.base.errors import (
     ShardUnavailableError,
     SpecError,
     StoreUnavailableError,
+    TableFullError,
 )
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import without_worker_state
@@ -35,6 +36,7 @@ from trilith.job.changes.review import Use, review_change
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
 from trilith.ps.store.changes.reset_filter import build_reset_filter
+from trilith.ps.store.reading.restore import explain_full_table
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Stage, current_stream_stage
 from trilith.worker.accounting.state import read_worker_state
@@ -180,10 +182,12 @@ def _roll_back(
 
 
 def _wait_for_restores(coordinator: Coordinator, reporter: WaitReporter) -> None:
-    """Wait until every shard has a leader, the restores stall, or the job stops."""
+    """Wait until every shard has a leader, the restores stall, or the job stops. Raises a failed election's error."""
     job = coordinator.job
     remaining_s = coordinator.leadership.make_stall_timer(LOAD_S)
     while not job.leaders.wait_for_leaders(_RETRY_S):
+        if failure := coordinator.leadership.failure:
+            raise failure
         if not remaining_s() or job.lifecycle.stopped.is_set():
             return
         reporter.report_waiting("the shards to be restored")
@@ -318,7 +322,10 @@ def _call_all_leaders(
     responses = job.fanout.call_all(
         what, leaders, lambda _, leader: call(leader.instance.port), LOAD_S, reporter, extend
     )
-    responses.raise_first_error()
+    try:
+        responses.raise_first_error()
+    except TableFullError as error:
+        raise explain_full_table(error, job.layout.specs[0], job.shard_count) from error
     return list(responses.results.values())
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -15,15 +16,19 @@ from trilith.base.errors import (
     PsError,
     ShardUnavailableError,
     SpecError,
+    TrilithError,
+    is_permanent,
 )
 from trilith.cluster.coordinator.context import without_worker_state
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.retry_deadline import RetryDeadline
 from trilith.cluster.coordinator.shards.election import (
     Candidate,
     elect_leader,
     has_uncommitted_rollback,
 )
 from trilith.cluster.coordinator.state.leaders import InstanceProcess, ShardLeader, live_processes
+from trilith.cluster.errors import RunError
 from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import time_until_stall_s
 
@@ -39,6 +44,8 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
+logger = logging.getLogger(__name__)
+
 # A process that does not respond to hello() within this time is not elected.
 HELLO_S = 5.0
 _FIRST_RETRY_S = 0.05
@@ -48,6 +55,16 @@ _POLL_S = 0.1
 _AT_ONCE = 256
 # Further restores in one election do not count as progress, because they are likely to fail again.
 _MOST_RESTORES = 3
+# How long an election is retried after errors that are neither an outage nor certainly permanent.
+_GIVE_UP_S = 60.0
+# An election has failed once this many processes were lost while they loaded the shard.
+_MOST_LOST_PROCESSES = 5
+# A job that keeps serving after a failed election tries again this often, so that a repair takes effect.
+_AFTER_FAILURE_S = 60.0
+
+
+class _UnusableStateError(PsError):
+    """The elected process cannot lead with the state that it holds, so the next attempt must restore it."""
 
 
 class _Restores(NamedTuple):
@@ -58,16 +75,22 @@ class _Restores(NamedTuple):
 
 
 class LeaderElector:
-    """Runs shard leader elections in background threads, retrying until each succeeds. Thread-safe."""
+    """Runs shard leader elections in background threads. Thread-safe.
+
+    An election is retried until it succeeds or its RetryDeadline passes. It then sets `failure`, which ends the job.
+    """
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         self._pool = ThreadPoolExecutor(_AT_ONCE, thread_name_prefix="lead")
         # `_changed` guards the start and end of elections, and the three counters. While a shard's election runs,
-        # only its thread writes that shard's entries in `_restores`, `sources` and `errors`.
+        # only its thread writes that shard's entries in the dicts below.
         self._changed = threading.Condition()
-        # The `may_keep` of each running election, by shard. It only ever changes from True to False.
-        self._elections: dict[int, bool] = {}
+        self._elections: set[int] = set()
+        # The shards whose next election attempt must reload the newest checkpoint.
+        self._must_reload: set[int] = set()
+        # By shard, the processes that stopped responding while they loaded it in the running election.
+        self._lost_processes: dict[int, set[str]] = {}
         self._restores: dict[int, _Restores] = {}
         self._busy_count = 0  # election attempts in flight
         self._suspend_count = 0  # callers within suspend_elections()
@@ -75,7 +98,9 @@ class LeaderElector:
 
         # By shard: where its leader got its state ("store" or "standby"), and why it has no leader.
         self.sources: dict[int, str] = {}
-        self.errors: dict[int, str] = {}
+        self.errors: dict[int, TrilithError] = {}
+        # By shard, the error with which its election has failed. Only a later success removes it.
+        self.failures: dict[int, TrilithError] = {}
         # Unreadable files that a shard's restore could not avoid.
         self.damaged: set[str] = set()
 
@@ -85,16 +110,32 @@ class LeaderElector:
         If `may_keep` is False, the leader reloads the newest checkpoint, even in an election that has begun.
         """
         with self._changed:
+            if not may_keep:
+                self._must_reload.add(shard)
             if shard in self._elections:
-                self._elections[shard] = self._elections[shard] and may_keep
                 return
-            self._elections[shard] = may_keep
+            self._elections.add(shard)
         with suppress(RuntimeError):  # the pool is closed, because the coordinator has stopped
             self._pool.submit(self._retry_until_elected, shard, avoid)
 
     def is_electing(self, shard: int) -> bool:
         """Return whether an election is running for the shard."""
         return shard in self._elections
+
+    @property
+    def failure(self) -> TrilithError | None:
+        """The error of an election that has failed, or None."""
+        return next(iter(self.failures.copy().values()), None)
+
+    @property
+    def permanent_error(self) -> TrilithError | None:
+        """The error of an election that has failed, or whose last attempt ended with a permanent error."""
+        return self.failure or next(filter(is_permanent, self.errors.copy().values()), None)
+
+    def forget_errors(self) -> None:
+        """Forget all errors, because the job has chosen another checkpoint. Elections must be suspended."""
+        self.errors.clear()
+        self.failures.clear()
 
     def make_stall_timer(self, timeout_s: float) -> Callable[[], float]:
         """Return a function that gives the time left until no restore has made progress for `timeout_s`."""
@@ -211,55 +252,68 @@ class LeaderElector:
 
     def _retry_until_elected(self, shard: int, avoid: str | None) -> None:
         job = self._job
+        deadline = RetryDeadline(job.clock, _GIVE_UP_S, self._is_store_down)
         retry_s = _FIRST_RETRY_S
-        try:
-            while not job.lifecycle.stopped.is_set():
-                seen_changes = self._changes
-                if self._attempt_election(shard, avoid):
-                    return
+        while not job.lifecycle.stopped.is_set():
+            seen_changes = self._changes
+            if self._attempt_election(shard, avoid, deadline):
                 with self._changed:
-                    self._changed.wait_for(
-                        lambda: self._changes != seen_changes or job.lifecycle.stopped.is_set(),  # noqa: B023
-                        retry_s,
-                    )
-                retry_s = min(_MOST_RETRY_S, 2 * retry_s)
-        finally:
-            with self._changed:
-                self._elections.pop(shard, None)
-                self._restores.pop(shard, None)
+                    # A reload that was requested during the attempt needs another attempt.
+                    if shard not in self._must_reload:
+                        self._end_election(shard)
+                        return
+                continue
 
-    def _attempt_election(self, shard: int, avoid: str | None) -> bool:
+            with self._changed:
+                self._changed.wait_for(
+                    lambda: self._changes != seen_changes or job.lifecycle.stopped.is_set(),  # noqa: B023
+                    _AFTER_FAILURE_S if shard in self.failures else retry_s,
+                )
+            retry_s = min(_MOST_RETRY_S, 2 * retry_s)
+
+        with self._changed:
+            self._end_election(shard)
+
+    def _end_election(self, shard: int) -> None:
+        """Drop the state of a shard's election. The caller holds `_changed`."""
+        self._elections.discard(shard)
+        self._restores.pop(shard, None)
+        self._lost_processes.pop(shard, None)
+
+    def _attempt_election(self, shard: int, avoid: str | None, deadline: RetryDeadline) -> bool:
         """Try once to elect a leader. Return False if the election must be retried."""
         job = self._job
         with self._changed:
             self._changed.wait_for(
                 lambda: not self._suspend_count or job.lifecycle.stopped.is_set()
             )
+            may_keep = shard not in self._must_reload
+            self._must_reload.discard(shard)
             # Resharding may have removed the shard.
             if job.lifecycle.stopped.is_set() or shard >= job.shard_count:
                 return True
             self._busy_count += 1
 
         try:
-            self._elect_and_activate(shard, avoid)
-        except SpecError as error:
-            # The existing state cannot be used, so restore it on the next attempt.
-            self._elections[shard] = False
-            self._record_election_error(shard, error)
-        except PsError as error:
+            self._elect_and_activate(shard, avoid, may_keep=may_keep)
+        except Exception as error:  # noqa: BLE001  # reported, and retried until the deadline
             if job.lifecycle.stop_if_replaced(error):
                 return True
-            self._record_election_error(shard, error)
+            if not may_keep or isinstance(error, _UnusableStateError):
+                with self._changed:
+                    self._must_reload.add(shard)
+            self._record_failed_attempt(shard, error, deadline)
+            return False
         else:
             self.errors.pop(shard, None)
+            self.failures.pop(shard, None)
             return True
         finally:
             with self._changed:
                 self._busy_count -= 1
                 self._changed.notify_all()
-        return False
 
-    def _elect_and_activate(self, shard: int, avoid: str | None) -> None:
+    def _elect_and_activate(self, shard: int, avoid: str | None, *, may_keep: bool) -> None:
         """Elect and activate a leader for a shard.
 
         1. Remove the previous leader from the routing table.
@@ -271,14 +325,13 @@ class LeaderElector:
         6. Add the leader to the routing table, which makes the standbys follow it.
 
         After a crash, the process is chosen or restored again, or adopted if step 5 was done. Raises
-        ShardUnavailableError, StoreError, SpecError, FencedError, StaleTermError.
+        ShardUnavailableError, StoreError, SpecError, TableFullError, FencedError, StaleTermError.
         """
         job = self._job
         before = job.leaders.leader_of(shard)
         crash_point("election.remove_leader")
         job.leaders.remove_leader(shard)
 
-        may_keep = self._elections.get(shard, True)
         crash_point("election.choose")
         choice = self._elect(shard, may_keep=may_keep, avoid=avoid)
         instance = choice.candidate.instance
@@ -286,20 +339,19 @@ class LeaderElector:
         if choice.how == "restore":
             if before is not None and before.is_up:
                 _step_down(before, job.term)
-            earlier = self._restores.get(shard, _Restores(instance, attempts=0))
-            self._restores[shard] = _Restores(instance, earlier.attempts + 1)
             crash_point("election.restore")
-            self.restore(
-                instance, job.layout.specs[shard], job.shard_count, job.store.latest_manifest()
-            )
+            self._restore_elected(shard, choice.candidate)
 
         crash_point("election.next_generation")
         generation = job.store.next_generation()
         crash_point("election.lead")
-        status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)
+        try:
+            status = instance.port.lead(job.term, generation, epoch=job.epochs.newest)
+        except SpecError as error:
+            raise _UnusableStateError(str(error)) from error
         # The command of a failed rollback may have arrived late.
         if has_uncommitted_rollback(status, self.saved_cursor(shard)):
-            raise SpecError(
+            raise _UnusableStateError(
                 f"{instance.name} cannot become the shard's leader: it has applied a rollback that was "
                 "never committed"
             )
@@ -319,6 +371,20 @@ class LeaderElector:
                 f"shard {shard} is led by {instance.name} on {status.node}, {how}, generation {generation}"
             )
         job.lifecycle.woken.set()
+
+    def _restore_elected(self, shard: int, candidate: Candidate) -> None:
+        """Restore a shard into the elected process, and record the attempt."""
+        job = self._job
+        instance = candidate.instance
+        earlier = self._restores.get(shard, _Restores(instance, attempts=0))
+        self._restores[shard] = _Restores(instance, earlier.attempts + 1)
+        try:
+            self.restore(
+                instance, job.layout.specs[shard], job.shard_count, job.store.latest_manifest()
+            )
+        except ShardUnavailableError:
+            self._lost_processes.setdefault(shard, set()).add(candidate.status.process)
+            raise
 
     def _elect(self, shard: int, *, may_keep: bool, avoid: str | None) -> Election:
         job = self._job
@@ -340,12 +406,48 @@ class LeaderElector:
     def saved_cursor(self, shard: int) -> Cursor:
         return self._job.store.saved_cursor(shard)
 
-    def _record_election_error(self, shard: int, error: PsError) -> None:
-        message = f"shard {shard} has no leader yet: {error}"
+    def _record_failed_attempt(
+        self, shard: int, raised: Exception, deadline: RetryDeadline
+    ) -> None:
+        """Log a new error, and record that the election has failed if its deadline has passed."""
+        job = self._job
+        if isinstance(raised, TrilithError):
+            error = raised
+        else:
+            error = RunError(f"electing a leader failed with {type(raised).__name__}: {raised}")
+        is_new = str(error) != str(self.errors.get(shard))
+        if is_new and error is not raised:
+            logger.error("the election of shard %d failed", shard, exc_info=raised)
+
+        failure = self._failure_after(shard, error, deadline)
+        if failure is not None:
+            if shard not in self.failures:
+                job.notify(f"shard {shard} gets no leader, so training has stopped: {failure}")
+            self.failures[shard] = failure
         # Do not log that a process is still starting.
-        if self.errors.get(shard) != message and not isinstance(error, ShardUnavailableError):
-            self._job.notify(message)
-        self.errors[shard] = message
+        elif is_new and not isinstance(error, ShardUnavailableError):
+            job.notify(f"shard {shard} has no leader yet: {error}")
+        self.errors[shard] = error
+        job.leaders.notify()
+
+    def _failure_after(
+        self, shard: int, error: TrilithError, deadline: RetryDeadline
+    ) -> TrilithError | None:
+        """Return the error with which the election fails after this attempt, or None if it continues."""
+        if len(self._lost_processes.get(shard, ())) >= _MOST_LOST_PROCESSES:
+            return RunError(
+                f"{_MOST_LOST_PROCESSES} processes were lost while they loaded shard {shard}; check their "
+                "logs, and give the shard more memory or use more shards"
+            )
+        return error if deadline.has_passed(error) else None
+
+    def _is_store_down(self) -> bool:
+        """Return whether the store also fails for the coordinator, and not only for one shard's files."""
+        try:
+            self._job.store.renew_lease()
+        except PsError:
+            return True
+        return False
 
 
 def _step_down(leader: ShardLeader, term: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from contextlib import suppress
 from dataclasses import replace
@@ -41,6 +42,8 @@ _POLL_S = 0.05
 _LEADERS_TIMEOUT_S = 3_600.0
 # How long training waits for a serving process to warm up.
 _SERVING_S = 60.0
+# A shard that is saving reports progress at least this often.
+_SAVING_S = 5.0
 
 
 class LocalRun(CloseOnExit):
@@ -153,10 +156,19 @@ class LocalRun(CloseOnExit):
     def target(self) -> JobTarget:
         return self.job.target
 
-    def start_servers(self) -> None:
+    @property
+    def is_saving(self) -> bool:
+        """Whether a shard has recently written part of a checkpoint."""
+        if self.coordinator.job.lifecycle.stopped.is_set():  # the shards are no longer polled
+            return False
+        servers = self.coordinator.supervisor.seen.values()
+        return any(server.idle_s.get("save", math.inf) < _SAVING_S for server in servers)
+
+    def start_servers(self, stop: threading.Event | None = None) -> None:
         """Restore the shards, and start the admin service, the events service and the replicas.
 
-        Raises AdminStartError, EventsStartError, ServerStartError or StoreError. Even then, call close().
+        Raises AdminStartError, EventsStartError, ServerStartError, the error of a shard that cannot be loaded, or
+        OperationCancelledError if `stop` is set while the shards load. Even then, call close().
         """
         if self.fleet.replicas and self._loop is not None:
             # Accept events first, because loading the model may take long.
@@ -164,7 +176,7 @@ class LocalRun(CloseOnExit):
             self._loop.start()
             self.fleet.impressions = self._loop.append_impressions
 
-        self._start()
+        self._start(stop)
         self._ports.release("admin")
         self.job.start_admin()
         if not self.fleet.replicas:
@@ -257,12 +269,12 @@ class LocalRun(CloseOnExit):
         if self._loop is not None:
             self._loop.close()
 
-    def _start(self) -> None:
+    def _start(self, stop: threading.Event | None = None) -> None:
         if self._is_started:
             return
         self._is_started = True
         self.coordinator.start(OffsetRetirement(self.coordinator).step)
-        self.coordinator.wait_for_leaders(_LEADERS_TIMEOUT_S)
+        self.coordinator.wait_for_leaders(_LEADERS_TIMEOUT_S, stop)
 
     def _monitor_training(self, stop: threading.Event, *, hold: bool) -> Exception | None:
         """Report progress until the stream ends or `stop` is set. Return a worker's error, if one fails."""
@@ -284,8 +296,7 @@ class LocalRun(CloseOnExit):
         self.coordinator.job.members.wait_for_heartbeat(_POLL_S)
 
     def _raise_if_failed(self) -> None:
-        fatal = self.coordinator.job.lifecycle.replaced or self.coordinator.schedule.state_error
-        error = fatal or self.fleet.worker_error
+        error = self.coordinator.failure or self.fleet.worker_error
         if error is not None:
             raise error
 

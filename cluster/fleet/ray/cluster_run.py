@@ -38,6 +38,8 @@ _POLL_DEADLINE_S = 10.0
 _LOST_S = 180.0
 # Time for workers to pause, the last checkpoint, replicas' last requests, and the digest.
 _FINISH_S = 600.0
+# A coordinator that has missed the last poll gets only this long to respond before the job is stopped without it.
+_RETURN_S = 30.0
 
 
 class _MessageCursor(NamedTuple):
@@ -105,6 +107,8 @@ class ClusterRun:
         # The final result, if a poll has shown that another command ended the run.
         self._result: JobResult | None = None
         self._is_detached = False
+        # The time since which the coordinator has not responded, or None while it responds.
+        self._lost_since_s: float | None = None
 
     def monitor(
         self,
@@ -119,8 +123,6 @@ class ClusterRun:
         over, or RunError if the events service stays down, or the coordinator is gone or, without `hold`, stays unresponsive.
         """
         poll: JobPoll | None = None
-        # The time since which the coordinator has not responded, or None while it responds.
-        lost_since_s: float | None = None
         pace = _PollPace()
 
         while not stop.is_set():
@@ -129,20 +131,21 @@ class ClusterRun:
             except ShardUnavailableError as error:
                 now_s = self._clock.monotonic_s()
                 self._check_coordinator_exists()
-                if not hold and lost_since_s is not None and now_s - lost_since_s >= _LOST_S:
+                lost_s = 0.0 if self._lost_since_s is None else now_s - self._lost_since_s
+                if not hold and lost_s >= _LOST_S:
                     raise RunError(
                         f"the coordinator of {self.job.name} has not responded for {_LOST_S:g} s; check "
                         "the cluster (ray status), then run the same command again"
                     ) from error
-                if lost_since_s is None:
-                    lost_since_s = now_s
+                if self._lost_since_s is None:
+                    self._lost_since_s = now_s
                     remark = (
                         "; training and serving do not wait for it" if self.has_begun else " yet"
                     )
                     self._notify(f"{error.where} does not respond{remark} ({error.why})")
             else:
-                if lost_since_s is not None:
-                    lost_since_s = None
+                if self._lost_since_s is not None:
+                    self._lost_since_s = None
                     self._notify("the coordinator is responding again")
 
                 if self._result is not None:  # another command has ended the run
@@ -162,6 +165,8 @@ class ClusterRun:
         if self._result is not None:
             return self._result
         try:
+            if self._lost_since_s is not None:
+                call_actor("the coordinator", self._coordinator, "job", _RETURN_S)
             outcome: JobResult = call_actor(
                 "the coordinator",
                 self._coordinator,

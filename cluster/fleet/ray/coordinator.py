@@ -34,6 +34,7 @@ from trilith.cluster.admin.replica_addresses import AddressWriter
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
 from trilith.cluster.coordinator.pace import heartbeat_scan_interval_s
+from trilith.cluster.coordinator.retry_deadline import RetryDeadline
 from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
@@ -50,7 +51,9 @@ from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import IncidentLog
 from trilith.ingest.errors import SourceError
 from trilith.job.model_spec import TrainedModel
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.opening import open_location
 from trilith.worker.reporting.heartbeat_deltas import DeltaReceiver
 
 if TYPE_CHECKING:
@@ -82,6 +85,8 @@ _STARTUP_POLL_S = 1.0
 _POLL_S = 1.0
 # A successor's pause between attempts to start.
 _AGAIN_S = 2.0
+# How long a successor retries errors other than outages. This leaves time for another holder's lease to expire.
+_GIVE_UP_S = 600.0
 # How long to wait for Ray to list this actor as alive.
 _LISTED_S = 60.0
 _LISTED_POLL_S = 0.02
@@ -317,26 +322,44 @@ class CoordinatorActor:
         return self._running
 
     def _start_with_retries(self) -> None:
-        """Start the job, or set `_failure`. A successor retries after errors that may be transient."""
+        """Start the job, or set `_failure`. A successor retries until its RetryDeadline."""
         with suppress(RayError):  # the job must start even if the head cannot report the cause
             predecessor = swap_recorded_process()
             if predecessor is not None:
                 for cause in exit_causes([predecessor]).values():
                     self._notify(f"the previous coordinator exited: {cause}")
 
+        deadline = RetryDeadline(self._clock, _GIVE_UP_S, self._is_store_down)
         while not self._ended.is_set():
             try:
                 self._start()
             except Exception as error:
                 logger.exception("the coordinator could not start")
-                may_be_transient = self._is_successor and isinstance(error, PsError | SourceError)
-                if not may_be_transient or isinstance(error, NotSharedError):
+                if not self._may_retry_start(error, deadline):
                     self._failure = _to_picklable_error(error)
                     return
                 self._notify(f"{error}; retrying")
                 self._ended.wait(_AGAIN_S)
             else:
                 return
+
+    def _may_retry_start(self, error: Exception, deadline: RetryDeadline) -> bool:
+        """Return whether to try again after a failed start. Only a successor does, because its job is running."""
+        is_expected = isinstance(error, PsError | SourceError)
+        if not self._is_successor or not is_expected or isinstance(error, NotSharedError):
+            return False
+        is_source_outage = isinstance(error, SourceError) and error.is_outage
+        return is_source_outage or not deadline.has_passed(error)
+
+    def _is_store_down(self) -> bool:
+        """Return whether this machine cannot even list the store's checkpoints."""
+        try:
+            CheckpointCatalog(open_location(self._paths.store)).newest_cursor()
+        except StoreUnavailableError:
+            return True
+        except StoreError:
+            pass  # the store has responded
+        return False
 
     def _start(self) -> None:
         """Start the job, or take it over. Reserve the admin ports first, so that a port in use starts no process."""
@@ -467,7 +490,7 @@ class CoordinatorActor:
 
 def _job_failure(coordinator: Coordinator) -> Exception | None:
     """Return the fatal error of the coordinator or of a worker, or None if there is none."""
-    fatal = coordinator.job.lifecycle.replaced or coordinator.schedule.state_error
+    fatal = coordinator.failure
     if fatal is not None:
         return fatal
     failure = coordinator.failed_worker_heartbeat

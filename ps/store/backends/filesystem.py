@@ -208,10 +208,12 @@ class BoundedFilesystem:
     ) -> StoreUnavailableError:
         """Build the error for a failed operation. `usual` is the default advice for unknown error codes."""
         code = error_code(error)
-        return StoreUnavailableError(
+        unavailable = StoreUnavailableError(
             f"{self.url}/{name} could not be {what}: {code or type(error).__name__}: {self._format_error(error)}; "
             f"{s3_error_advice(code) or usual}"
         )
+        unavailable.is_denied = isinstance(error, PermissionError)
+        return unavailable
 
 
 class _NoAnswerError(Exception):

@@ -304,9 +304,11 @@ class _TranslatingWriter:
 
 def _unavailable_error(full_name: str, what: str, error: OSError) -> StoreUnavailableError:
     advice = _ADVICE.get(error.errno or 0, "check the folder and the disk it is on")
-    return StoreUnavailableError(
+    unavailable = StoreUnavailableError(
         f"{full_name} could not be {what}: {error.strerror or error}; {advice}"
     )
+    unavailable.is_denied = isinstance(error, PermissionError)
+    return unavailable
 
 
 def _create_temporary_file(folder: int, name: str) -> tuple[str, int]:

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError
+from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileError, TableFullError
 from trilith.ps.block.header import merge_into_base_header
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.changes.reset_filter import build_reset_filter
@@ -86,6 +86,16 @@ def restore_shards(
     except (CorruptFileError, FileMissingError, ForeignFileError) as error:
         damaged.add(error.name)
         raise
+    except TableFullError as error:
+        raise explain_full_table(error, specs[0], count) from error
+
+
+def explain_full_table(error: TableFullError, spec: ShardSpec, shards: int) -> TableFullError:
+    """Return the error with the advice for a checkpoint that does not fit into `shards` shards like `spec`."""
+    [table] = [table for table in spec.tables if table.name == error.table]
+    return TableFullError.while_loading(
+        error.table, error.capacity_rows, shards=shards, suggests_evict=table.on_full == "error"
+    )
 
 
 def reslice_dense(

@@ -271,6 +271,7 @@ def test_failover_reports_the_lowest_offsets_and_times_out_in_five_minutes(sched
 def status_of(job, *, doing=None, paused=(), seen=(), **parts):
     coordinator = Mock(
         **{"job": job, "failed_worker_heartbeat": None, "is_finished": False, "history": None}
+        | {"failure": job.lifecycle.replaced}
         | parts
     )
     coordinator.supervisor.seen = {instance.name: instance.status for instance in seen}

@@ -196,6 +196,21 @@ def test_stop_ends_the_replicas_even_if_the_coordinator_is_unresponsive(ray) -> 
     assert ray.is_ended
 
 
+def test_a_stop_does_not_wait_long_for_a_coordinator_that_has_missed_its_polls(ray, monkeypatch):
+    deadlines_s = []
+
+    def hang(where, _handle, _method, deadline_s, **_):
+        deadlines_s.append(deadline_s)
+        raise ShardUnavailableError(where, "no answer")
+
+    run = ray._run()
+    run.monitor(ray, print, hold=True)
+    monkeypatch.setattr(cluster_run, "call_actor", hang)
+    with pytest.raises(UnsavedError):
+        run.finish()
+    assert deadlines_s == [30]
+
+
 @pytest.mark.parametrize(("number", "is_ended"), [(signal.SIGHUP, False), (signal.SIGTERM, True)])
 def test_losing_the_terminal_does_not_stop_the_job(
     ray, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number, is_ended
