@@ -51,6 +51,7 @@ def without_labels_from(table, row):
 
 
 @pytest.mark.parametrize("name", ALL_SETTINGS)
+@pytest.mark.filterwarnings("ignore:A gap of")
 def test_repeating_an_interrupted_call_gives_the_uninterrupted_model(name):
     first = model_of(**ALL_SETTINGS[name], batch_size=64).fit(clicks(300))
     rest = clicks(400, seed=1)

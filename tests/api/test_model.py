@@ -202,6 +202,7 @@ def test_embeddings_have_the_original_ids(ids, tmp_path):
         assert len(found[ids[0]]["embedding"]) == 3
 
 
+@pytest.mark.filterwarnings("ignore:A gap of")
 def test_embeddings_include_list_values_and_omit_expired_ids():
     table = clicks()
     features = {"item": {"ttl": "1m"}, "tags": {}}
@@ -222,6 +223,7 @@ def test_metrics_history_covers_all_examples_and_html_repr_shows_the_loss():
 
 
 @pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.filterwarnings("ignore:A gap of")
 def test_a_copy_trains_and_predicts_like_the_original(name):
     model = model_of(**SETTINGS[name]).fit(clicks(2_000))
     other = pickle.loads(pickle.dumps(model))  # noqa: S301

@@ -44,6 +44,7 @@ def write_job(folder, keys):
 
 
 @pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.filterwarnings("ignore:A gap of")
 def test_fit_and_a_job_give_the_same_digest_and_a_saved_model_resumes(name, tmp_path):
     first, second = clicks(3_000), clicks(1_000, seed=4)
     model = model_of(**SETTINGS[name]).fit(first)

@@ -108,6 +108,7 @@ def test_the_fast_path_evicts_the_same_pair_counts_if_event_times_are_equal(monk
 
 @pytest.mark.parametrize("name", SETTINGS)
 @pytest.mark.filterwarnings("ignore:train.passes is ignored")
+@pytest.mark.filterwarnings("ignore:A gap of")
 def test_single_records_mix_with_tables(name):
     model, later = model_of(**SETTINGS[name]).fit(clicks(2_000)), clicks(40, seed=20)
     for at, record in enumerate(later.to_pylist()):

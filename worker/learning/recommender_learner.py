@@ -24,7 +24,7 @@ from trilith.model.recommender.clicks import CLICKS
 from trilith.model.recommender.contexts import context_fids
 from trilith.model.recommender.guests import event_owners, login_changes
 from trilith.model.recommender.ranker import RANKER, STEP_REQUESTS
-from trilith.model.recommender.tables import HALF_LIVES_S
+from trilith.model.recommender.tables import HALF_LIVES_S, NEIGHBORS
 from trilith.model.recommender.updates import (
     compute_batch_changes,
     concat_updates,
@@ -80,6 +80,7 @@ class PushPlanner:
         client = context.client
         enrichers = context.enrichers
         self._stages = context.stages
+        self._id_rules = context.id_rules
         self._options = model.options
         self._retrieval = model.retrieval
         self._slots = {
@@ -160,6 +161,8 @@ class PushPlanner:
 
         with self._stages.measure("compute"):
             planned = self._plan_step(prepared)
+        if self._id_rules.filtered_slots and NEIGHBORS in planned.updates:
+            planned.updates[NEIGHBORS] = self._of_admitted_items(planned.updates[NEIGHBORS])
 
         names = prepared.batch.names
         if names is not None:
@@ -174,6 +177,16 @@ class PushPlanner:
                 updates = concat_updates(planned.updates, self._renewals(attribute_fids))
                 planned = planned._replace(updates=updates)
         return ready._replace(plan=planned)
+
+    def _of_admitted_items(self, neighbors: StateUpdate) -> StateUpdate:
+        """Return the entries for those lists of neighbors whose item has been admitted."""
+        keys, places = np.unique(neighbors.fids, return_inverse=True)
+        # A list's key is its item's ID with or without a salt, and only one of the two readings is a real ID.
+        after_key, before_key = self._retrieval.state.neighbor_list_keys(np.arange(2))
+        readings = np.append(keys, keys ^ after_key ^ before_key)
+        is_admitted = self._id_rules.admitted_mask(readings, self._client.pull)
+        is_kept = (is_admitted[: len(keys)] | is_admitted[len(keys) :])[places]
+        return StateUpdate(neighbors.fids[is_kept], neighbors.rows[is_kept])
 
     def _renewals(self, fids: U64) -> dict[str, StateUpdate]:
         """Return the updates that create or renew the embeddings of some distinct IDs."""

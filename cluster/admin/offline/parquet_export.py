@@ -282,8 +282,10 @@ def _rows_to_batch(
     feature_names = {owner.slot: owner.name for owner in owners if table in (owner.table, PAIRS)}
     feature_names.update(_SHARED_SLOTS.items())
     distinct_slots, codes = np.unique(slots, return_inverse=True)
+    # In that table, each pair of ID features also has a slot.
+    other_name = "(pair)" if table == PAIRS else None
     dictionary: Any = pa.array(
-        [feature_names.get(slot) for slot in distinct_slots.tolist()], pa.string()
+        [feature_names.get(slot, other_name) for slot in distinct_slots.tolist()], pa.string()
     )
 
     weights: Any = pa.array(np.ascontiguousarray(rows.weights[alive]).reshape(-1))

@@ -127,6 +127,20 @@ def test_state_follows_its_ids(table, rule):
     assert REGULARS <= state_rows(table, rule) < share * state_rows(table, {})
 
 
+def test_a_recommender_keeps_neighbors_only_for_admitted_items():
+    # The two columns swap roles, so that most items occur once.
+    log = visits(2_000)
+    events = {"ts": log["ts"], "user": log["item"], "item": log["user"]}
+
+    def lists(rule):
+        recommender = {"kind": "recommender", "user": "user", "item": "item"}
+        model = trilith.Model(recommender, time="ts", features=[USER, ITEM | rule])
+        return len(last_seen(model.fit(events), "@neighbors"))
+
+    # An item has one list for the items before it, and one for those after it.
+    assert lists(FILTERED) == 2 * REGULARS < lists({}) / 10
+
+
 @pytest.mark.parametrize("table", ["@pairs", "@histories"])
 def test_names_and_statistics_do_not_change_the_ttl_of_other_state(table):
     rule = {"ttl": "2h"}

@@ -4,7 +4,8 @@
 a regression on these counts, which adds a correction to the logit of the *core*, the main model.
 
 For each record, the caller runs fill_pair_counts(), and then apply_correction() to predict. To train, it
-runs select_admitted_keys() and train_one(). It calls flush() at the end. The kernels are bound to fixed arrays once, and each record overwrites these arrays.
+runs select_admitted_keys() and train_one(). It calls flush() at the end. The kernels are bound to fixed arrays once, and
+each record overwrites these arrays.
 """
 
 from __future__ import annotations
