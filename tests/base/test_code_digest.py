@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from trilith.base.code_digest import code_digest
+from trilith.base.code_digest import code_digest, container_digest
 
 CODE = """
 from functools import cache
@@ -32,11 +32,11 @@ class Ranker(Base):
 """
 
 
-def digest_of(code, monkeypatch):
+def digest_of(code, monkeypatch, digest=code_digest):
     module = ModuleType("notebook_cell")
     monkeypatch.setitem(sys.modules, module.__name__, module)
     exec(code, vars(module))  # noqa: S102
-    return code_digest("notebook_cell:Ranker")
+    return digest("notebook_cell:Ranker")
 
 
 @pytest.mark.parametrize(
@@ -64,3 +64,55 @@ def test_a_digest_changes_only_with_the_computation(monkeypatch, old, new, is_ed
 @pytest.mark.parametrize("name", ["math:sqrt", "math:absent", "never_imported:convert"])
 def test_only_imported_python_code_has_a_digest(name) -> None:
     assert code_digest(name) is None
+
+
+CONTAINERS = """
+SCALES = {"day": [1, 2], "night": None, "apply": abs, "folder": "/srv/shop"}
+SCALES["all"] = SCALES
+BLOCKED = {"a", "b"}
+UNUSED = [3]
+cache, calls, totals, aliased = {}, [], {"calls": 0, "sizes": []}, []
+
+def record(log, x):
+    log.append(x)
+
+class Ranker:
+    order = ([4, 5], 6)
+    seen = set()
+
+    def forward(self, x, weights=[7]):
+        cache[SCALES["day"][x]] = x in BLOCKED
+        calls.append(x)
+        totals["calls"] += 1
+        totals["sizes"].append(x)
+        self.seen.add(x)
+        return x or record(aliased, x)
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_edit"),
+    [
+        ("[1, 2]", "[2, 1]", True),
+        ("None", "0", True),
+        ("abs", "round", True),
+        ('"b"', '"c"', True),
+        ("[4, 5]", "[4]", True),
+        ("[7]", "[8]", True),
+        ("[3]", "[9]", False),
+        ('"a", "b"', '"b", "a"', False),
+        ("/srv/shop", "/home/shop", False),
+        ("(aliased, x)", "(aliased, x)\nRanker().forward(1)", False),
+    ],
+)
+def test_a_container_digest_changes_only_with_settings(monkeypatch, old, new, is_edit) -> None:
+    assert old in CONTAINERS
+    edited = digest_of(CONTAINERS.replace(old, new), monkeypatch, container_digest)
+    assert (edited != digest_of(CONTAINERS, monkeypatch, container_digest)) == is_edit
+
+
+def test_a_container_that_changes_under_another_name_keeps_its_digest(monkeypatch) -> None:
+    digest = digest_of(CONTAINERS, monkeypatch, container_digest)
+    sys.modules["notebook_cell"].Ranker().forward(0)
+    assert sys.modules["notebook_cell"].aliased == [0]
+    assert container_digest("notebook_cell:Ranker") == digest

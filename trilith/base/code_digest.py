@@ -8,9 +8,10 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
+from collections import defaultdict
 from operator import attrgetter
 from pathlib import PurePath
-from types import CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, ModuleType
 
 from xxhash import xxh3_64_hexdigest
 
@@ -20,6 +21,17 @@ _PADDING = ("NOP", "EXTENDED_ARG")
 _JUMPS = {*dis.hasjrel, *dis.hasjabs}
 _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR")
 
+_CONTAINERS = (dict, MappingProxyType, list, tuple, set, frozenset)
+_NAME_LOADS = ("LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD")
+_ITEM_ASSIGNMENTS = ("STORE_SUBSCR", "DELETE_SUBSCR")
+_MUTATING_METHODS = {
+    *("append", "extend", "insert", "remove", "pop", "clear", "sort", "reverse"),
+    *("add", "discard", "update", "setdefault", "popitem"),
+}
+# The hash of each container's contents when this process first saw it, by the container's id(). Each entry also holds
+# its container, so that no other object can get that ID.
+_first_contents: dict[int, tuple[object, str]] = {}
+
 
 def code_digest(name: str) -> str | None:
     """Return a hash of the imported MODULE:NAME, or None if that is no Python class or function.
@@ -27,15 +39,29 @@ def code_digest(name: str) -> str | None:
     The hash covers the user's functions, classes and immutable constants that the code refers to, but no comments,
     docstrings or other libraries. It differs between minor versions of Python. Nothing is imported.
     """
+    return _walk(name).digest()
+
+
+def container_digest(name: str) -> str | None:
+    """Return a hash of the dictionaries, lists and sets that MODULE:NAME reads, or None if it reads none.
+
+    Running the code must not change the hash, although a container may be a cache or a log. So the hash omits the
+    containers that the code visibly changes. Code can also change one through another name, so each of the others
+    counts with the contents that it had at this function's first call. Make that call right after the import.
+    """
+    return _walk(name).container_digest()
+
+
+def _walk(name: str) -> _Walker:
     module, _, attribute = name.partition(":")
+    walker = _Walker(package=module.partition(".")[0])
     try:
         root = attrgetter(attribute)(sys.modules[module])
     except (KeyError, AttributeError):
-        return None
+        return walker
 
-    walker = _Walker(package=module.partition(".")[0])
     walker.visit(attribute, root)
-    return walker.digest()
+    return walker
 
 
 class _Walker:
@@ -48,6 +74,9 @@ class _Walker:
         self._constants: list[tuple[str, str]] = []  # each one's name and text
         # The code assigns these names, so their values are state, such as a counter.
         self._assigned: set[str] = set()
+        self._containers: list[tuple[str, object]] = []  # each one's name and value
+        # The code changes the contents of the containers with these names, so they are state too.
+        self._mutated: set[str] = set()
 
     def digest(self) -> str | None:
         if not self._instructions:
@@ -55,11 +84,23 @@ class _Walker:
         constants = [(name, text) for name, text in self._constants if name not in self._assigned]
         return xxh3_64_hexdigest(ascii([self._instructions, constants]).encode())
 
+    def container_digest(self) -> str | None:
+        state = self._assigned | self._mutated
+        contents = [
+            (name, _hash_first_contents(container))
+            for name, container in self._containers
+            if name not in state and not name.startswith("__")
+        ]
+        return xxh3_64_hexdigest(ascii(contents).encode()) if contents else None
+
     def visit(self, name: str, value: object) -> None:
         """Record a constant, or walk a class or function of the user. `name` is "" for a base class or a default."""
         if _is_constant(value):
             if not name.startswith("__"):
                 self._constants.append((name, _describe_constant(value)))
+            return
+        if isinstance(value, _CONTAINERS):
+            self._containers.append((name, value))
             return
 
         value = _undecorated(value)
@@ -99,7 +140,10 @@ class _Walker:
     def _visit_code(self, code: CodeType) -> set[str]:
         """Record a function's instructions, and return the names that it and its inner functions use."""
         names = set(code.co_names)
-        for instruction in dis.get_instructions(code):
+        instructions = list(dis.get_instructions(code))
+        self._mutated |= _mutated_names(instructions)
+
+        for instruction in instructions:
             operand = instruction.argval
             if instruction.opname == "KW_NAMES":  # Python 3.11 does not resolve this operand
                 operand = code.co_consts[instruction.arg or 0]
@@ -128,6 +172,51 @@ class _Walker:
         return {"site-packages", "dist-packages"}.isdisjoint(PurePath(str(file)).parts)
 
 
+def _mutated_names(instructions: list[dis.Instruction]) -> set[str]:
+    """Return the names in expressions such as `seen[key] = value` and `self.calls["train"].append(x)`.
+
+    The instructions that compute such an expression's container all begin at the same place in the source text.
+    """
+    names_at: dict[tuple[int | None, int | None], set[str]] = defaultdict(set)
+    mutated: set[str] = set()
+    for instruction in instructions:
+        positions = instruction.positions or dis.Positions()
+        names = names_at[positions.lineno, positions.col_offset]
+
+        is_load = instruction.opname in _NAME_LOADS
+        is_mutating_call = is_load and instruction.argval in _MUTATING_METHODS
+        if is_mutating_call or instruction.opname in _ITEM_ASSIGNMENTS:
+            mutated |= names
+        if is_load:
+            names.add(instruction.argval)
+    return mutated
+
+
+def _hash_first_contents(container: object) -> str:
+    if id(container) not in _first_contents:
+        text = _describe_contents(container, enclosing=())
+        _first_contents[id(container)] = container, xxh3_64_hexdigest(ascii(text).encode())
+    return _first_contents[id(container)][1]
+
+
+def _describe_contents(value: object, enclosing: tuple[int, ...]) -> str:
+    """Return the text of a container or its entry, which is the same in every process.
+
+    enclosing: The IDs of the containers around the value, any of which it may be itself.
+    """
+    if _is_constant(value):
+        return _describe_constant(value)
+    if isinstance(value, type) or inspect.isroutine(value):
+        return getattr(value, "__name__", "")
+    if not isinstance(value, _CONTAINERS) or id(value) in enclosing:
+        return type(value).__name__
+
+    entries = list(value.items() if isinstance(value, dict | MappingProxyType) else value)
+    texts = [_describe_contents(entry, (*enclosing, id(value))) for entry in entries]
+    # The order of a set differs between processes, and so does that of a dictionary which was built from one.
+    return f"[{', '.join(texts if isinstance(value, list | tuple) else sorted(texts))}]"
+
+
 def _undecorated(value: object) -> object:
     if isinstance(value, property):
         return value.fget
@@ -139,7 +228,7 @@ def _undecorated(value: object) -> object:
 
 
 def _is_constant(value: object) -> bool:
-    """Return whether a value is an immutable setting. A list may be a cache, and a path may differ by machine."""
+    """Return whether a value is an immutable setting. A path is none, because it may differ by machine."""
     if isinstance(value, tuple | frozenset):
         return all(map(_is_constant, value))
     if isinstance(value, str):

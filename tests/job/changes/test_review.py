@@ -235,6 +235,23 @@ def test_an_edit_in_a_branch_that_the_trace_misses_is_rejected(tmp_path) -> None
         train(version.edit("values * 1", "values * -1"), tmp_path / "edited", job)
 
 
+def test_an_edited_dictionary_in_such_a_branch_is_rejected_but_a_log_is_no_edit(tmp_path) -> None:
+    branch = (
+        "self.log.append(1)\n        if x.numbers.abs().sum() > 50:\n"
+        "            values = values * SCALES['large']\n        return self.top"
+    )
+    version = RANKER.edit("return self.top", branch).edit("width =", "self.log = CALLS; width =")
+    version = version.edit("class ", "SCALES = {'large': 1}\nCALLS = []\nclass ")
+    job = train(version, tmp_path / "trained")
+
+    trilith.Job(job).train()
+    restarted = train(version, tmp_path / "restarted", job)
+    assert not [*restarted.parent.glob("store/**/*before-change*")]
+
+    with pytest.raises(IncompatibleModelError, match=BOTH_LOSSES):
+        train(version.edit("'large': 1", "'large': -1"), tmp_path / "edited", job)
+
+
 def test_a_ranking_loss_ignores_a_shift_of_all_logits(tmp_path) -> None:
     version = Version(labels=("click",), code=CODE + RANKING_LOSS)
     job = train(version, tmp_path / "trained")

@@ -86,6 +86,14 @@ def test_every_feature_key_that_changes_values_without_a_reset_is_reported(kind)
         assert not any(describe_edited_inputs(stored, spelled_out)), key
 
 
+def test_a_checkpoint_that_did_not_record_containers_shows_no_edit_of_them() -> None:
+    def stored(**containers):
+        return Provenance.decode(Provenance({}, {"f": "1"}, "cpython-311", [], containers).encode())
+
+    assert stored(f="2").edited_code(stored(f="3")) == {"f"}
+    assert not stored().edited_code(stored(f="3"))
+
+
 def test_a_base_model_stays_the_same_if_the_folder_moves_or_its_path_is_respelled() -> None:
     def with_base(absolute, spelled):
         return provenance({"base": {"job": absolute}}, (spelled, None))

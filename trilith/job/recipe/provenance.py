@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import sys
 import zlib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
-from trilith.base.code_digest import code_digest
+from trilith.base.code_digest import code_digest, container_digest
 from trilith.job.recipe.definition import imported_names, model_definition
 
 if TYPE_CHECKING:
@@ -24,41 +24,53 @@ class Provenance:
     digests: The digest of each class and function that the keys name, as MODULE:NAME.
     python: The interpreter for which those digests hold.
     base_paths: The base model's job file and store, as the job file spells them.
+    container_digests: The digest of the dictionaries, lists and sets of each class and function that reads any.
+        Earlier releases did not record these.
     """
 
     keys: dict[str, Any]
     digests: dict[str, str]
     python: str
     base_paths: list[str | None]
+    container_digests: dict[str, str] = field(default_factory=dict)
 
     @classmethod
     def of(cls, job: LoadedJob, recipe: ModelRecipe) -> Self:
         """Describe a job whose code has been imported."""
         keys = model_definition(job, recipe)
-        digests = {name: digest for name in imported_names(keys) if (digest := code_digest(name))}
+        names = imported_names(keys)
+        digests = {name: digest for name in names if (digest := code_digest(name))}
+        containers = {name: digest for name in names if (digest := container_digest(name))}
         base_paths = _base_paths(job.document.root)
-        return cls(keys, digests, sys.implementation.cache_tag, base_paths)
+        return cls(keys, digests, sys.implementation.cache_tag, base_paths, containers)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        keys, digests, python, base_paths, *_later_fields = json.loads(zlib.decompress(data))
-        return cls(keys, digests, python, base_paths)
+        keys, digests, python, base_paths, *later_fields = json.loads(zlib.decompress(data))
+        return cls(keys, digests, python, base_paths, later_fields[0] if later_fields else {})
 
     def encode(self) -> bytes:
         fields = [self.keys, self.digests, self.python, self.base_paths]
+        if self.container_digests:  # any other job keeps the bytes that earlier releases stored
+            fields.append(self.container_digests)
         return zlib.compress(json.dumps(fields).encode())
 
     def edited_code(self, other: Provenance) -> frozenset[str]:
         """Return the classes and functions that both name, and that are known to differ."""
         if self.python != other.python:
             return frozenset()
-        shared = self.digests.keys() & other.digests.keys()
-        return frozenset(name for name in shared if self.digests[name] != other.digests[name])
+        edited_containers = _differing(self.container_digests, other.container_digests)
+        return _differing(self.digests, other.digests) | edited_containers
 
     def has_same_base(self, other: Provenance) -> bool:
         """Return whether both have the same base model or none, even if a job's folder has moved."""
         is_spelled_alike = self.base_paths == other.base_paths
         return is_spelled_alike or _base_paths(self.keys) == _base_paths(other.keys)
+
+
+def _differing(digests: dict[str, str], others: dict[str, str]) -> frozenset[str]:
+    shared = digests.keys() & others.keys()
+    return frozenset(name for name in shared if digests[name] != others[name])
 
 
 def _base_paths(keys: dict[str, Any]) -> list[str | None]:

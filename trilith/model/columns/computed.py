@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.code_digest import container_digest
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.plain_values import (
     column_to_numbers,
@@ -226,6 +227,7 @@ def import_function(path: str, folder: Path) -> Callable[..., Any]:
 
     if not callable(target):
         raise FeatureError(path, "the imported object is not callable")
+    container_digest(path)  # this records the containers before the code can change them
     function: Callable[..., Any] = target
     return function
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from trilith.base.code_digest import code_digest
+from trilith.base.code_digest import code_digest, container_digest
 from trilith.base.collector import exclude_imports_from_collections
 from trilith.model.columns.computed import conflicting_source_path, import_function
 from trilith.model.errors import FeatureError, ModelOptionsError
@@ -113,7 +113,7 @@ class ModuleSpec:
     has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
     context, sharing: Set only for batches whose examples have the same context. `context` names the features that
         encode_context() reads, whose histories then have one row.
-    code: The digest of the module's code. Results are cached by spec, and a notebook can redefine a class.
+    code: The digests of the module's code. Results are cached by spec, and a notebook can redefine a class.
     """
 
     path: str
@@ -130,7 +130,7 @@ class ModuleSpec:
     averages_loss: bool = False
     context: frozenset[str] = frozenset()
     sharing: Sharing | None = None
-    code: str | None = None
+    code: tuple[str | None, ...] = ()
 
     @cached_property
     def id_fields(self) -> tuple[FidField, ...]:
@@ -191,7 +191,7 @@ class ModuleSpec:
         """Import the module's class, and return a spec for its current code. Raises as create_module() does."""
         with seeded_rng(self.seed), self.translate_errors("cannot be created"):
             import_class(self.path, Path(self.folder))
-        return replace(self, code=code_digest(self.path))
+        return replace(self, code=(code_digest(self.path), container_digest(self.path)))
 
     def create_module(self) -> Any:
         """Create and initialize the PyTorch module. Raises ModelOptionsError or MissingExtraError."""
