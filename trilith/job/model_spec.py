@@ -19,10 +19,8 @@ if TYPE_CHECKING:
     from trilith.job.data_sample import DataSample
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
-    from trilith.model.batch import Batch
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.records.definition import Definition
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
@@ -57,10 +55,6 @@ class SpecBuilder(Protocol):
 
     def for_other_job(self, job: LoadedJob) -> SpecBuilder:
         """Return a builder for another version of the job file, with the same base models."""
-        ...
-
-    def reread_last_records(self, spec: ModelSpec, manifest: Manifest) -> list[Batch]:
-        """Return the last records that a checkpoint has trained on, as `spec` prepares them. Raises TrilithError."""
         ...
 
     def build(self, learned: TrainedModel | None, sample: DataSample | None) -> ModelSpec:

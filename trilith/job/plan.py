@@ -21,10 +21,15 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.process import JoinPlan
     from trilith.ingest.stream.source import Source
     from trilith.job.data_sample import DataSample
+    from trilith.job.record_search import RecordSearch
+    from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.records.serving_record import ModelSource
     from trilith.ps.store.settings import InitFromSection, StoreSection
     from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.guard.settings import GuardSection
+
+    # Gives a search the last records that a checkpoint has trained on (job.opening.trained_records).
+    SourceSearcher = Callable[[ModelSpec, Manifest, RecordSearch], None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +72,7 @@ class JobConfig(ModelSpec, Deployment):
     open_join: Opens the joiner's streams, if the job has a joiner.
     open_topic: Opens a Kafka producer for impressions. If None, impressions go to the events service.
     follow_model: Loads another job's model as a challenger.
+    search_source: Reads the last trained records again, for the check of a change.
     """
 
     open_join: Callable[[], AbstractContextManager[JoinPlan]] | None = field(
@@ -74,6 +80,7 @@ class JobConfig(ModelSpec, Deployment):
     )
     open_topic: Callable[[], Callable[[pa.RecordBatch], None]] | None = None
     follow_model: Callable[[ModelSource], FollowedModel] | None = field(default=None, repr=False)
+    search_source: SourceSearcher | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,6 +24,7 @@ from trilith.job.opening.runtime import (
     resolve_serve_section,
     resolve_store_section,
 )
+from trilith.job.opening.source_search import SourceSearch
 from trilith.job.plan import AnyConfig, JobConfig, Plan
 from trilith.job.recipe.delay import check_delay_folder
 from trilith.job.recipe.shuffle import shuffle_rule
@@ -93,6 +94,7 @@ def resolve_plan(
 
     sample = DataSample(open_sample)
     config = _build_job_config(job, options, sample=sample, reads_own_source=source is None)
+    config = replace(config, search_source=SourceSearch(job, events_at))
     train = config.train
 
     # A CSV reader is faster if it hashes IDs without creating strings. But strings are needed to generate negatives,
@@ -215,6 +217,7 @@ def _build_job_config(
         open_join=join_opener,
         open_topic=impressions_producer_factory(job),
         follow_model=partial(_describe_followed_model, host=job, store=store_url),
+        search_source=SourceSearch(job),
     )
 
 

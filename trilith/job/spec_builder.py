@@ -53,10 +53,8 @@ if TYPE_CHECKING:
     from trilith.job.opening.base_models import StoredBases
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.served_scores import ServedScores
-    from trilith.model.batch import Batch
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.records.serving_record import ModelSource
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.event_keys import UniqueEvents
@@ -132,13 +130,6 @@ class JobSpecBuilder:
         """Return a builder for another version of the job file, with the same base models."""
         bases = None if job.settings.base is None else self.bases
         return JobSpecBuilder(job, resolve_training(job), shards=1, bases=bases, is_local=True)
-
-    def reread_last_records(self, spec: ModelSpec, manifest: Manifest) -> list[Batch]:
-        """Return the last records that a checkpoint has trained on, as `spec` prepares them. Raises TrilithError."""
-        # Imported lazily, because loading an unchanged model needs no readers.
-        from trilith.job.opening.trained_records import reread_last_records
-
-        return reread_last_records(self.job, spec, manifest)
 
     def new_spec(self, sample: DataSample | None) -> ModelSpec:
         """Return the spec of a new model, and choose the item feature for the popularity baseline in its metrics."""

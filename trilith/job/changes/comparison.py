@@ -14,9 +14,10 @@ import numpy as np
 from trilith.base.errors import CorruptFileError
 from trilith.job.changes import losses
 from trilith.job.changes.excerpt import excerpt_weights, predict_logits, read_excerpt
-from trilith.job.changes.reread import reread_examples
+from trilith.job.changes.reread import RereadError, reread_examples
 from trilith.job.changes.stored_model import RebuildError, rebuild_stored_model
 from trilith.job.errors import JobFileError
+from trilith.job.plan import JobConfig
 from trilith.job.recipe.objective import with_objectives
 from trilith.model.assembly.assemble import concat_batches
 from trilith.model.errors import ModelError
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.job.changes.edits import Edits
     from trilith.job.changes.losses import LabelLosses
-    from trilith.job.changes.reread import RereadExamples
+    from trilith.job.changes.reread import InvalidExamples, RereadExamples
     from trilith.job.model_spec import ModelSpec
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureSpec
@@ -60,6 +61,8 @@ class Comparison:
         are then those that training recorded.
     unrecorded: The added and removed features of which the examples have no values.
     reread: The edited features whose new values the changed model got from the source.
+    reread_obstacle: Why the records with those values were not found, or "" if they were found or not needed.
+    invalid: The examples that the changed job rejects, if any. The losses omit them.
     """
 
     examples: int = 0
@@ -67,6 +70,8 @@ class Comparison:
     obstacle: str = ""
     unrecorded: frozenset[str] = frozenset()
     reread: frozenset[str] = frozenset()
+    reread_obstacle: str = ""
+    invalid: InvalidExamples | None = None
 
     def __str__(self) -> str:
         if not self.labels:
@@ -130,11 +135,22 @@ def compare_models(
         return Comparison(obstacle="the store has no records from recent training")
 
     examples = examples.tail(_affordable_examples(spec))
-    edited_features = {name for edit in edits.unseen_inputs for name in edit.features}
-    reread = reread_examples(spec, manifest, examples, edited_features)
-    if reread is not None:
-        examples = reread.examples
-    return _Comparer(spec, model, manifest, edits, examples, reread).compare(location, notify)
+    comparer = _Comparer(spec, model, manifest, edits, examples)
+    if not edits.revalued_features:
+        return comparer.compare(location, notify)
+
+    search_source = spec.search_source if isinstance(spec, JobConfig) else None
+    try:
+        reread = reread_examples(spec, manifest, examples, edits, search_source)
+    except RereadError as error:
+        return replace(comparer.compare(location, notify), reread_obstacle=str(error))
+
+    if reread.examples.size:
+        comparer = replace(comparer, examples=reread.examples, reread=reread)
+        comparison = comparer.compare(location, notify)
+    else:
+        comparison = Comparison(obstacle="the changed job rejects all of them")
+    return replace(comparison, reread=reread.features, invalid=reread.invalid)
 
 
 @dataclass(frozen=True)
@@ -146,7 +162,7 @@ class _Comparer:
     manifest: Manifest
     edits: Edits
     examples: RecentExamples
-    reread: RereadExamples | None
+    reread: RereadExamples | None = None
 
     def compare(self, location: Location, notify: Callable[[str], None]) -> Comparison:
         renamed = renamed_inputs(self.manifest.description, describe_model(self.spec.shards))
@@ -183,8 +199,7 @@ class _Comparer:
         unrecorded = self.edits.features.difference(
             self.examples.ids, self.examples.numbers, renamed
         )
-        reread = frozenset() if self.reread is None else self.reread.features
-        return Comparison(self.examples.size, labels, obstacle, unrecorded, reread)
+        return Comparison(self.examples.size, labels, obstacle, unrecorded)
 
     @cached_property
     def _metrics(self) -> MetricsSpec:

@@ -5,7 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
-from trilith.job.changes.unseen_inputs import describe_added_inputs, describe_edited_inputs
+from trilith.job.changes.unseen_inputs import (
+    describe_added_inputs,
+    describe_edited_inputs,
+    has_other_times,
+)
 from trilith.job.recipe.provenance import Provenance
 from trilith.ps.store.changes.label_change import (
     describe_label_changes,
@@ -42,6 +46,7 @@ class Edits:
     module: The change of a PyTorch module.
     keys: The job keys whose values differ, perhaps only in their spelling.
     code: The classes and functions, as MODULE:NAME, whose code differs.
+    has_other_times: Whether the records' event times may differ.
     """
 
     features: frozenset[str]
@@ -53,6 +58,12 @@ class Edits:
     module: ModuleChange
     keys: frozenset[str] = frozenset()
     code: frozenset[str] = frozenset()
+    has_other_times: bool = False
+
+    @property
+    def revalued_features(self) -> frozenset[str]:
+        """The features to which the job may give other values for the same records."""
+        return frozenset(name for edit in self.unseen_inputs for name in edit.features)
 
     @property
     def is_certain(self) -> bool:
@@ -92,6 +103,7 @@ def find_edits(stored: ModelDescription, job: ModelDescription, reset: Collectio
         keys=_edited_keys(previous, current),
         code=previous.edited_code(current),
         unseen_inputs=(*edits.unseen_inputs, *edited_inputs),
+        has_other_times=has_other_times(previous, current),
     )
 
 

@@ -1,7 +1,6 @@
 """Give the store's recent examples the values that a changed job computes from their records.
 
 The stored examples are prepared, so they cannot show an edit of the preparation, such as another `date_format`.
-They have no offsets either, so each is matched with a record of the source by the values that the edit leaves alone.
 """
 
 from __future__ import annotations
@@ -11,41 +10,68 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base.errors import TrilithError
-from trilith.model.assembly.assemble import concat_batches
-from trilith.model.features.categorical import Categorical, IdSequence
+from trilith.base.errors import OperationalError, TrilithError
+from trilith.ingest.sources.ordering.passes import positions_in_all_passes
+from trilith.job.record_search import RecordSearch
+from trilith.model.assembly.assemble import concat_batches, select_rows
+from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.batch import Batch
+from trilith.model.errors import FeatureError
+from trilith.model.features.categorical import IdSequence
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
 
-    from trilith.base.arrays import I64, U64
+    from trilith.job.changes.edits import Edits
     from trilith.job.model_spec import ModelSpec
-    from trilith.model.batch import Batch
+    from trilith.job.plan import SourceSearcher
+    from trilith.job.record_search import Matches, RawRows
     from trilith.model.features import FeatureLayout, FeatureSpec
     from trilith.model.features.feature import Feature
     from trilith.model.recent_examples import RecentExamples
     from trilith.ps.store.manifest import Manifest
 
-# Fewer matches would show only a very large rise. A small sample needs matches for half of its examples instead.
-_LEAST_MATCHES = 256
-# More IDs would rarely tell further examples apart, and would slow the matching for a wide job.
-_MOST_KEY_FEATURES = 16
+# An edit may make this share of the examples invalid without consent, as it may raise a loss by that share.
+_ALLOWED_INVALID_SHARE = 0.01
+
+
+class RereadError(OperationalError):
+    """The records of the recent examples were not found. The message gives the reason."""
+
+
+class InvalidExamples(NamedTuple):
+    """The examples whose records the changed job rejects. `reason` is that of the first one."""
+
+    rejected: int
+    total: int
+    reason: str
+
+    @property
+    def are_many(self) -> bool:
+        return self.rejected > _ALLOWED_INVALID_SHARE * self.total
+
+    def __str__(self) -> str:
+        return f"the change makes {self.rejected:,} of {self.total:,} recent examples invalid ({self.reason})"
 
 
 @dataclass(frozen=True, slots=True)
 class RereadExamples:
-    """Stored examples and their records. Row i of both is the same example.
+    """Stored examples and their records, as far as these are still valid. Row i of both is the same example.
 
-    records: The records, as the changed job prepares them.
+    records: The records, as the changed job prepares them, or None if none is valid.
     features: The features whose values come from `records`.
     """
 
     examples: RecentExamples
-    records: Batch
+    records: Batch | None
     features: frozenset[str]
+    invalid: InvalidExamples | None
 
     def with_new_values(self, batch: Batch, layout: FeatureLayout) -> Batch:
         """Return a batch of `examples` in which the edited features have the changed job's values."""
+        if self.records is None:
+            return batch
+
         columns = dict(batch.columns)
         numbers = batch.dense.copy()
         for name in self.features:
@@ -57,57 +83,35 @@ class RereadExamples:
         return replace(batch, columns=columns, dense=numbers)
 
 
-class Matches(NamedTuple):
-    """Pairs of rows with equal keys: row examples[i] matches row records[i]. `examples` ascends."""
-
-    examples: I64
-    records: I64
-
-
 def reread_examples(
-    spec: ModelSpec, manifest: Manifest, examples: RecentExamples, edited: Collection[str]
-) -> RereadExamples | None:
-    """Find the records of the stored examples in the job's source. Return None if too few are found.
+    spec: ModelSpec,
+    manifest: Manifest,
+    examples: RecentExamples,
+    edits: Edits,
+    search_source: SourceSearcher | None,
+) -> RereadExamples:
+    """Prepare the records of the stored examples again. Raises RereadError if too few are found.
 
-    edited: The features whose values may have changed. Those that come from stored state keep their stored values.
+    Features that come from stored state keep their stored values.
     """
+    if search_source is None:
+        raise RereadError("the model has no source; load it from its job file")
+
     features = spec.examples.features
-    affected = _affected_features(features, edited)
-    if not affected or spec.builder is None:
-        return None
+    affected = _affected_features(features, edits.revalued_features)
+    is_timed = not edits.has_other_times and _has_repeatable_times(spec, manifest)
+    search = RecordSearch(examples, features, affected, is_timed=is_timed)
 
+    problem = ""
     try:
-        batches = spec.builder.reread_last_records(spec, manifest)
-    except TrilithError:
-        # The review then warns about the edit. A run reports the error itself when it reads its source.
-        return None
-    if not batches:
-        return None
+        search_source(spec, manifest, search)
+    except TrilithError as error:  # the records that were read before it may suffice
+        problem = " ".join(str(error).split())
 
-    records = concat_batches(batches)
-    matches = _match_records(examples, records, features, affected)
-    if len(matches.examples) < min(_LEAST_MATCHES, examples.size / 2):
-        return None
-
-    columns = {name: column.take(matches.records) for name, column in records.columns.items()}
-    matched_records = records.with_rows(matches.records, columns, spans=())
-    return RereadExamples(examples.take(matches.examples), matched_records, affected)
-
-
-def match_unique_keys(example_keys: U64, record_keys: U64) -> Matches:
-    """Match the rows of two uint64[n, k] arrays, but only those whose key occurs exactly once in each."""
-    keys = np.concatenate([example_keys, record_keys])
-    distinct_keys, groups = np.unique(keys, axis=0, return_inverse=True)
-    example_groups, record_groups = np.split(groups.ravel(), [len(example_keys)])
-
-    examples_in_group = np.bincount(example_groups, minlength=len(distinct_keys))
-    records_in_group = np.bincount(record_groups, minlength=len(distinct_keys))
-    is_unambiguous = (examples_in_group == 1) & (records_in_group == 1)
-
-    record_of_group = np.zeros(len(distinct_keys), np.int64)
-    record_of_group[record_groups] = np.arange(len(record_keys))
-    example_rows = np.flatnonzero(is_unambiguous[example_groups])
-    return Matches(example_rows, record_of_group[example_groups[example_rows]])
+    matches = search.matcher.matches()
+    if matches is None:
+        raise RereadError(problem or _describe_mismatch(search))
+    return _prepare_matches(features, examples, search.kept, matches, affected)
 
 
 def _affected_features(features: FeatureSpec, edited: Collection[str]) -> frozenset[str]:
@@ -128,24 +132,57 @@ def _inputs(feature: Feature) -> set[str]:
     return names
 
 
-def _match_records(
-    examples: RecentExamples, records: Batch, features: FeatureSpec, affected: frozenset[str]
-) -> Matches:
-    """Match the examples with records by their event time and their unaffected categorical features."""
-    key_features = [
-        feature.name
-        for feature in features.features
-        if isinstance(feature, Categorical)
-        and not feature.is_stateful
-        and feature.name in examples.ids
-        and feature.name not in affected
-    ][:_MOST_KEY_FEATURES]
-
-    stored = examples.batch(features.layout)
-    return match_unique_keys(_keys(stored, key_features), _keys(records, key_features))
+def _has_repeatable_times(spec: ModelSpec, manifest: Manifest) -> bool:
+    """Return whether a record's time follows from its partition alone. A synthetic time counts all partitions."""
+    if not isinstance(spec.examples.event_time, OffsetClock):
+        return True
+    offsets = positions_in_all_passes(manifest.positions, passes=1)
+    return sum(offset > 0 for offset in offsets.values()) == 1
 
 
-def _keys(batch: Batch, names: Sequence[str]) -> U64:
-    """Return each example's event time, followed by its IDs: uint64[size, 1 + len(names)]."""
-    ids = [batch.columns[name].fids for name in names]
-    return np.column_stack([batch.event_ts_us.view(np.uint64), *ids])
+def _describe_mismatch(search: RecordSearch) -> str:
+    if search.is_complete:
+        return "too many records are equal in their event time and their unedited features"
+    return "they are not among the last records that the checkpoint has trained on"
+
+
+def _prepare_matches(
+    features: FeatureSpec,
+    examples: RecentExamples,
+    kept: Sequence[RawRows],
+    matches: Matches,
+    affected: frozenset[str],
+) -> RereadExamples:
+    total = len(matches.examples)
+    try:
+        records, reasons = _extract_features(features, kept)
+    except FeatureError as error:  # this error fails every batch and every request
+        invalid_batch = InvalidExamples(total, total, str(error))
+        return RereadExamples(examples.tail(0), None, affected, invalid_batch)
+
+    is_invalid = np.isin(matches.records, list(reasons))
+    invalid = None
+    if is_invalid.any():
+        first = int(matches.records[is_invalid][0])
+        invalid = InvalidExamples(int(is_invalid.sum()), total, reasons[first])
+
+    valid_examples = examples.take(matches.examples[~is_invalid])
+    valid_records = None if is_invalid.all() else select_rows(records, matches.records[~is_invalid])
+    return RereadExamples(valid_examples, valid_records, affected, invalid)
+
+
+def _extract_features(
+    features: FeatureSpec, pieces: Sequence[RawRows]
+) -> tuple[Batch, dict[int, str]]:
+    """Return the features of all rows, and the reason for each invalid row. Raises FeatureError."""
+    batches = []
+    reasons: dict[int, str] = {}
+    first = 0
+    for piece in pieces:
+        columns, _ = features.with_computed_columns(piece.columns)
+        values = features.extract(columns, piece.event_ts_us)
+
+        batches.append(Batch(values.size, values.columns, values.dense, piece.event_ts_us))
+        reasons |= {first + row: rejection.reason for row, rejection in values.rejections.items()}
+        first += values.size
+    return concat_batches(batches), reasons

@@ -1,10 +1,10 @@
 """Decide whether a changed job may use a checkpoint (docs/design/checkpoints.md#changes).
 
 An incompatible job is always rejected, as is one that has untrained parts and will not train. Otherwise both models
-are scored on recent examples. A change is harmful if it clearly raises a loss, or if its effect cannot be measured
-and it removes trained features or changes a module's logits. A harmful change needs the user's consent
-(--accept-change), unless the edit itself shows the intent, as a reset does. A comparison's `obstacle` is the reason
-why it is incomplete, or an empty string.
+are scored on recent examples. A change is harmful if it clearly raises a loss or makes examples invalid, or if its
+effect cannot be measured and it removes trained features or changes a module's logits. A harmful change needs the
+user's consent (--accept-change), unless the edit itself shows the intent, as a reset does. A comparison's `obstacle`
+is the reason why it is incomplete, or an empty string.
 """
 
 from __future__ import annotations
@@ -167,7 +167,11 @@ class _Reviewer:
         has_other_parts = bool(untrained or edits.labels or unmeasured_inputs)
         return Review(
             is_changed=True,
-            messages=(*self._notes(edits), summary, *_unmeasured_input_warnings(unmeasured_inputs)),
+            messages=(
+                *self._notes(edits),
+                summary,
+                *_input_warnings(unmeasured_inputs, comparison),
+            ),
             loss_warning=summary if has_risen else None,
             outdates_metrics=not is_similar or is_unmeasured or has_other_parts,
             has_other_labels=bool(edits.labels),
@@ -291,6 +295,8 @@ def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
         for label in comparison.labels
         if label.has_clearly_risen
     ]
+    if comparison.invalid is not None and comparison.invalid.are_many:
+        harm.append(str(comparison.invalid))
 
     # If the two models cannot be compared, only an edit that keeps the module's logits is safe.
     difference = edits.module.difference
@@ -303,15 +309,19 @@ def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
     return harm
 
 
-def _unmeasured_input_warnings(descriptions: list[str]) -> list[WarningMessage]:
-    if not descriptions:
-        return []
-    return [
-        WarningMessage(
-            f"{'; '.join(descriptions)}. The stored examples cannot show whether this raises "
-            "the loss, so compare the two versions with trilith score"
-        )
-    ]
+def _input_warnings(unmeasured: list[str], comparison: Comparison) -> list[WarningMessage]:
+    """Warn about invalid examples, and about the edits of inputs that `unmeasured` describes."""
+    warnings = [] if comparison.invalid is None else [WarningMessage(comparison.invalid)]
+    if not unmeasured:
+        return warnings
+
+    text = (
+        f"{'; '.join(unmeasured)}. The stored examples cannot show whether this raises "
+        "the loss, so compare the two versions with trilith score"
+    )
+    if comparison.reread_obstacle:
+        text += f". Their records were not found in the source: {comparison.reread_obstacle}"
+    return [*warnings, WarningMessage(text)]
 
 
 def _as_note(message: str) -> str:

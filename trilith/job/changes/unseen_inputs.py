@@ -55,10 +55,10 @@ def describe_edited_inputs(
     ignored: The names of the features that are added, removed or reset.
     """
     if stored.keys.get("missing") != job.keys.get("missing"):
-        yield InputEdit("the key `missing` has changed")
-    if _conflicts(stored.keys.get("explode"), job.keys.get("explode")):
-        yield InputEdit("the key `explode` has changed")
+        names = frozenset(feature["name"] for feature in job.keys.get("features", []))
+        yield InputEdit("the key `missing` has changed", names.difference(ignored))
 
+    yield from _edited_explode(stored, job)
     yield from _edited_columns(stored, job)
     yield from _edited_boundaries(stored, job, ignored)
 
@@ -94,6 +94,37 @@ def describe_added_inputs(
             yield InputEdit(f"the module uses the added feature {feature.name} without new weights")
 
 
+def has_other_times(stored: Provenance, job: Provenance) -> bool:
+    """Return whether the job may give the same records other event times."""
+    return _time_source(stored) != _time_source(job)
+
+
+def _edited_explode(stored: Provenance, job: Provenance) -> Iterator[InputEdit]:
+    previous = stored.keys.get("explode")
+    current = job.keys.get("explode")
+    if not _conflicts(previous, current):
+        return
+
+    # Only an edit that gives columns other lists keeps the examples and their labels, so that they can be compared.
+    description = "the key `explode` has changed"
+    if not (previous and current) or _conflicts(
+        {**previous, "columns": current["columns"]}, current
+    ):
+        yield InputEdit(description)
+        return
+
+    previous_lists = _exploded_lists(previous)
+    lists = _exploded_lists(current)
+    edited = {name for name in lists if previous_lists.get(name) != lists[name]}
+    yield InputEdit(description, _readers(job, edited))
+
+
+def _exploded_lists(explode: dict[str, Any]) -> dict[str, str]:
+    """Map each exploded column to the source's column with its lists."""
+    columns = explode["columns"]
+    return columns if isinstance(columns, dict) else {name: name for name in columns}
+
+
 def _edited_columns(stored: Provenance, job: Provenance) -> Iterator[InputEdit]:
     edited_code = stored.edited_code(job)
     columns = job.keys.get("computed", {})
@@ -101,9 +132,7 @@ def _edited_columns(stored: Provenance, job: Provenance) -> Iterator[InputEdit]:
     for name, previous in stored.keys.get("computed", {}).items():
         if name not in columns:
             continue
-        readers = frozenset(
-            feature["name"] for feature in job.keys.get("features", []) if name in _columns(feature)
-        )
+        readers = _readers(job, {name})
         if columns[name] != previous:
             yield InputEdit(f"the column {name} has another function or other arguments", readers)
         elif previous["function"] in edited_code:
@@ -161,26 +190,39 @@ def _edited_sources(
     """Describe the edits of other sections that make a feature read other data."""
     name = feature["name"]
     if feature.get("kind") in _CLOCK_KINDS:
-        if _time_source(stored) != _time_source(job):
-            # This cannot be measured, because examples are matched with their records by time.
-            yield InputEdit(f"the feature {name} reads another `event_time`")
+        if has_other_times(stored, job):
+            yield InputEdit.of_feature(name, f"the feature {name} reads another `event_time`")
         return
 
     # A computed column hides the source's column of the same name.
     stored_columns = stored.keys.get("computed", {})
     job_columns = job.keys.get("computed", {})
-    for column in _columns(feature):
+    for column in _columns(job, feature):
         if (column in stored_columns) != (column in job_columns):
             state = "now" if column in job_columns else "no longer"
             description = f"the column {column} of the feature {name} is {state} computed"
             yield InputEdit.of_feature(name, description)
 
 
-def _columns(feature: dict[str, Any]) -> list[str]:
-    """Return the columns of a feature's values and weights."""
-    values = feature.get("column") or feature["name"]
-    weights = feature.get("weights")
-    return [values, weights] if weights else [values]
+def _readers(job: Provenance, columns: set[str]) -> frozenset[str]:
+    """Return the features whose values depend on any of these columns."""
+    features = job.keys.get("features", [])
+    return frozenset(
+        feature["name"] for feature in features if not columns.isdisjoint(_columns(job, feature))
+    )
+
+
+def _columns(job: Provenance, feature: dict[str, Any]) -> list[str]:
+    """Return the columns of a feature's values and weights, and all columns from which those are computed."""
+    columns = [feature.get("column") or feature["name"]]
+    if weights := feature.get("weights"):
+        columns.append(weights)
+
+    # A function can read only the computed columns that precede it.
+    for name, computed in reversed(job.keys.get("computed", {}).items()):
+        if name in columns:
+            columns += computed.get("of", ())
+    return list(dict.fromkeys(columns))
 
 
 def _time_source(provenance: Provenance) -> list[object]:

@@ -19,6 +19,8 @@ from trilith.base.errors import (
 )
 from trilith.job.changes.review import Use, review_change
 from trilith.job.model_spec import ModelSpec, TrainedModel, redistribute_shards
+from trilith.job.opening.source_search import SourceSearch
+from trilith.job.plan import JobConfig
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
@@ -75,7 +77,7 @@ class Checkpoint:
     ) -> Self:
         """Fit a job's spec to a checkpoint.
 
-        source_job: The whole job, if `spec` was built without its source. Checking a change may read that source.
+        source_job: The whole job, if `spec` is no JobConfig. Checking a change may read that source.
         Raises NoCheckpointError if the checkpoint predates the first example, and IncompatibleModelError if the job
         would predict with untrained weights, or clearly worse than the stored model.
         """
@@ -88,9 +90,10 @@ class Checkpoint:
             TrainedModel(manifest.description, is_loaded=True)
         )
 
-        reviewed = fitted
-        if source_job is not None and fitted.builder is not None:
-            reviewed = replace(fitted, builder=fitted.builder.for_other_job(source_job))
+        search_source = spec.search_source if isinstance(spec, JobConfig) else None
+        if source_job is not None:
+            search_source = SourceSearch(source_job)
+        reviewed = JobConfig(**vars(fitted), search_source=search_source)
 
         review = review_change(reviewed, location, manifest, Use.READ, notify=notify)
         for message in review.messages:

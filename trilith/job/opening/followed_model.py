@@ -103,7 +103,7 @@ def describe_followed_model(
             f"trilith train {source.file}, and add its model after the first checkpoint"
         )
 
-    checkpoint = Checkpoint.of(spec, location, manifest, logger.warning)
+    checkpoint = Checkpoint.of(spec, location, manifest, logger.warning, source_job=job)
     spec = checkpoint.spec
     specs = spec.shard_specs(len(manifest.shards))
     if checkpoint.is_changed and build_reset_filter(manifest, specs).changes_anything:

@@ -368,6 +368,13 @@ def reread_span(
     plan: Plan, clock: Clock, request: StreamRequest, span: Span
 ) -> Iterator[PreparedBatch]:
     """Read a range of offsets in one partition again, and yield its batches. Raises SourceError."""
+    stream = read_span_records(plan, span)
+    stream = drop_unwanted(stream, pass_number(span.partition), request, plan.examples)
+    yield from prepare_batches(stream, plan.examples, clock)
+
+
+def read_span_records(plan: Plan, span: Span) -> Iterator[MicroBatch]:
+    """Yield the raw records in a range of offsets in one partition. Raises SourceError."""
     number = pass_number(span.partition)
     source, _ = source_for_partitions(plan.source, [strip_pass_suffix(span.partition)])
     reader = _make_stream_reader(
@@ -380,9 +387,7 @@ def reread_span(
     )
 
     start = {span.partition: span.begin}
-    stream = reader.read([span.partition], [start], place=span.begin, stop=span.end)
-    stream = drop_unwanted(stream, number, request, plan.examples)
-    yield from prepare_batches(stream, plan.examples, clock)
+    return reader.read([span.partition], [start], place=span.begin, stop=span.end)
 
 
 def _reread_examples(plan: Plan, clock: Clock, request: StreamRequest, span: Span) -> Batch:

@@ -311,5 +311,6 @@ def _picklable_plan(plan: Plan) -> Plan:
         sample=None,
         open_source=None,
         follow_model=None,
+        search_source=None,
         data_notes=None,
     )
