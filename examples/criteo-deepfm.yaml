@@ -22,7 +22,7 @@ tables:
     optimizer: {kind: rowwise_adagrad, learning_rate: 0.05}
     initializer: {kind: normal, scale: 0.01}
     capacity_rows: 50_000_000
-    on_full: evict    # evict the least recently seen IDs first
+    on_full: evict    # evict the least valuable IDs first
 
 dense:
   optimizer: {kind: adagrad, learning_rate: 0.02}

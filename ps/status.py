@@ -189,3 +189,16 @@ class InspectedSlot:
     oldest_seen_s: int | None
     newest_seen_s: int | None
     examples: Sequence[InspectedRow]
+
+
+def full_memory_effect(*, evicts: bool) -> str:
+    """Return the clause that tells what happens to a shard or model at its memory limit."""
+    effect = "replace the least valuable ones" if evicts else "are not learned"
+    return f"its tables no longer grow, and new IDs {effect}"
+
+
+def full_memory_advice(*, evicts: bool) -> str:
+    """Return what to do about a shard or model that is at or near its memory limit."""
+    if evicts:
+        return "to keep more IDs, give it more memory (train.memory)"
+    return "set train.on_full to evict, which usually predicts better, or give it more memory (train.memory)"

@@ -284,6 +284,7 @@ class LearnerFactory:
             in_flight=in_flight,
             sampler=self._sampler,
             id_rules=self._id_rules,
+            evicts=any(shard.evicts for shard in self._parts.shards),
         )
         steps = make_steps(context)
 

@@ -62,8 +62,8 @@ class Supervisor:
         # The time of the next poll of the shards, and the routing table's version at the last one.
         self._next_poll_s = 0.0
         self._polled_routing_version: tuple[int, int] | None = None
-        self.memory = MemoryForecast(job.notify)
         self.unsaved = UnsavedChanges(job)
+        self.memory = MemoryForecast(job.notify, evicts=job.plan.shards[0].evicts)
         self.replay = ReplayTracker()
         self.seen: dict[str, ShardServerStatus] = {}
 

@@ -1,7 +1,7 @@
 """Kernels that find or create the embedding rows for per-example training, one chunk of examples at a time.
 
 Lookup and training are separate loops, so that each fits in the CPU's registers. This is safe because row
-creation does not depend on training results, unless the table evicts. See benchmarks.train, lr_vs_vw.
+creation does not depend on training results. See benchmarks.train, lr_vs_vw.
 
 offsets: int64[n + 1], the start of each example's feature IDs.
 is_new: uint8[n], 0 for an example that is no new occurrence of its IDs (ps.messages.ExamplePush). Empty means all 1.
@@ -12,18 +12,18 @@ recent: uint64[RECENT], a direct-mapped cache that lasts between calls. An entry
 mixed: uint64[RING + len(rows)], scratch for ps.kernels.lookup and for the IDs that the cache lacks.
 found: int64[FOUND], scratch for ps.kernels.lookup.
 salt: Seeds the admission draws. Each example uses it plus its own number.
-removed: Receives the IDs of the rows that expire or are evicted (ps.kernels.expire).
+removed: Receives the IDs of the rows that expire (ps.kernels.expire).
 """
 
 from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, U8, U64, Int
+from trilith.base.arrays import I64, U8, U64, Int
 from trilith.base.jit.decorators import inlined, out_of_line
 from trilith.ps.kernels.expire import find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import CLOCK_S, EVICTED, LIVE, find_row, grow_index
+from trilith.ps.kernels.index import CLOCK_S, find_row, grow_index
 from trilith.ps.kernels.intrinsics import load, lowest_bit, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import GROUP, RING, STAGES, advance, prefetch_tail, verified_row
@@ -176,16 +176,15 @@ def prepare_chunk_rows(
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
-    capacity_rows: Int,
+    creates_rows: bool,
     removed: U64,
     recent: U64,
     mixed: U64,
     found: I64,
     rows: I64,
-) -> tuple[Int, bool]:
-    """Find the rows for the next chunk of examples. Return (end of the chunk, whether all rows are ready).
+) -> Int:
+    """Find the rows for the next chunk of examples, and create the missing ones if `creates_rows`. Return its end.
 
-    If creating rows could require eviction, none are created, and each example needs create_missing_rows() first.
     The chunk starts at example `first`. Unless `ends` is empty, a chunk that includes example i extends at least to
     ends[i], which keeps slates whole (ps.table.slate_steps).
     """
@@ -199,11 +198,8 @@ def prepare_chunk_rows(
 
     chunk_fids = fids[begin : load(offsets, chunk_end)]
     missing = _look_up_rows(t, layout, policies, chunk_fids, recent, mixed, found, rows)
-    if t.counters[LIVE] + missing > capacity_rows:
-        return chunk_end, False
-
-    if missing:
-        create_missing_rows(
+    if missing and creates_rows:
+        _create_missing_rows(
             t,
             layout,
             policies,
@@ -213,32 +209,17 @@ def prepare_chunk_rows(
             now_s,
             salt + np.uint64(first),
             epoch,
-            capacity_rows,
             removed,
             rows,
-            t.words[:0],  # an empty `weights`, because all new rows fit
         )
         # This is only for speed: it keeps a small index sparse. Each insertion makes the room that it needs itself
-        # (ps.kernels.index.insert_entry), also if the caller creates the rows.
+        # (ps.kernels.index.insert_entry).
         grow_index(t, layout.stride // 2, missing)
-    return chunk_end, True
+    return chunk_end
 
 
 @out_of_line
-def find_rows(
-    t: TableArrays, layout: RowLayout, policies: SlotPolicies, fids: U64, rows: I64
-) -> None:
-    """Look up an example's current rows without creating any. Missing and expired rows yield -1."""
-    clock_s = load(t.counters, CLOCK_S)
-    for i in range(fids.shape[0]):
-        fid = load(fids, i)
-        row = find_row(t, layout.stride // 2, fid, mix64(fid))
-        is_gone = row < 0 or is_row_expired(t, layout, policies, row, fid, clock_s)
-        store(rows, i, np.int64(-1) if is_gone else row)
-
-
-@out_of_line
-def create_missing_rows(
+def _create_missing_rows(
     t: TableArrays,
     layout: RowLayout,
     policies: SlotPolicies,
@@ -248,70 +229,31 @@ def create_missing_rows(
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
-    capacity_rows: Int,
     removed: U64,
     rows: I64,
-    weights: F32,
-) -> bool:
-    """Create the missing rows of consecutive examples, and return whether other rows were evicted for them.
-
-    The size of `weights` selects one of two modes:
-    - It is empty if `rows` is up to date and all new rows fit. Only the entries of `rows` that are -1 are visited.
-    - Otherwise rows may be evicted, and `offsets` must cover only one example. Each entry of `rows` is checked again,
-      because an earlier example may have evicted its row. `weights` receives each row's first weight, or 0 if missing.
-      A weight is read when its ID is visited, and stays even if a later ID of the example evicts that row.
+) -> None:
+    """Create the rows that consecutive examples lack, in their order.
 
     offsets: The bounds of these examples in `fids`. is_new, salt: They start at the first of these examples.
-    rows: The rows of their IDs, starting at index 0. Afterward, -1 means that an ID was not admitted or was evicted.
+    rows: The rows of their IDs, starting at index 0. Afterward, -1 means that an ID was not admitted.
     """
-    key_stride = layout.stride // 2
     begin = load(offsets, 0)
-    example_fids = fids[begin : load(offsets, offsets.shape[0] - 1)]
-    evicted_before = t.counters[EVICTED]
-    may_evict = weights.shape[0] > 0
     example = np.int64(0)
-
-    for i in range(example_fids.shape[0]):
-        row = load(rows, i)
-        if row >= 0 and not may_evict:
+    for i in range(load(offsets, offsets.shape[0] - 1) - begin):
+        if load(rows, i) >= 0:
             continue
+        while load(offsets, example + 1) <= begin + i:  # find the example that has this ID
+            example += 1
 
-        # An equal key suffices here, because no entry of `rows` is a free row. The lookup gave only live, unexpired rows.
-        # Since then, only eviction can have freed one, and the ID that caused it took that row at once.
-        fid = load(example_fids, i)
-        if row < 0 or load(t.keys, row * key_stride) != fid:
-            while load(offsets, example + 1) <= begin + i:  # find the example that has this ID
-                example += 1
-            bits = mix64(fid)
+        # An earlier example may have created the row since the lookup.
+        fid = load(fids, begin + i)
+        bits = mix64(fid)
+        row = find_or_expire_row(t, layout, policies, fid, bits, removed)
+        if row < 0:
+            count = example_occurrences(is_new, example)
             example_salt = salt + np.uint64(example)
-            row = find_or_expire_row(t, layout, policies, fid, bits, removed)
-            if row < 0:
-                count = example_occurrences(is_new, example)
-                row = create_row_if_admitted(
-                    t,
-                    layout,
-                    policies,
-                    fid,
-                    bits,
-                    count,
-                    now_s,
-                    example_salt,
-                    capacity_rows,
-                    removed,
-                )
-                if row >= 0:
-                    # Mark the new row dirty so that replicas get it even if it is never updated.
-                    mark_row_dirty(t, layout, row, epoch)
-            store(rows, i, row)
-
-        if may_evict:
-            at = row * layout.stride + layout.weights_at
-            store(weights, i, load(t.words, at) if row >= 0 else np.float32(0))
-
-    if t.counters[EVICTED] == evicted_before:
-        return False
-    # A later fid of the same example may have evicted the row of an earlier fid.
-    for i in range(example_fids.shape[0]):
-        fid = load(example_fids, i)
-        store(rows, i, find_row(t, key_stride, fid, mix64(fid)))
-    return True
+            row = create_row_if_admitted(t, layout, policies, fid, bits, count, now_s, example_salt)
+            if row >= 0:
+                # Mark the new row dirty so that replicas get it even if it is never updated.
+                mark_row_dirty(t, layout, row, epoch)
+        store(rows, i, row)

@@ -27,9 +27,7 @@ import numpy as np
 from trilith.base.arrays import F32, I64, U8, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.example_rows import (
-    create_missing_rows,
     example_occurrences,
-    find_rows,
     prepare_chunk_rows,
 )
 from trilith.ps.kernels.factors import pool_vectors, step_vectors
@@ -239,7 +237,7 @@ def learn_examples(
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
-    capacity_rows: Int,
+    creates_rows: bool,
     removed: U64,
     recent: U64,
     mixed: U64,
@@ -266,9 +264,10 @@ def learn_examples(
     dense_words: The bias, k weights, then their optimizer state. dense_grads: float32[1 + k], scratch.
     base_rate: The count and mean of the labels so far, or empty. horizon: The limit of that count.
     gains: float32[2 * fields], each step-size multiplier minus 1 and the mean square that scales its updates.
+    creates_rows: Whether new IDs get rows. A call that only predicts must not create any.
     Scratch: recent, mixed and rows (ps.kernels.example_rows); field_of, int64[longest example]; columns,
         float32[COLUMNS * (longest + LANES)]; pooled, float32[(2 + fields) * dim]; by_field, float32[2 * fields].
-    `removed` needs space for 2 * m more IDs. An ID repeated within a field is read twice but updated once.
+    `removed` needs space for m more IDs. An ID repeated within a field is read twice but updated once.
 
     An empty `recent` means that the caller has looked up the rows: `rows` then has the row of each of `fids`, and the
     kernel uses only the `words` of `t`. It then neither creates rows nor marks them as seen.
@@ -299,11 +298,10 @@ def learn_examples(
         store(columns, i, prior if i >= _PRIOR * height else _ONE)
 
     # `rows` covers the current chunk, which starts at fids[chunk_fids_at] and ends before example `chunk_end`. Given
-    # rows are one chunk. `rows_are_ready` is False if the chunk's missing rows have not been created.
+    # rows are one chunk.
     rows_are_given = recent.shape[0] == 0
     chunk_end: Int = np.int64(n if rows_are_given else 0)
     chunk_fids_at = np.int64(0)
-    rows_are_ready = True
     for step in range(steps.shape[0] or n):
         # A step of ~i only predicts example i.
         example = load(steps, step) if steps.shape[0] else np.int64(step)
@@ -312,10 +310,10 @@ def learn_examples(
         begin, end = load(offsets, example), load(offsets, example + 1)
         length = end - begin
 
-        # Find the rows for a whole chunk. If that could evict rows, each example creates its own.
+        # Find the rows for a whole chunk.
         if example >= chunk_end:
             chunk_fids_at = load(offsets, chunk_end)
-            chunk_end, rows_are_ready = prepare_chunk_rows(
+            chunk_end = prepare_chunk_rows(
                 t,
                 layout,
                 policies,
@@ -327,7 +325,7 @@ def learn_examples(
                 now_s,
                 salt,
                 epoch,
-                capacity_rows,
+                creates_rows,
                 removed,
                 recent,
                 mixed,
@@ -340,24 +338,6 @@ def learn_examples(
             for i in range(end, min(end + length, fids.shape[0])):
                 prefetch_line(t.words, load(rows, i) * layout.stride)
                 prefetch_tail(t, layout.stride, layout.state_at + layout.state_width, load(rows, i))
-        elif not rows_are_ready and only_predicts:
-            find_rows(t, layout, policies, example_fids, example_rows)
-        elif not rows_are_ready:
-            create_missing_rows(
-                t,
-                layout,
-                policies,
-                fids,
-                offsets[example : example + 2],
-                is_new[example : example + 1],
-                now_s,
-                salt + np.uint64(example),
-                epoch,
-                capacity_rows,
-                removed,
-                example_rows,
-                columns,  # a nonempty array allows evictions; _read_rows() overwrites what it receives
-            )
 
         # Copy the example to the scratch columns.
         if field_offsets.shape[0]:

@@ -11,9 +11,7 @@ import numpy as np
 from trilith.base.arrays import F32, I64, U8, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.example_rows import (
-    create_missing_rows,
     example_occurrences,
-    find_rows,
     prepare_chunk_rows,
 )
 from trilith.ps.kernels.intrinsics import load, store
@@ -113,7 +111,6 @@ def learn_logistic(
     now_s: Int,
     salt: np.uint64,
     epoch: np.uint32,
-    capacity_rows: Int,
     removed: U64,
     recent: U64,
     mixed: U64,
@@ -138,7 +135,7 @@ def learn_logistic(
     distinct: True if no example repeats an ID, all values are 1 and all features share one FTRL-Proximal
         optimizer. This enables a faster path with identical results.
     Scratch: recent, mixed and rows (ps.kernels.example_rows); columns, float32[COLUMNS * (longest + LANES)].
-    `removed` needs space for 2 * m more IDs.
+    `removed` needs space for m more IDs.
     """
     n = labels.shape[0]
     k = dense_grads.shape[0] - 1
@@ -146,10 +143,8 @@ def learn_logistic(
     grad = dense_grads[:1]  # scratch for one row's gradient, until the dense update overwrites it
 
     # `rows` covers the current chunk, which starts at fids[chunk_fids_at] and ends before example `chunk_end`.
-    # `chunk_is_ready` is False if the chunk's missing rows have not been created.
     chunk_end: Int = np.int64(0)
     chunk_fids_at = np.int64(0)
-    chunk_is_ready = True
 
     for step in range(steps.shape[0] or n):
         # A step of ~i only predicts example i.
@@ -158,10 +153,10 @@ def learn_logistic(
         example = ~example if only_predicts else example
         begin, end = load(offsets, example), load(offsets, example + 1)
 
-        # Find the rows for a whole chunk. If that could evict rows, each example creates its own.
+        # Find the rows for a whole chunk.
         if example >= chunk_end:
             chunk_fids_at = load(offsets, chunk_end)
-            chunk_end, chunk_is_ready = prepare_chunk_rows(
+            chunk_end = prepare_chunk_rows(
                 t,
                 layout,
                 policies,
@@ -173,7 +168,7 @@ def learn_logistic(
                 now_s,
                 salt,
                 epoch,
-                capacity_rows,
+                True,  # creates_rows
                 removed,
                 recent,
                 mixed,
@@ -181,32 +176,11 @@ def learn_logistic(
                 rows,
             )
         example_rows = rows[begin - chunk_fids_at : end - chunk_fids_at]
-        if not chunk_is_ready and only_predicts:
-            find_rows(t, layout, policies, fids[begin:end], example_rows)
-        # Otherwise create this example's rows, which also copies their weights to `columns`.
-        is_ready = chunk_is_ready or only_predicts
-        has_evicted = not is_ready and create_missing_rows(
-            t,
-            layout,
-            policies,
-            fids,
-            offsets[example : example + 2],
-            is_new[example : example + 1],
-            now_s,
-            salt + np.uint64(example),
-            epoch,
-            capacity_rows,
-            removed,
-            example_rows,
-            columns,
-        )
 
-        # Copy the weights to `columns`. The vectorized step also needs z and n. For the other step, the weights are there
-        # already if create_missing_rows() ran.
-        is_vectorized = distinct and not has_evicted
-        if is_vectorized:
+        # Copy the weights to `columns`. The vectorized step also needs z and n.
+        if distinct:
             _read_rows(t, layout, example_rows, columns)
-        elif is_ready:
+        else:
             for i in range(end - begin):
                 row = load(example_rows, i)
                 at = row * layout.stride + layout.weights_at
@@ -234,15 +208,16 @@ def learn_logistic(
                 continue
             error *= load(importance, example)
 
-        # Update the rows all at once, or else one by one. The loop is empty in the first case.
+        # Update the rows all at once, or else one by one.
         seen_s = seen_time_s(now_s, example_occurrences(is_new, example))
-        if is_vectorized:
+        if distinct:
             _apply_ftrl_to_rows(t, layout, policies, example_rows, error, seen_s, epoch, columns)
-        for i in range(begin, begin if is_vectorized else end):
-            row = load(example_rows, i - begin)
-            if row >= 0:
-                store(grad, 0, error * load(values, i) if has_values else error)
-                update_row(t, layout, policies, row, load(fids, i), grad, 0, 1, seen_s, epoch)
+        else:
+            for i in range(begin, end):
+                row = load(example_rows, i - begin)
+                if row >= 0:
+                    store(grad, 0, error * load(values, i) if has_values else error)
+                    update_row(t, layout, policies, row, load(fids, i), grad, 0, 1, seen_s, epoch)
 
         # Update the bias and the weights of the dense inputs, as one row of 1 + k weights whose state follows them.
         store(dense_grads, 0, error)

@@ -168,7 +168,7 @@ def advance(
 
 @inlined
 def prefetch_ahead(t: HasRows, stride: Int, fids: U64, i: Int, mixed: U64, found: I64) -> None:
-    """Prefetch the rows of the IDs after fids[i], for a loop whose inserts and evictions outdate lookups."""
+    """Prefetch the rows of the IDs after fids[i], for a loop whose inserts outdate lookups."""
     if i % GROUP == 0:
         last = i // GROUP + STAGES - 1
         groups = (fids.shape[0] + GROUP - 1) // GROUP

@@ -4,7 +4,7 @@ A push calls push_existing(), and then push_missing_rows() for the IDs that it l
 
 now_s: The event time at which the rows count as seen. epoch: The stamp that marks a row as changed in this sync epoch.
 occurrences: How many of an ID's examples are new (ps.messages.RowGradients).
-salt: Seeds the admission draws. removed: Receives the IDs of the rows that expire or are evicted.
+salt: Seeds the admission draws. removed: Receives the IDs of the rows that expire.
 mixed: One ID's hash, mix64(fid). In push_existing(), it and `found` are scratch arrays for ps.kernels.lookup.
 """
 
@@ -15,9 +15,9 @@ import numpy as np
 from trilith.base.arrays import F32, I64, U32, U64, Int
 from trilith.base.jit.decorators import inlined, kernel
 from trilith.ps.kernels.admit import has_admission_policy, observe_and_admit
-from trilith.ps.kernels.expire import evict_one, find_or_expire_row
+from trilith.ps.kernels.expire import find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, REJECTED, grow_index, prefetch_lines
+from trilith.ps.kernels.index import ADMITTED, CLOCK_S, REJECTED, grow_index, prefetch_lines
 from trilith.ps.kernels.initialize import init_weights
 from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
@@ -155,13 +155,11 @@ def create_row_if_admitted(
     occurrences: Int,
     now_s: Int,
     salt: np.uint64,
-    capacity_rows: Int,
-    removed: U64,
 ) -> Int:
     """Create and return a row for a new feature ID, or return -1 if admission rejects the ID.
 
     An ID without a new occurrence gets a row only if its feature has neither an admission policy nor a TTL.
-    A full table evicts a row first. For tables that do not evict, the caller has checked the capacity.
+    The caller has checked the capacity.
     """
     if not occurrences and (
         has_admission_policy(fid, policies.admit_slot_policy) or has_ttl(policies, fid)
@@ -181,8 +179,6 @@ def create_row_if_admitted(
     ):
         t.counters[REJECTED] += occurrences
         return -1
-    if t.counters[LIVE] >= capacity_rows:
-        evict_one(t, layout, policies, removed)
     t.counters[ADMITTED] += 1
     return create_row(t, layout, policies, fid, mixed, now_s)
 
@@ -201,12 +197,11 @@ def push_missing_rows(
     epoch: np.uint32,
     missing: I64,
     n_missing: Int,
-    capacity_rows: Int,
     removed: U64,
 ) -> None:
     """Create rows for the IDs in missing[:n_missing] that pass admission, and apply their gradients.
 
-    `removed` needs space for 2 * n_missing more IDs, since each can cause one expiry and one eviction.
+    `removed` needs space for n_missing more IDs, since each can replace its expired row.
     """
     for at in range(min(_AHEAD, n_missing)):
         prefetch_lines(t, mix64(load(fids, load(missing, at))))
@@ -221,9 +216,7 @@ def push_missing_rows(
         row = find_or_expire_row(t, layout, policies, fid, mixed, removed)
         new_count = np.int64(load(occurrences, i))
         if row < 0:
-            row = create_row_if_admitted(
-                t, layout, policies, fid, mixed, new_count, now_s, salt, capacity_rows, removed
-            )
+            row = create_row_if_admitted(t, layout, policies, fid, mixed, new_count, now_s, salt)
         if row >= 0:
             count = np.int64(load(counts, i))
             seen_s = seen_time_s(now_s, new_count)

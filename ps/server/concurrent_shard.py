@@ -135,7 +135,7 @@ class ConcurrentShard:
         self._limits = limits
         self._shard = shard
         if limits.rows_bytes and shard.budget.limit_bytes is None:
-            shard.budget.limit_bytes = limits.rows_bytes // (shards if limits.is_shared else 1)
+            shard.budget.set_limit(limits.rows_bytes // (shards if limits.is_shared else 1))
 
         self._lock = TwoStageLock()
         # While a push trains its output stages: the earlier weights of their variables, for pulls.

@@ -191,12 +191,15 @@ class ShardSteps:
         self._gaps.before_push(now_s)
         self._budget.before_push()
         prediction = self._stepper.train_one(now_s, progress.random_seed())
-        self._budget.after_push()
         if statistics:
             self._dense.apply(statistics)
         progress.records += 1
         progress.event_ts_us = max(progress.event_ts_us, event_ts_us)
         return prediction
+
+    def evict(self) -> None:
+        """Evict the rows beyond the limits. Call this after each train_one() and the example's state updates."""
+        self._budget.after_push()
 
     def finish(self, span: Span) -> None:
         """Record the offsets of the examples, and free expired rows."""

@@ -56,7 +56,6 @@ def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
         fids,
         rows.clock_s,
         rows.epoch,
-        rows.capacity_rows,
         removed,
         *scratch(),
     )
@@ -77,8 +76,8 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     writable_fids = as_fids(fids[writable])
     flat_updates = as_kernel_input(updates[writable]).reshape(-1)
 
-    # Each ID may free its own expired row, and evict up to two others.
-    removed = rows.reserve_removals(3 * fids.size)
+    rows.free_capacity_for(writable_fids)
+    removed = rows.reserve_removals(rows.max_removals(fids.size))
     add_counts = _load_add_counts()
     add_counts(
         rows.arrays,
@@ -87,7 +86,6 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
         rows.epoch,
         writable_fids,
         flat_updates,
-        rows.capacity_rows,
         rows.clock_s,
         removed,
         *scratch(),

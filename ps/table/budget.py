@@ -32,19 +32,29 @@ class MemoryBudget:
     """
 
     def __init__(self, tables: Iterable[Table], limit_bytes: int | None, *, evicts: bool) -> None:
-        self.limit_bytes = limit_bytes
         self.evicts = evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
         self._is_full = False
         # The row limits of the tables that refuse new IDs. It is empty until the shard is full.
         self._closing_rows: dict[Table, int] = {}
 
-        # The tables that evict, at least once the shard is full.
         self._evictors: dict[Table, Evictor] = {}
         for table in self._row_bytes:
             capacity_rows = _evicting_capacity_rows(table)
-            if capacity_rows < math.inf or self._evicts_when_full(table):
+            if capacity_rows < math.inf:
                 self._evictors[table] = Evictor(table, capacity_rows)
+
+        self.limit_bytes: int | None = None
+        if limit_bytes is not None:
+            self.set_limit(limit_bytes)
+
+    def set_limit(self, limit_bytes: int) -> None:
+        """Set the memory limit of a shard that has none."""
+        self.limit_bytes = limit_bytes
+        # An evictor also tracks the age of the rows, so it must start before the shard is full.
+        for table in self._row_bytes:
+            if self._evicts_when_full(table) and table not in self._evictors:
+                self._evictors[table] = Evictor(table, max_rows=math.inf)
 
     @property
     def used_fraction(self) -> float:

@@ -16,7 +16,7 @@ from trilith.ps.table.kernels import evict
 from trilith.ps.table.kernels.evict import Evidence, Scale
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F64
+    from trilith.base.arrays import F64, Int
     from trilith.ps.kernels.layout import RowLayout
     from trilith.ps.table.spec import TableSpec
     from trilith.ps.table.table import Table
@@ -65,7 +65,7 @@ class Evictor:
         self._evidence = evidence_of(table.spec, table.rows.layout)
         self._initial_weights = np.empty(table.spec.width, np.float32)
         self._sample: _Sample | None = None
-        self._next_row = 0
+        self._next_row: Int = 0
 
     def before_push(self) -> None:
         self._rows_before_push = len(self._table.rows)

@@ -142,7 +142,7 @@ def kalman_kernel_args(
         now_s,
         np.uint64(salt),
         rows.epoch,
-        rows.capacity_rows,
+        True,  # creates_rows
         removed,
         # Scratch space, and then the output.
         *lookups,
@@ -199,7 +199,6 @@ def train_single_weight_rows(
         now_s,
         np.uint64(salt),
         rows.epoch,
-        rows.capacity_rows,
         rows.reserve_removals(rows.max_removals(fids.size)),
         # Scratch space, the choice of the fast path, and then the output.
         *_lookup_buffers(rows, row_scratch_length(longest, order.longest)),

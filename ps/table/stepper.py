@@ -52,11 +52,10 @@ class ExampleStepper:
         # The kernel writes each ID's row number here, or -1 if the ID has no row.
         self._found_rows = self._train_args[_POSITION["rows"]][: example.fids.size]
 
-        # The step ~0 means "only predict example 0" (ps.table.slate_steps). With a capacity of -1, the table seems full,
-        # and creates no row.
+        # The step ~0 means "only predict example 0" (ps.table.slate_steps).
         self._predict_args = self._train_args.copy()
         self._predict_args[_POSITION["steps"]] = np.array([~0])
-        self._predict_args[_POSITION["capacity_rows"]] = -1
+        self._predict_args[_POSITION["creates_rows"]] = False
 
         # The most rows that one step can free.
         self._removals = rows.max_removals(example.fids.size)

@@ -236,19 +236,15 @@ class Table:
 
         target = rows.arrays, rows.layout, policies, fids, grads
         arguments = occurrences, now_s, np.uint64(salt), rows.epoch
-        # The kernels list here the IDs whose rows they free, by expiry or eviction.
+        # The kernels list here the IDs whose expired rows they free.
         removed = rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
             retentions = as_kernel_input(retentions)
-            _merge_rows(
-                *target, *arguments, retentions, rows.capacity_rows, removed, *self._scratch
-            )
+            _merge_rows(*target, *arguments, retentions, removed, *self._scratch)
         else:
             missing = self._update_existing_rows(fids, grads, counts, occurrences, now_s)
             if missing.size:
-                _push_missing(
-                    *target, counts, *arguments, missing, missing.size, rows.capacity_rows, removed
-                )
+                _push_missing(*target, counts, *arguments, missing, missing.size, removed)
 
         admitted = counters.item(index.ADMITTED) - admitted_before
         rejected = counters.item(index.REJECTED) - rejected_before

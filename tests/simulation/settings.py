@@ -17,6 +17,7 @@ class Setup:
     active_limits: the limits on active workers, for two seconds each. The last one stays.
     rolls_back: whether the guard rolls back after an alarm. has_challenger: whether another job can be served.
     has_files: whether files come and go. memory_rows, evicts: each shard's limit, and its effect.
+    is_capacity: whether an evicting limit is the table's capacity instead of the shard's memory.
     layer_sync_interval_s: if set, the model has layers, which sync at this interval.
     """
 
@@ -48,4 +49,5 @@ class Setup:
     has_files: bool = False
     memory_rows: int | None = None
     evicts: bool = False
+    is_capacity: bool = False
     layer_sync_interval_s: float | None = None

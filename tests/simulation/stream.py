@@ -159,7 +159,11 @@ def plan_for(stream: Stream, setup: Setup, store: StoreSection) -> Plan:
     assert store.url == URL
     has_layers = setup.layer_sync_interval_s is not None
     specs = partial(
-        specs_for, memory_rows=setup.memory_rows, evicts=setup.evicts, has_layers=has_layers
+        specs_for,
+        memory_rows=setup.memory_rows,
+        evicts=setup.evicts,
+        is_capacity=setup.is_capacity,
+        has_layers=has_layers,
     )
     return Plan(
         name="job",
@@ -189,11 +193,20 @@ def plan_for(stream: Stream, setup: Setup, store: StoreSection) -> Plan:
 
 @cache
 def specs_for(
-    shards: int, memory_rows: int | None = None, *, evicts: bool = False, has_layers: bool = False
+    shards: int,
+    memory_rows: int | None = None,
+    *,
+    evicts: bool = False,
+    is_capacity: bool = False,
+    has_layers: bool = False,
 ) -> tuple[ShardSpec, ...]:
     """Return shards whose weights are minus the sum of their gradients."""
     tables = (TableSpec(TABLE, 1, Sgd(learning_rate=1.0), capacity_rows=4_096),)
     limit = memory_rows and memory_rows * row_bytes(tables[0])
+    if limit and evicts and is_capacity:
+        # Each shard has the same capacity, so resharding to fewer shards loads more rows than it allows.
+        tables = (replace(tables[0], capacity_rows=memory_rows, on_full="evict"),)
+        limit = None
     return specs_by_shard(
         ShardSpec(
             "counting",

@@ -39,6 +39,7 @@ from trilith.job.schema.document import url_or_path
 from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.packed import packed_column_name
 from trilith.model.labeling.labels import FROM_ONE
+from trilith.ps.status import full_memory_advice, full_memory_effect
 from trilith.worker.metrics.verdict import OVERFITTED, unreliable_reason
 from trilith.worker.stream.replay import FIRST_REPLAY
 
@@ -360,10 +361,10 @@ class Fitted:
     def check_memory(self) -> None:
         """Warn once if the model has reached its memory limit."""
         if any(shard.budget.used_fraction >= 1 for shard in self.engine.shards):
-            self._warn_once(
-                "the model has reached its memory limit, so its tables no longer grow (train.on_full); "
-                "raise train.memory, or set a ttl or an admission rule"
-            )
+            evicts = self.engine.shards[0].budget.evicts
+            effect = full_memory_effect(evicts=evicts)
+            advice = full_memory_advice(evicts=evicts)
+            self._warn_once(f"the model has reached its memory limit, so {effect}; {advice}")
 
     def check_gaps(self) -> None:
         """Warn once of a gap in the data that has expired most embeddings of a feature."""

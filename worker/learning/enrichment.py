@@ -15,9 +15,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
+from xxhash import xxh3_64_intdigest
 
 from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.batch import Batch
+from trilith.model.features.attributes import AttributeEnricher
 from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
@@ -38,6 +40,9 @@ if TYPE_CHECKING:
     from trilith.worker.stream.preparation import PreparedBatch
     from trilith.worker.stream.state_records import CatalogUpdates
 
+# An attribute may be written once and then only read, so a full table would take it for unused. Renewing it in every
+# batch would send it to the shards and replicas each time.
+_BATCHES_PER_RENEWAL = 16
 NOT_SERVED = (
     "its served features are missing, because the store's folder `waiting` was deleted or the job's "
     "features changed while its label was waiting"
@@ -68,6 +73,7 @@ class EnrichmentStep:
         self._needs_lookups = context.needs_lookups
         self._in_flight = context.in_flight
         self._id_rules = context.id_rules
+        self._evicts = context.evicts
 
         self._delayed: DelayedLabels | None = None
         if waiting is not None:
@@ -178,10 +184,12 @@ class EnrichmentStep:
 
         results = self._enrichment.run(examples, self._pull_state_rows)
         admitted = self._id_rules.without_filtered_rows(results, examples, self._client.pull)
+        protects_reads = self._evicts and _is_renewing_batch(batch)
         for enricher, result in admitted:
-            # A row is empty if its first word is 0. If the table expires, an empty update still renews a stored row.
+            # A row is empty if its first word is 0. An empty update still renews a stored row, which keeps it from
+            # expiring or being evicted.
             first_words = result.updates[:, 0].view(np.uint32)
-            if enricher.expires:
+            if enricher.expires or (protects_reads and isinstance(enricher, AttributeEnricher)):
                 first_words = first_words | result.rows[:, 0].view(np.uint32)
             pushed = np.flatnonzero(first_words)
             update = StateUpdate(result.fids[pushed], result.updates.take(pushed, axis=0))
@@ -206,6 +214,12 @@ class EnrichmentStep:
                 if pending.table in wanted:
                     pending.apply_to(wanted[pending.table], pulled[pending.table])
         return pulled
+
+
+def _is_renewing_batch(batch: Batch) -> bool:
+    """Return whether a batch renews the attributes that it reads. The choice depends only on its stream offset."""
+    first_offset = batch.spans[0].begin if batch.spans else 0
+    return xxh3_64_intdigest(b"%d" % first_offset) % _BATCHES_PER_RENEWAL == 0
 
 
 def _new_item_updates(

@@ -38,6 +38,7 @@ class StepContext(NamedTuple):
     in_flight: The earlier batches that the shards have not acknowledged yet, oldest first.
     sampler: Computes recommendations for the top-k metrics. It is set for a supervised job with serve.recommend.
     id_rules: The job's admission rules and TTLs.
+    evicts: Whether the shards evict rows at their memory limit.
     """
 
     model: Model
@@ -52,6 +53,7 @@ class StepContext(NamedTuple):
     in_flight: Sequence[Ready]
     sampler: RetrievalSampler | None
     id_rules: IdRules
+    evicts: bool
 
 
 class StepRunner:

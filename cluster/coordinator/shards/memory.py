@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting, phrases
 from trilith.cluster.coordinator.reports import Problem
+from trilith.ps.status import full_memory_advice, full_memory_effect
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -38,10 +39,14 @@ class _Sample(NamedTuple):
 
 
 class MemoryForecast:
-    """The recent growth of each shard. `notify` gets each level of warning at most once an hour."""
+    """The recent growth of each shard. `notify` gets each level of warning at most once an hour.
 
-    def __init__(self, notify: Callable[[str], None]) -> None:
+    evicts: Whether the shards evict rows. Such a shard is meant to be full, so its warnings are not repeated.
+    """
+
+    def __init__(self, notify: Callable[[str], None], *, evicts: bool = False) -> None:
         self._notify = notify
+        self._evicts = evicts
         # By shard, the starts of the previous window, if there is one, and of the current window.
         self._samples: dict[int, list[_Sample]] = {}
         # The time from which a warning may be repeated, by shard and level.
@@ -59,9 +64,9 @@ class MemoryForecast:
         status = replace(status, memory_full_in_s=_time_until_full_s(samples[0], latest))
 
         key = status.shard, _warning_level(status)
-        problem = memory_problem(status)
+        problem = memory_problem(status, evicts=self._evicts)
         if problem is not None and now_s >= self._due_s.get(key, now_s):
-            self._due_s[key] = now_s + _REPEAT_S
+            self._due_s[key] = math.inf if self._evicts else now_s + _REPEAT_S
             self._notify(f"{phrases.WARNING_PREFIX} {problem.text}; {problem.advice}")
         return status
 
@@ -75,7 +80,7 @@ def _time_until_full_s(oldest: _Sample, latest: _Sample) -> float | None:
     return (1 - latest.fill) * (latest.time_s - oldest.time_s) / (latest.fill - oldest.fill)
 
 
-def memory_problem(status: ShardStatus) -> Problem | None:
+def memory_problem(status: ShardStatus, *, evicts: bool = False) -> Problem | None:
     """Return a warning if a shard is at or near its memory limit."""
     if _warning_level(status) is None:
         return None
@@ -85,11 +90,10 @@ def memory_problem(status: ShardStatus) -> Problem | None:
         f"Shard {status.shard} uses {min(status.memory_fill, 1):.0%} of its memory limit of {limit}"
     )
     if status.memory_fill >= 1:
-        text += ", so its tables no longer grow (train.on_full)"
+        text += f", so {full_memory_effect(evicts=evicts)}"
     elif status.memory_full_in_s is not None:
         text += f", and is full in {formatting.format_elapsed(status.memory_full_in_s)} at its current growth"
-    advice = "give it more memory (train.memory), or set a ttl or an admission rule"
-    return Problem("warning", text, advice, "memory")
+    return Problem("warning", text, full_memory_advice(evicts=evicts), "memory")
 
 
 def _warning_level(status: ShardStatus) -> _Level | None:

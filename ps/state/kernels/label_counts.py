@@ -1,4 +1,4 @@
-"""The kernel that adds label counts to a table of bounded size.
+"""The kernel that adds label counts to a table.
 
 A row holds the number of examples, then each label's total weight and weight of positives.
 """
@@ -9,9 +9,9 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U64, Int
 from trilith.base.jit.decorators import kernel
-from trilith.ps.kernels.expire import evict_one, find_or_expire_row
+from trilith.ps.kernels.expire import find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, CLOCK_S, LIVE, grow_index
+from trilith.ps.kernels.index import ADMITTED, CLOCK_S, grow_index
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.layout import RowLayout, TableArrays
 from trilith.ps.kernels.lookup import prefetch_ahead, verified_row
@@ -37,7 +37,6 @@ def add_counts(
     epoch: np.uint32,
     fids: U64,
     updates: F32,
-    max_rows: Int,
     now_s: Int,
     removed: U64,
     mixed: U64,
@@ -45,9 +44,9 @@ def add_counts(
 ) -> None:
     """Add `updates` (float32[n * width]) to the rows of `fids`, and scale down the rows that exceed a limit.
 
-    This is LabelCounts.merge() in place. A missing row is created, after an eviction if the table has `max_rows` rows.
+    This is LabelCounts.merge() in place. A missing row is created.
 
-    removed: The table's list of removed IDs. It needs space for three more for each of `fids`.
+    removed: The table's list of removed IDs. It needs space for one more for each of `fids`, if rows expire.
     mixed, found: Scratch for the pipelined lookup (ps.kernels.lookup).
     """
     width = layout.width
@@ -57,7 +56,7 @@ def add_counts(
         prefetch_ahead(t, layout.stride, fids, i, mixed, found)
         fid = load(fids, i)
         row = verified_row(t, key_stride, fids, i, mixed, found)
-        # The row may have been created or evicted since that lookup began.
+        # The row may have been created since that lookup began.
         if (
             row < 0
             or not is_live(t, layout, row)
@@ -65,10 +64,6 @@ def add_counts(
         ):
             row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
-            # The second eviction shrinks a table whose limit was lowered.
-            surplus_rows = t.counters[LIVE] + 1 - max_rows  # with the new row
-            for _ in range(min(surplus_rows, 2)):
-                evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mix64(fid), now_s)
 

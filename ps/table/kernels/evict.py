@@ -133,7 +133,7 @@ def _age(t: TableArrays, layout: RowLayout, scale: Scale, stamp: np.uint32, row:
     # Their share is estimated as a half for a typical row, and approaches 1 for the oldest.
     unseen_s = _unseen_s(t, layout, row) + 1.0
     share_seen_later = unseen_s / (unseen_s + scale.unseen_s)
-    return ticks + share_seen_later * t.counters[LIVE]
+    return ticks + share_seen_later * float(t.counters[LIVE])
 
 
 @inlined

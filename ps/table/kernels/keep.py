@@ -1,7 +1,7 @@
 """Kernels that create or update embeddings without an optimizer step.
 
 `t` holds the table's arrays (ps.kernels.layout), and `epoch` is the stamp for changed rows. `removed` receives the IDs
-of the rows that expire or are evicted. `mixed` and `found` are scratch for prefetching. A negative row number means that
+of the rows that expire. `mixed` and `found` are scratch for prefetching. A negative row number means that
 the ID has no row. A row has `stride` 32-bit words, so 64-bit keys are `stride // 2` apart.
 """
 
@@ -11,9 +11,9 @@ import numpy as np
 
 from trilith.base.arrays import F32, I64, U32, U64, Int
 from trilith.base.jit.decorators import kernel
-from trilith.ps.kernels.expire import evict_one, find_or_expire_row
+from trilith.ps.kernels.expire import find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, LIVE, grow_index
+from trilith.ps.kernels.index import ADMITTED, grow_index
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
@@ -31,14 +31,13 @@ def ensure_and_touch_rows(
     fids: U64,
     now_s: Int,
     epoch: np.uint32,
-    capacity_rows: Int,
     removed: U64,
     mixed: U64,
     found: I64,
 ) -> None:
     """Create the missing rows regardless of admission, and mark all rows as seen and changed.
 
-    `removed` needs space for two more IDs for each of `fids`.
+    `removed` needs space for one more ID for each of `fids`.
     """
     admitted_before = t.counters[ADMITTED]
     for i in range(fids.shape[0]):
@@ -46,8 +45,6 @@ def ensure_and_touch_rows(
         fid = load(fids, i)
         row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
-            if t.counters[LIVE] >= capacity_rows:
-                evict_one(t, layout, policies, removed)
             t.counters[ADMITTED] += 1
             row = create_row(t, layout, policies, fid, mix64(fid), now_s)
         mark_seen(t, layout, row, now_s, epoch)
@@ -66,7 +63,6 @@ def merge_rows(
     salt: np.uint64,
     epoch: np.uint32,
     retentions: F32,
-    capacity_rows: Int,
     removed: U64,
     mixed: U64,
     found: I64,
@@ -87,9 +83,7 @@ def merge_rows(
         seen_s = seen_time_s(now_s, count)
         row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
-            row = create_row_if_admitted(
-                t, layout, policies, fid, mix64(fid), count, now_s, salt, capacity_rows, removed
-            )
+            row = create_row_if_admitted(t, layout, policies, fid, mix64(fid), count, now_s, salt)
         elif policy_index(policies, fid) == policies.frozen:
             mark_seen(t, layout, row, seen_s, epoch)
             continue

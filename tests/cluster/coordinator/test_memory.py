@@ -26,6 +26,16 @@ def test_growing_shard_warns_once_at_each_memory_threshold():
     assert "no longer grow" in full
 
 
+@pytest.mark.parametrize("evicts", [False, True])
+def test_only_a_shard_that_refuses_new_ids_keeps_warning_and_recommends_eviction(evicts):
+    logged = []
+    forecast = MemoryForecast(logged.append, evicts=evicts)
+    for hour in range(3):
+        forecast.observe(status(1.0), 3_600 * hour)
+    assert len(logged) == (1 if evicts else 3)
+    assert ("set train.on_full to evict" in logged[0]) != evicts
+
+
 def test_time_until_full_is_based_on_recent_growth():
     forecast = MemoryForecast(pytest.fail)
     samples = {0: 0, 300: 0.4, 600: 0.4, 900: 0.4, 910: 0.1, 920: 0.2}

@@ -102,6 +102,7 @@ def running_locally(folder: Path, **sections: Any) -> Iterator[RunningCounts]:
         "standbys": 1,
         "workers": 2,
         "active_workers": "all",
+        **sections.pop("train", {}),
     }
     plan = resolve_plan(load_job(write_job(folder, rest_s=REST_S, train=train, **sections)))
     encoded: list[str] = []
@@ -150,7 +151,7 @@ def running_on_cluster(
     file = write_job(
         folder,
         rest_s=REST_S,
-        train={"batch_size": 64, "active_workers": "all"},
+        train={"batch_size": 64, "active_workers": "all", **sections.pop("train", {})},
         admin={"listen": admin},
         cluster=spread,
         **sections,

@@ -31,10 +31,10 @@ def test_job_at_its_memory_limit_warns_serves_and_survives_a_failover(
     # which the leaders and standbys count 1.3 times each, and the replica's rows of 24 bytes twice.
     if fleet == "local":
         monkeypatch.setattr(local_fleet, "memory_limit_bytes", lambda: 524_800)
-        started = running.running_locally(tmp_path)
+        started = running.running_locally(tmp_path, train={"on_full": "refuse"})
     else:
         started = running.running_on_cluster(
-            tmp_path, request.getfixturevalue("cluster"), memory=83_200
+            tmp_path, request.getfixturevalue("cluster"), memory=83_200, train={"on_full": "refuse"}
         )
     with started as job:
         job.until(
@@ -150,14 +150,16 @@ def test_recommender_at_its_memory_limit_keeps_recommending(on_full):
 
 
 @pytest.mark.parametrize("is_single", [False, True])
-def test_default_model_keeps_the_pair_counts_of_retained_ids(is_single):
+def test_a_model_that_refuses_new_ids_keeps_the_pair_counts_of_retained_ids(is_single):
     def visits(first):
         item = np.arange(first, first + 10_000) % 10 + first
         click = np.random.default_rng(first).random(10_000) < np.where(item % 2, 0.8, 0.1)
         return {"visitor": np.arange(first, first + 10_000), "item": item, "click": click}
 
     features = dict.fromkeys(["visitor", "item"], "categorical")
-    model = trilith.Model(label="click", features=features, memory="100KiB")
+    model = trilith.Model(
+        label="click", features=features, memory="100KiB", train={"on_full": "refuse"}
+    )
     with pytest.warns(trilith.DataWarning, match="reached its memory limit"):
         model.fit(visits(0))
     pairs = model._require_engine("shards").shards[0].table("@pairs")

@@ -206,7 +206,7 @@ def test_closed_loop_with_sharded_serving_scales_and_reshards(tmp_path, serve, p
         events={"path": "events", "listen": ports["events"]},
         join={"labels": {"click": {"window": "200ms"}}, "lateness": "3s"},
         label={"column": "click"},
-        train={"batch_size": 64, "memory": 32},
+        train={"batch_size": 64, "memory": 32, "on_full": "refuse"},
         serve={
             "listen": ports["grpc"],
             "http": ports["http"],

@@ -137,10 +137,9 @@ class PlainPairs:
 
         # This call adds an example's amounts to the table. `varying` only gives the types of its other arguments.
         fixed = table.arrays, table.layout, table.policies
-        varying = table.epoch, keys, self._positive, counts.max_rows, 0, table.removed, *buffers
+        varying = table.epoch, keys, self._positive, 0, table.removed, *buffers
         add = compiled_for(add_counts, (*fixed, *varying))
         self._add_counts = partial(add, *fixed)
-        self._max_rows = counts.max_rows
         # The latest event time that was counted, and the time that the table's clock was last set to.
         self._event_ts_us = -math.inf
         self._now_s = 0
@@ -157,7 +156,7 @@ class PlainPairs:
         self._prediction: float | None = None
         self._core_logit = self._corrected = 0.0
 
-        self.flush()  # sets `_examples_per_flush` and `_removed`
+        self.flush()  # sets `_examples_per_flush`
 
     def fill_pair_counts(self) -> None:
         """Write the record's pair counts to its numbers, unless they are there from its prediction."""
@@ -224,9 +223,8 @@ class PlainPairs:
         keys = self._keys if self._is_counted is None else self._keys[self._is_counted]
         if table.is_closed:
             keys = keys[table.filter_writable(keys)]
-        self._add_counts(
-            table.epoch, keys, amounts, self._max_rows, self._now_s, self._removed, *self._buffers
-        )
+        removed = table.reserve_removals(len(keys)) if table.policies.expires else table.removed
+        self._add_counts(table.epoch, keys, amounts, self._now_s, removed, *self._buffers)
         if len(self._pending) == self._examples_per_flush:
             self.flush()
 
@@ -239,8 +237,6 @@ class PlainPairs:
         self._examples_per_flush = examples_until_update(
             self._steps.dense_state(STACKING), self._link
         )
-        # add_counts() needs space for three removed IDs per key, for each example until the next flush.
-        self._removed = self._table.reserve_removals(3 * len(self._keys) * self._examples_per_flush)
 
     def _pending_samples(self, pending: list[Any]) -> F32:
         """Pack the entries of `_pending` into one update of the regression."""

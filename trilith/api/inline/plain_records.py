@@ -198,6 +198,7 @@ class PlainRecords:
             prediction = self._pairs.train_one(
                 steps.train_one(event_ts_us, updates), label, event_ts_us
             )
+        steps.evict()
 
         floored = (
             self._apply_floor(prediction, label, weight=1.0) if self._model.floors else prediction

@@ -300,7 +300,7 @@ def _is_batch_size_invariant(
     if features.layout.dense_width or features.is_stateful or features.slate_columns:
         return False
 
-    # Expiry, eviction and admission use the batch's event time or its random seed.
+    # Expiry and admission use the batch's event time or its random seed, and eviction runs after each batch.
     removes_rows = any(table.has_ttl or table.on_full == "evict" for table in tables)
     admits_all = all(
         isinstance(policy.admission, AdmitAll) for table in tables for policy in table.slots

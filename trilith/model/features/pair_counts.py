@@ -60,7 +60,7 @@ class PairsSection:
         default=None,
     )
     max_rows: int = key(
-        "Number of rows on all shards together, beyond which the least recently seen are evicted.",
+        "Number of rows on all shards together, beyond which the least valuable are evicted.",
         20_000_000,
         ge=1_000,
         le=1 << 28,
