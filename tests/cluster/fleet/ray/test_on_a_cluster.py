@@ -24,6 +24,7 @@ import trilith
 from tests.api.clicks import IDS, clicks, model_of
 from tests.conditions import until
 from tests.e2e import shop
+from tests.e2e.features import test_filtering_and_expiry as filtering
 from tests.e2e.features.test_pair_counts import mean_error, paired_job
 from tests.e2e.jobs import job_text, write_job
 from tests.e2e.logged_statistics import write_logged
@@ -255,6 +256,30 @@ def test_cluster_job_learns_from_feature_pair_counts(cluster: Cluster, tmp_path:
     job = paired_job(tmp_path, cluster={"shards": 2})
     assert reported_recipe("train", job, "--cluster", cluster.address)["pairs"]["value"] == 1
     assert mean_error(job) < 0.2
+
+
+def test_cluster_job_filters_ids_in_all_passes_and_reports_a_gap(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    log = filtering.as_records(filtering.visits(1_000))
+    # After the gap, one user returns with the last item, often enough that the time counts as no outlier.
+    log += [log[-1] | {"ts": log[-1]["ts"] + 3 * filtering.DAY_S, "user": 0}] * 20
+    job = paired_job(
+        tmp_path,
+        log,
+        features=[filtering.USER | filtering.FILTERED, filtering.ITEM | {"ttl": "1d"}],
+        train={"batch_size": 100, "passes": 2, "early_stopping": False},
+        cluster={"shards": 1},
+    )
+    path = tmp_path / "results.json"
+    result = filtering.run("train", job, "--cluster", cluster.address, "--json", path)
+    assert result.exit_code == 0, result.output
+
+    results = json.loads(path.read_text())
+    assert results["rows"] == filtering.REGULARS + 1
+    # The counts are those of all examples, of each embedding, and of the last pair.
+    assert results["state_rows"] == 1 + results["rows"] + 1
+    assert "expired most embeddings of item" in results["expiry_notice"]
 
 
 def test_cluster_job_shuffles_a_sorted_file(cluster: Cluster, tmp_path: Path) -> None:
