@@ -16,7 +16,6 @@ negatives: {draw: {per_record: 1, columns: [product]}}
 # An example trains on its whole history, so one in two is enough. Raise `stride` for longer histories.
 model: {kind: torch, module: "next_item:NextItem", dim: 64, stride: 2}
 tables:
-  default: {optimizer: {kind: adagrad, learning_rate: 0.05}}
   unused: {dim: 1}  # the module knows a user only by the history
 dense: {optimizer: {kind: adam}}
 serve: {recommend: {item: item}}

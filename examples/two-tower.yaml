@@ -15,7 +15,6 @@ negatives: {draw: {per_record: 0, columns: [product]}}
 
 model: {kind: torch, module: "two_tower:TwoTower", dim: 64}
 tables:
-  default: {optimizer: {kind: adagrad, learning_rate: 0.05}}
   unused: {dim: 1}  # the module knows a user only by the history
 dense: {optimizer: {kind: adam}}
 train: {batch_size: 512}
