@@ -30,6 +30,13 @@ class MergeRule(ABC):
 
     name: ClassVar[str]
     is_idempotent: ClassVar[bool] = True
+    # Whether the first word of a row is its number of examples, which eviction then takes as its evidence.
+    counts_examples: ClassVar[bool] = False
+
+    @property
+    def row_limit(self) -> int | None:
+        """The number of rows beyond which the table evicts, whatever the memory policy is."""
+        return None
 
     @property
     def stored_as(self) -> str:

@@ -26,6 +26,11 @@ class LabelCounts(MergeRule):
 
     name = "label counts"
     is_idempotent = False
+    counts_examples = True
+
+    @property
+    def row_limit(self) -> int:
+        return self.max_rows
 
     def merge(self, rows: F32, updates: F32) -> F32:
         from trilith.ps.state.kernels.label_counts import MOST_EXAMPLES, MOST_RARE

@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from trilith.ps.merge_rules import AttachToEmbedding
-from trilith.ps.state.label_counts import LabelCounts
+from trilith.ps.merge_rules import AttachToEmbedding, MergeRule
 from trilith.ps.table.eviction import Evictor
 from trilith.ps.table.memory import row_bytes
 
@@ -118,8 +117,8 @@ def _evicting_capacity_rows(table: Table) -> float:
     """Return the number of rows beyond which a table evicts even if memory is free, or infinity."""
     spec = table.spec
     addressable_rows = _USABLE_ADDRESS_SHARE * table.rows.capacity_rows
-    if isinstance(spec.rule, LabelCounts):
-        return min(spec.rule.max_rows, addressable_rows)
+    if isinstance(spec.rule, MergeRule) and spec.rule.row_limit is not None:
+        return min(spec.rule.row_limit, addressable_rows)
     if spec.on_full == "evict":
         return min(spec.capacity_rows or math.inf, addressable_rows)
     return math.inf

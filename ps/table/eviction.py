@@ -11,7 +11,6 @@ from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.kernels import index
 from trilith.ps.merge_rules import MergeRule, Overwrite
 from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal, Kalman, RowwiseAdaGrad, SplitAdaGrad
-from trilith.ps.state.label_counts import LabelCounts
 from trilith.ps.table.kernels import evict
 from trilith.ps.table.kernels.evict import Evidence, Scale
 
@@ -153,8 +152,8 @@ def _typical(sorted_values: F64) -> np.float64:
 def evidence_of(spec: TableSpec, layout: RowLayout) -> Evidence:
     """Return how to read from a table's rows how much they have learned."""
     rule = spec.rule
-    if isinstance(rule, LabelCounts):
-        return Evidence(evict.SUMS, layout.weights_at, layout.weights_at)  # the number of examples
+    if isinstance(rule, MergeRule) and rule.counts_examples:
+        return Evidence(evict.SUMS, layout.weights_at, layout.weights_at)
     if isinstance(rule, Overwrite):
         return Evidence(evict.NOTHING)  # a row holds only its last update
     if isinstance(rule, MergeRule):
