@@ -29,6 +29,7 @@ NAMES = (
     "loop",
     "table",
     "table_growth",
+    "eviction",
     "train",
     "quality",
     "sources",

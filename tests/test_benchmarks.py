@@ -12,7 +12,7 @@ import psutil
 import pyarrow.parquet as pq
 import pytest
 
-from benchmarks import deletion
+from benchmarks import deletion, eviction
 from benchmarks.__main__ import NAMES, run
 from benchmarks.peers import __main__ as peers
 from benchmarks.peers.ranker import HISTORY, SPARSE, job_of_size
@@ -57,6 +57,18 @@ def test_deletion_benchmark_runs_without_a_failed_request(tmp_path: Path) -> Non
     figures = deletion.measure(tmp_path, items=500, users=50, least_s=0.0)
     assert figures["failed_requests"] == 0
     assert min(figures["requests"], figures["withdrawals"], figures["max_weights_age_s"]) > 0
+
+
+@pytest.mark.parametrize("grain", ["example", "batch"])
+def test_eviction_benchmark_gives_a_full_table_a_tenth_of_new_ids(grain: str) -> None:
+    trainer = eviction.Trainer(eviction.model_spec(grain, capacity=50_000))
+    trainer.warm_up(100_000)
+    assert trainer.table.counter().rows_evicted >= 50_000
+
+    result = trainer.train(1, 100, eviction.NEW_SHARE)
+    assert result.new_share == 0.1
+    assert len(trainer.table) == 50_000
+    assert (result.shard_s > 0) == (grain == "batch")
 
 
 @pytest.mark.parametrize(
