@@ -31,6 +31,7 @@ CLAIMS = {
     "delayed": "LightGBM on logs with delayed labels, and a backtest versus a real closed loop",
     "recommend": "top-10 recommendations versus popularity, item-to-item rules, ALS, EASE and SASRec",
     "tables": "the default model versus LightGBM, CatBoost and Vowpal Wabbit, with CPU time",
+    "memory": "log loss of a full table versus the hashing trick, at equal bytes",
     "collisions": "collision-free versus hashed embeddings (Monolith, figure 7)",
     "sync": "AUC by sync interval (Monolith, table 2)",
     "lost_updates": "AUC when shards revert to a snapshot (Monolith, 3.2.2)",

@@ -19,11 +19,27 @@ def panels(
     figure = Figure(figsize=(6.4 if len(titles) == 1 else 8.4, height), layout="constrained")
     found = list(figure.subplots(1, len(titles), squeeze=False)[0])
     for axes, title in zip(found, titles, strict=True):
-        axes.set(title=title, xlabel=x)
-        axes.spines[["top", "right"]].set_visible(False)
-        axes.grid(alpha=0.25)
+        _style(axes, title, x)
     found[0].set_ylabel(y)
     return figure, found
+
+
+def panel_grid(titles: Sequence[str], x: str, y: str) -> tuple[Any, list[Any]]:
+    """Return a figure with an even number of panels in two columns, and its axes."""
+    rows = len(titles) // 2
+    figure = Figure(figsize=(8.4, 3.0 * rows), layout="constrained")
+    grid = figure.subplots(rows, 2, squeeze=False)
+    for axes, title in zip(grid.flat, titles, strict=True):
+        _style(axes, title, x)
+    for axes in grid[:, 0]:
+        axes.set_ylabel(y)
+    return figure, list(grid.flat)
+
+
+def _style(axes: Any, title: str, x: str) -> None:
+    axes.set(title=title, xlabel=x)
+    axes.spines[["top", "right"]].set_visible(False)
+    axes.grid(alpha=0.25)
 
 
 def plot_curve(

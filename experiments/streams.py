@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+import pyarrow.parquet as pq
 from pyarrow import csv
 
 from benchmarks import click_sets
@@ -111,21 +112,30 @@ def _likes(name: str) -> pa.Table:
     return click_sets.STREAMS[name]().table
 
 
-def _sample_ratings(name: str, seed: int, part: int) -> pa.RecordBatch:
-    table = _sample_users(_likes(name), "user", seed, max(1, part // 8))
+def _sample_records(table: pa.Table, seed: int, part: int) -> pa.RecordBatch:
+    table = _sample_users(table, "user", seed, max(1, part // 8))
     return _timed(table.filter(pa.array(np.random.default_rng(seed).random(len(table)) < 0.9)))
 
 
 @cache
 def movielens(seed: int, part: int) -> pa.RecordBatch:
     """Who liked which film, of half of MovieLens 1M: nine ratings in ten. It is small, so only parts beyond 8 thin it out."""
-    return _sample_ratings("movielens", seed, part)
+    return _sample_records(_likes("movielens"), seed, part)
 
 
 @cache
 def movietweetings(seed: int, part: int) -> pa.RecordBatch:
     """The same of half a year of MovieTweetings."""
-    return _sample_ratings("movietweetings", seed, part)
+    return _sample_records(_likes("movietweetings"), seed, part)
+
+
+@cache
+def kuairand(seed: int, part: int) -> pa.RecordBatch:
+    """Return nine in ten of KuaiRand's reactions to short videos, with the user, video, author and tab."""
+    ids = ["user_id", "video_id", "author_id", "tab"]
+    table = pq.read_table(data_file("late-labels/video.parquet"), columns=[*ids, "label", "ts"])
+    table = table.rename_columns(["user", *ids[1:], LABEL, click_sets.TIME])
+    return _sample_records(table.sort_by(click_sets.TIME), seed, part)
 
 
 @cache
@@ -145,6 +155,7 @@ STREAMS: dict[str, Callable[[int, int], pa.RecordBatch]] = {
     "synthetic": synthetic_news,
     "MovieLens": movielens,
     "MovieTweetings": movietweetings,
+    "KuaiRand": kuairand,
 }
 
 

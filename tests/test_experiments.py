@@ -9,10 +9,12 @@ import sys
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from experiments.command import CLAIMS, PAGE, WITHOUT_FIGURES
 from experiments.finding import as_markdown, change, gain, mean, with_tables
+from experiments.memory import hash_space, hashed
 from experiments.nightly import bootstrap_mean, gauc
 from tests.test_docs import ROOT
 
@@ -82,6 +84,25 @@ def test_bootstrap_interval_matches_the_normal_approximation() -> None:
     assert bootstrap_mean(values, np.ones(400)).margin == pytest.approx(
         1.96 * values.std() / 20, rel=0.1
     )
+
+
+@pytest.mark.parametrize(
+    ("id_counts", "rows", "space"),
+    [([1_000, 500], 100, 50), ([10, 1_000, 500], 100, 45), ([1_000, 40, 10], 100, 50)],
+)
+def test_small_features_leave_their_spare_rows_to_the_hashed_ones(
+    id_counts: list[int], rows: int, space: int
+) -> None:
+    assert hash_space(id_counts, rows) == space
+
+
+def test_hashing_fills_its_rows_and_keeps_small_features_exact() -> None:
+    users = np.arange(2_000) % 1_000
+    records = pa.record_batch({"user": users, "tab": users % 10, "label": users % 2})
+    result = hashed(records, rows=30, seed=1)
+    assert len(result["user"].unique()) == 20
+    assert result["user"][:1_000] == result["user"][1_000:]
+    assert result.select(["tab", "label"]) == records.select(["tab", "label"])
 
 
 @pytest.mark.system
