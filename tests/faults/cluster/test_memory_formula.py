@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import threading
 from pathlib import Path
@@ -15,7 +16,7 @@ import pytest
 
 from tests.conditions import until
 from tests.faults.cluster.load import Load
-from tests.faults.cluster.machines import kill, pid_of
+from tests.faults.cluster.machines import kill
 from tests.ports import free_port
 from trilith.cluster.admin.client import AdminClient, from_admin
 from trilith.cluster.fleet.ray.launch import launch_job
@@ -106,15 +107,31 @@ def leaders(shards: int) -> list[str]:
     return [name for name, status in statuses.items() if status.role == "leading"]
 
 
+def have_all_loaded(shards: int) -> bool:
+    """Return whether every leader and standby holds its shard."""
+    from ray.exceptions import RayActorError
+
+    try:
+        statuses = [result_of(actor(name).hello.remote()) for name in instances(shards)]
+    except (RayActorError, ValueError):  # an actor is restarting, or does not exist yet
+        return False
+    return all(status.shards == shards for status in statuses)
+
+
+def pid_of(member: str) -> int:
+    return int(result_of(actor(member).__ray_call__.remote(lambda _: os.getpid())))
+
+
 def peak_bytes(member: str) -> int:
     """Return the highest resident memory that a member's current process has had."""
-    status = Path(f"/proc/{pid_of(JOB, member)}/status").read_text()
+    status = Path(f"/proc/{pid_of(member)}/status").read_text()
     [kib] = re.findall(r"VmHWM:\s*(\d+)", status)
     return 1024 * int(kib)
 
 
 def check_peaks(when: str, shards: int, served_share: float) -> None:
     """Check each process against the formula. `served_share` is a replica's row size relative to a shard's."""
+    until(lambda: have_all_loaded(shards), "all shards and standbys", _POLL_S)
     bounds = dict.fromkeys(instances(shards), formula_bytes(LIMIT_BYTES))
     bounds[REPLICA] = formula_bytes(shards * LIMIT_BYTES * served_share, 1 + 1 / shards)
     peaks = {member: peak_bytes(member) for member in bounds}
@@ -185,7 +202,7 @@ def test_full_job_stays_within_the_formula_and_serves_its_rows(
             train_to(0.5)
             check_peaks("before the kill", 1, served_share)
             [leader] = leaders(1)
-            kill(pid_of(JOB, leader))
+            kill(pid_of(leader))
 
             train_to(0.85)
             check_peaks("before the reshard", 1, served_share)
