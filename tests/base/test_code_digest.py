@@ -71,6 +71,7 @@ SCALES = {"day": [1, 2], "night": None, "apply": abs, "folder": "/srv/shop"}
 SCALES["all"] = SCALES
 BLOCKED = {"a", "b"}
 UNUSED = [3]
+items = ["first"]
 cache, calls, totals, aliased = {}, [], {"calls": 0, "sizes": []}, []
 
 def record(log, x):
@@ -82,7 +83,7 @@ class Ranker:
 
     def forward(self, x, weights=[7]):
         cache[SCALES["day"][x]] = x in BLOCKED
-        calls.append(x)
+        calls.append(x.items() if x > 1 else x)
         totals["calls"] += 1
         totals["sizes"].append(x)
         self.seen.add(x)
@@ -100,6 +101,7 @@ class Ranker:
         ("[4, 5]", "[4]", True),
         ("[7]", "[8]", True),
         ("[3]", "[9]", False),
+        ('"first"', '"second"', False),
         ('"a", "b"', '"b", "a"', False),
         ("/srv/shop", "/home/shop", False),
         ("(aliased, x)", "(aliased, x)\nRanker().forward(1)", False),
@@ -116,3 +118,24 @@ def test_a_container_that_changes_under_another_name_keeps_its_digest(monkeypatc
     sys.modules["notebook_cell"].Ranker().forward(0)
     assert sys.modules["notebook_cell"].aliased == [0]
     assert container_digest("notebook_cell:Ranker") == digest
+
+
+NEIGHBORS = """
+CITIES = {number: {"size": number} for number in range(20)}
+for city in CITIES.values():
+    city["neighbors"] = list(CITIES.values())
+
+def Ranker(number):
+    return CITIES[number]["neighbors"]
+"""
+
+
+def test_containers_that_all_refer_to_each_other_have_a_digest(monkeypatch) -> None:
+    # There are more than 10 ** 18 paths through these cities.
+    digest = digest_of(NEIGHBORS, monkeypatch, container_digest)
+    reordered = NEIGHBORS.replace("range(20)", "reversed(range(20))")
+    reordered = reordered.replace("list(CITIES.values())", "[CITIES[n] for n in range(20)]")
+    assert digest_of(reordered, monkeypatch, container_digest) == digest
+
+    edited = NEIGHBORS.replace('"size": number', '"size": number + 1')
+    assert digest_of(edited, monkeypatch, container_digest) != digest

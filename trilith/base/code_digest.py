@@ -22,12 +22,15 @@ _JUMPS = {*dis.hasjrel, *dis.hasjabs}
 _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR")
 
 _CONTAINERS = (dict, MappingProxyType, list, tuple, set, frozenset)
+_GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
 _NAME_LOADS = ("LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD")
 _ITEM_ASSIGNMENTS = ("STORE_SUBSCR", "DELETE_SUBSCR")
 _MUTATING_METHODS = {
     *("append", "extend", "insert", "remove", "pop", "clear", "sort", "reverse"),
     *("add", "discard", "update", "setdefault", "popitem"),
 }
+# Containers may refer to each other in cycles, so a hash covers only this many levels.
+_MOST_LEVELS = 16
 # The hash of each container's contents when this process first saw it, by the container's id(). Each entry also holds
 # its container, so that no other object can get that ID.
 _first_contents: dict[int, tuple[object, str]] = {}
@@ -75,6 +78,7 @@ class _Walker:
         # The code assigns these names, so their values are state, such as a counter.
         self._assigned: set[str] = set()
         self._containers: list[tuple[str, object]] = []  # each one's name and value
+        self._global_names: set[str] = set()  # the names that the code reads as global variables
         # The code changes the contents of the containers with these names, so they are state too.
         self._mutated: set[str] = set()
 
@@ -131,6 +135,10 @@ class _Walker:
                 continue  # it names an attribute or a built-in function
 
             value = function.__globals__[name]
+            is_container = isinstance(value, _CONTAINERS) and not _is_constant(value)
+            if is_container and name not in self._global_names:
+                continue  # for example, `x.items()` does not read a global list `items`
+
             self.visit(name, value)
             # For `helpers.scale`, both words are among the names, so this finds the module's members that are used.
             if isinstance(value, ModuleType) and self._is_own(value.__name__):
@@ -149,6 +157,8 @@ class _Walker:
                 operand = code.co_consts[instruction.arg or 0]
             if instruction.opname in _ASSIGNMENTS:
                 self._assigned.add(operand)
+            elif instruction.opname in _GLOBAL_LOADS:
+                self._global_names.add(operand)
 
             if isinstance(operand, CodeType):
                 names |= self._visit_code(operand)
@@ -194,27 +204,37 @@ def _mutated_names(instructions: list[dis.Instruction]) -> set[str]:
 
 def _hash_first_contents(container: object) -> str:
     if id(container) not in _first_contents:
-        text = _describe_contents(container, enclosing=())
-        _first_contents[id(container)] = container, xxh3_64_hexdigest(ascii(text).encode())
+        _first_contents[id(container)] = container, _describe_contents(container, _MOST_LEVELS, {})
     return _first_contents[id(container)][1]
 
 
-def _describe_contents(value: object, enclosing: tuple[int, ...]) -> str:
-    """Return the text of a container or its entry, which is the same in every process.
+def _describe_contents(value: object, levels: int, hashes: dict[tuple[int, int], str]) -> str:
+    """Return the hash of a container, or the text of any other value. It is the same in every process.
 
-    enclosing: The IDs of the containers around the value, any of which it may be itself.
+    levels: How many levels of nested containers to read.
+    hashes: The earlier results by id() and levels, so that a container with many references is not read for each.
     """
-    if _is_constant(value):
-        return _describe_constant(value)
-    if isinstance(value, type) or inspect.isroutine(value):
-        return getattr(value, "__name__", "")
-    if not isinstance(value, _CONTAINERS) or id(value) in enclosing:
-        return type(value).__name__
+    if isinstance(value, str | int | float):
+        return repr(value) if _is_constant(value) else "a path"
+    if not isinstance(value, _CONTAINERS) or not levels:
+        is_named = isinstance(value, type) or inspect.isroutine(value)
+        return getattr(value, "__name__", "") if is_named else type(value).__name__
+    if (id(value), levels) in hashes:
+        return hashes[id(value), levels]
 
-    entries = list(value.items() if isinstance(value, dict | MappingProxyType) else value)
-    texts = [_describe_contents(entry, (*enclosing, id(value))) for entry in entries]
+    def describe(entry: object) -> str:
+        return _describe_contents(entry, levels - 1, hashes)
+
+    if isinstance(value, dict | MappingProxyType):
+        texts = [f"{describe(key)}: {describe(entry)}" for key, entry in list(value.items())]
+    else:
+        texts = [describe(entry) for entry in list(value)]
     # The order of a set differs between processes, and so does that of a dictionary which was built from one.
-    return f"[{', '.join(texts if isinstance(value, list | tuple) else sorted(texts))}]"
+    if not isinstance(value, list | tuple):
+        texts.sort()
+
+    digest = hashes[id(value), levels] = xxh3_64_hexdigest(ascii(texts).encode())
+    return digest
 
 
 def _undecorated(value: object) -> object:
@@ -229,10 +249,10 @@ def _undecorated(value: object) -> object:
 
 def _is_constant(value: object) -> bool:
     """Return whether a value is an immutable setting. A path is none, because it may differ by machine."""
+    if isinstance(value, str):
+        return not value.startswith("/")
     if isinstance(value, tuple | frozenset):
         return all(map(_is_constant, value))
-    if isinstance(value, str):
-        return not PurePath(value).is_absolute()
     return isinstance(value, int | float)
 
 
