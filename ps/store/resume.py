@@ -272,14 +272,24 @@ class Restorer:
         return replace(manifest, shards=chains, description=describe_model(specs))
 
     def reshard(
-        self, manifest: Manifest, shards: int, at: Cursor, reset_filter: ResetFilter = NO_RESET
+        self,
+        manifest: Manifest,
+        shards: int,
+        at: Cursor,
+        reset_filter: ResetFilter = NO_RESET,
+        on_written: Callable[[], None] = lambda: None,
     ) -> tuple[ShardChain, ...]:
         """Rewrite a checkpoint as one new base snapshot per shard, and return each shard's file list.
 
         `at` must be an unused version number with the caller's fencing token. The run must then resume with a
-        higher token. Raises SpecError or StoreError.
+        higher token. `on_written` is called after each piece. Raises SpecError or StoreError.
         """
         progress = ThrottledProgress(f"resharding the model into {shards} shard(s)", self._notify)
+
+        def record_progress(done: int, total: int) -> None:
+            on_written()
+            progress.record(done, total)
+
         chains, _ = reshard_bases(
             self._location,
             manifest,
@@ -287,7 +297,7 @@ class Restorer:
             at,
             memory_bytes=self._memory_bytes,
             reset_filter=reset_filter,
-            on_progress=progress.record,
+            on_progress=record_progress,
             run_tasks=self._run_tasks,
         )
         return chains

@@ -1,17 +1,26 @@
 """A job that cannot load its model exits with the cause, and one signal ends a job that is stuck."""
 
+import math
+import os
 import shutil
 import signal
+from contextlib import closing
 
 import pytest
 from typer.testing import CliRunner
 
+from tests.conditions import until
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import start
+from tests.web import Web
+from trilith.base.clock import ManualClock
 from trilith.cli.app import app
+from trilith.engine.checkpoint_store import CheckpointStore
+from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.lease_record import read_leases
+from trilith.ps.store.settings import StoreSection
 
 pytestmark = pytest.mark.system
 
@@ -103,12 +112,23 @@ def test_a_cluster_job_ends_on_an_overfull_shard_and_on_a_signal_while_starting(
     assert (code, "before training started" in stderr) == (143, True), stderr
 
 
-def hanging_job(folder, method, timeout_s):
+@pytest.mark.usefixtures("rows")
+def test_a_resharding_counts_as_progress_for_the_deadline_of_a_signal(tmp_path):
+    manifest = newest_checkpoint(tmp_path)
+    section = StoreSection(str(tmp_path / "store"))
+    store = CheckpointStore("small", section, clock=ManualClock(), notify=print, successor=False)
+    with closing(store):
+        assert store.since_write_s == math.inf
+        store.reshard(manifest, 2, Cursor(manifest.at.epoch + 1, store.next_generation()))
+        assert store.since_write_s == 0
+
+
+def hanging_job(folder, method, timeout_s, **changes):
     module, owner, name = method.rsplit(".", 2)
     text = HANGING.format(module=module, owner=owner, method=name, timeout_s=timeout_s)
     (folder / "hanging.py").write_text(text)
     computed = {"item_id": {"function": "hanging:unchanged", "of": {"item_id": "number"}}}
-    return write_job(folder, computed=computed, store=STORE)
+    return write_job(folder, computed=computed, store=STORE, **changes)
 
 
 @pytest.mark.parametrize(
@@ -121,6 +141,28 @@ def test_a_signal_ends_a_loading_job_and_releases_its_store(start, tmp_path, com
     ended, _, stderr = process.end(number)
     assert (ended, "while starting" in stderr) == (code, True), stderr
     assert read_leases(open_location(str(tmp_path / "store")))[-1].released
+
+
+def test_a_process_that_is_stopped_while_it_takes_over_gives_its_clients_notice(start, tmp_path):
+    method = "trilith.ps.server.shard_server.ShardServer.restore"
+    serve = {"listen": "127.0.0.1:0", "http": "127.0.0.1:0", "notice": "10m"}
+    job = hanging_job(tmp_path, method, 600, serve=serve)
+    # The training run must not hang, so only the serving process gets the patch.
+    module = tmp_path / "hanging.py"
+    text = module.read_text()
+    module.write_text(text.replace("ShardServer.restore = hang", ""))
+    assert start("train", job, "--quiet", "--no-report").end()[0] == 0
+    module.write_text(text)
+
+    process = start("serve", job, "--wait", "--plain")
+    web = Web(process.wait_for(r"serving HTTP at (\S+)")[1])
+    process.wait_for("the call hangs")
+    os.kill(process.pid, signal.SIGTERM)
+    process.wait_for("finishing the requests in flight")
+
+    until(lambda: web.status("/readyz") == 503)
+    request = {"context": {"user_id": 1}, "candidates": [{"item_id": 2}]}
+    assert web.ask("/v1/predict", request).status == 200
 
 
 @pytest.mark.parametrize(

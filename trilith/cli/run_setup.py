@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 _POLL_S = 0.1
 # After a signal, a starting command gets this long to release its store. It has trained nothing that could be lost.
 _START_STOP_S = 5.0
-# After a signal, a running job gets this long without saving anything. A call to a remote store times out after a
-# minute, so the job can usually report the store's own error first.
+# After a signal, a running job gets this long without saving or loading anything. A call to a remote store times out
+# after a minute, so the job can usually report the store's own error first.
 _RUN_STOP_S = 75.0
 
 
@@ -203,7 +203,7 @@ def drain_time_s(plan: JobConfig) -> float:
 
 
 def _run_deadline(run: LocalRun, signals: StopOnSignal) -> StopDeadline:
-    """Return the deadline for stopping a running job, which its shards extend while they write a checkpoint."""
+    """Return the deadline for stopping a running job, which extends while a checkpoint is written or loaded."""
     plan = run.coordinator.plan
     timeout_s = _RUN_STOP_S + (drain_time_s(plan) if run.fleet.replicas else 0.0)
 
@@ -214,7 +214,7 @@ def _run_deadline(run: LocalRun, signals: StopOnSignal) -> StopDeadline:
         advice = "check that its store responds. The next run resumes from the newest checkpoint"
         _exit_without_cleanup(f"{message}; {advice}", Exit.UNSAVED)
 
-    return StopDeadline(timeout_s, exit_now, is_busy=lambda: run.is_saving)
+    return StopDeadline(timeout_s, exit_now, is_busy=lambda: run.is_saving_or_loading)
 
 
 def _exit_without_cleanup(message: str, code: int) -> NoReturn:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -14,6 +14,7 @@ from trilith.base.rpc.tracing import start_tracing
 from trilith.base.units import AddressMessage, RoutineMessage
 from trilith.cli.reporter import open_reporter
 from trilith.cli.run_setup import (
+    StartStoppedError,
     compile_kernels,
     create_local_run,
     drain_time_s,
@@ -31,7 +32,7 @@ from trilith.serving.multiprocess.early_fork import warm_up_fork_servers
 from trilith.serving.replica.row_store import make_store_factories
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from trilith.cli.reporter import Reporter
     from trilith.cluster.fleet.local.run import LocalRun
@@ -61,6 +62,7 @@ def serve_locally(plan: Plan, resume: ResumeSpec, *, wait: bool, plain: bool, qu
             start_tracing(plan.tracing, plan.name)
             waiting = WaitingProcess(plan, SystemClock(), reporter.notify, Use.of_training(resume))
             stack.enter_context(waiting)
+            stack.enter_context(_drain_if_start_stops(plan, waiting, signals, reporter))
             compile_kernels(plan, reporter, stop=signals.stop)
 
             # wait() returns the run that take_over() has created, or None if a signal came first.
@@ -72,8 +74,7 @@ def serve_locally(plan: Plan, resume: ResumeSpec, *, wait: bool, plain: bool, qu
             )
             run = waiting.wait(take_over, signals.stop, report)
             if run is None:
-                _report_stopped(signals, reporter)
-                stop_replicas(waiting.replicas, signals.shutdown_delay_s(plan.serve.notice_s))
+                _drain_waiting(plan, waiting, signals, reporter)
                 return
 
         with start_run(run, reporter, signals):
@@ -81,6 +82,25 @@ def serve_locally(plan: Plan, resume: ResumeSpec, *, wait: bool, plain: bool, qu
             if all(replica.uses_child_processes for replica in run.fleet.replica_processes):
                 renice_process_below_serving()
             _train(run, signals, reporter)
+
+
+@contextmanager
+def _drain_if_start_stops(
+    plan: Plan, waiting: WaitingProcess, signals: StopOnSignal, reporter: Reporter
+) -> Iterator[None]:
+    """Drain the servers of a process that gets a signal while it takes over, because they already have clients."""
+    try:
+        yield
+    except StartStoppedError:
+        _drain_waiting(plan, waiting, signals, reporter)
+        raise
+
+
+def _drain_waiting(
+    plan: Plan, waiting: WaitingProcess, signals: StopOnSignal, reporter: Reporter
+) -> None:
+    _report_stopped(signals, reporter)
+    stop_replicas(waiting.replicas, signals.shutdown_delay_s(plan.serve.notice_s))
 
 
 def _warm_up_fork_server(plan: Plan) -> None:

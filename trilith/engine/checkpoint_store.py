@@ -116,7 +116,7 @@ class CheckpointStore:
         # The start time of each store call in flight. It has no lock, because threads only append, remove and copy,
         # which are atomic.
         self._call_starts_s: list[float] = []
-        # When the lease was last renewed, and when a shard last wrote part of a checkpoint.
+        # When the lease was last renewed, and when part of a checkpoint was last written.
         self._renewed_s = self._written_s = float("-inf")
 
         self._lease = StoreLease(
@@ -260,8 +260,13 @@ class CheckpointStore:
         return manifest
 
     def record_write(self, ago_s: float) -> None:
-        """Record that a shard wrote part of a checkpoint `ago_s` seconds ago."""
+        """Record that a shard or a resharding wrote part of a checkpoint `ago_s` seconds ago."""
         self._written_s = max(self._written_s, self._clock.monotonic_s() - ago_s)
+
+    @property
+    def since_write_s(self) -> float:
+        """The time since the last recorded write, or infinity."""
+        return self._clock.monotonic_s() - self._written_s
 
     def record_failure(self, error: str) -> None:
         self._failures_in_a_row += 1
@@ -314,7 +319,8 @@ class CheckpointStore:
 
     def reshard(self, manifest: Manifest, shards: int, at: Cursor) -> tuple[ShardChain, ...]:
         """Rewrite a checkpoint for a new shard count, and return each new shard's files."""
-        return self.make_restorer().reshard(manifest, shards, at)
+        restorer = self.make_restorer()
+        return restorer.reshard(manifest, shards, at, on_written=lambda: self.record_write(0.0))
 
     def prune(self, *, dry_run: bool) -> PrunePlan:
         """Delete checkpoints beyond the retention limits, synchronously. Raises StoreError, CorruptFileError."""

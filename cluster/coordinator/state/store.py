@@ -27,6 +27,7 @@ class NoStore:
 
     term = 1
     newest: Manifest | None = None
+    since_write_s = float("inf")
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

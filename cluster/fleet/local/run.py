@@ -42,8 +42,8 @@ _POLL_S = 0.05
 _LEADERS_TIMEOUT_S = 3_600.0
 # How long training waits for a serving process to warm up.
 _SERVING_S = 60.0
-# A shard that is saving reports progress at least this often.
-_SAVING_S = 5.0
+# A shard that is saving or loading reports progress at least this often.
+_PROGRESSING_S = 5.0
 
 
 class LocalRun(CloseOnExit):
@@ -157,12 +157,15 @@ class LocalRun(CloseOnExit):
         return self.job.target
 
     @property
-    def is_saving(self) -> bool:
-        """Whether a shard has recently written part of a checkpoint."""
-        if self.coordinator.job.lifecycle.stopped.is_set():  # the shards are no longer polled
+    def is_saving_or_loading(self) -> bool:
+        """Whether part of a checkpoint was recently written or loaded, as also in a resharding or a rollback."""
+        job = self.coordinator.job
+        if job.lifecycle.stopped.is_set():  # the shards are no longer polled
             return False
+
         servers = self.coordinator.supervisor.seen.values()
-        return any(server.idle_s.get("save", math.inf) < _SAVING_S for server in servers)
+        since_loads_s = [server.idle_s.get("load", math.inf) for server in servers]
+        return min([job.store.since_write_s, *since_loads_s]) < _PROGRESSING_S
 
     def start_servers(self, stop: threading.Event | None = None) -> None:
         """Restore the shards, and start the admin service, the events service and the replicas.
