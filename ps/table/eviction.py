@@ -21,12 +21,14 @@ if TYPE_CHECKING:
     from trilith.ps.table.table import Table
 
 _SAMPLE_ROWS = 256
+# In a table that has shrunk, most positions are free, so a sample draws more of them. This bounds its time and memory.
+_MOST_DRAWS = 1 << 16
 # Evicted rows come from this share of the rows with the lowest values. A smaller share makes the sweep longer.
 _LOWEST_SHARE = 1 / 16
 # The weight of each part of a typical row's evidence, if a row without evidence has the weight 1. The log loss hardly
 # changes between 4 and 1,000, and a lower weight gives new rows more time.
 _TYPICAL_EVIDENCE = 8
-# Rows that can train keep at least this share of a table, even if frozen rows alone fill it.
+# Rows that can train keep at least this share of a table, even if frozen rows or a catalog alone fill it.
 _TRAINABLE_SHARE = 1 / 16
 # A sample is outdated after this many ticks per row of the table.
 _SAMPLE_TICKS_PER_ROW = 1 / 256
@@ -39,11 +41,13 @@ _find_rows_to_evict = bypass_dispatch(evict.find_rows_to_evict)
 class _Sample(NamedTuple):
     """What a random sample shows about a table.
 
+    spared_slot: The slot whose rows may not be evicted, or evict.NO_SLOT.
     values: The sorted values of the sampled rows that may be evicted.
     evictable_share: Their share of all sampled rows.
     ticks: The table's tick count when the sample was drawn.
     """
 
+    spared_slot: int
     scale: Scale
     values: F64
     evictable_share: float
@@ -85,7 +89,7 @@ class Evictor:
             sample = self._sample
             is_new_sample = False
             if sample is None or abs(rows.ticks - sample.ticks) > _SAMPLE_TICKS_PER_ROW * len(rows):
-                sample = self._sample = self._draw_sample()
+                sample = self._sample = self._sample_evictable_rows()
                 is_new_sample = True
 
             spare_rows = math.ceil((sample.evictable_share - _TRAINABLE_SHARE) * len(rows))
@@ -99,14 +103,27 @@ class Evictor:
             if len(rows) > max_rows:
                 self._sample = None
 
-    def _draw_sample(self) -> _Sample:
+    def _sample_evictable_rows(self) -> _Sample:
+        """Return a sample that spares the catalog, unless too few other rows are left."""
+        catalog_slot = self._table.spec.catalog_slot
+        if catalog_slot is not None:
+            sample = self._draw_sample(catalog_slot)
+            if sample.evictable_share > _TRAINABLE_SHARE:
+                return sample
+        return self._draw_sample(evict.NO_SLOT)
+
+    def _draw_sample(self, spared_slot: int) -> _Sample:
         rows = self._table.rows
         table_args = rows.arrays, rows.layout, rows.policies, self._evidence
         # The seed depends only on the table's state, so that a run can be repeated.
         seed = np.uint64(rows.ticks + rows.arrays.counters.item(index.EVICTED))
-        numbers = np.empty(_SAMPLE_ROWS, np.int64)
-        columns = np.empty((evict.SAMPLE_COLUMNS, _SAMPLE_ROWS))
-        evictable, live = _sample_rows(*table_args, seed, self._initial_weights, numbers, columns)
+        positions_per_row = rows.used_rows // len(rows)
+        draws = min(_SAMPLE_ROWS * positions_per_row, _MOST_DRAWS)
+        numbers = np.empty(draws, np.int64)
+        columns = np.empty((evict.SAMPLE_COLUMNS, draws))
+        evictable, live = _sample_rows(
+            *table_args, spared_slot, seed, self._initial_weights, numbers, columns
+        )
 
         columns = np.sort(columns[:, :evictable])
         scale = Scale(
@@ -116,7 +133,7 @@ class Evictor:
         )
         values = np.empty(evictable)
         _rate_rows(*table_args, scale, rows.epoch, numbers[:evictable], values)
-        return _Sample(scale, np.sort(values), evictable / max(live, 1), rows.ticks)
+        return _Sample(spared_slot, scale, np.sort(values), evictable / max(live, 1), rows.ticks)
 
     def _evict_lowest(self, count: int, sample: _Sample) -> int:
         """Evict up to `count` rows that are among the least valuable, and return their number."""
@@ -133,6 +150,7 @@ class Evictor:
             self._evidence,
             sample.scale,
             rows.epoch,
+            sample.spared_slot,
             threshold,
             self._next_row,
             self._initial_weights,

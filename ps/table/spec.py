@@ -57,6 +57,7 @@ class TableSpec:
     capacity_rows: The maximum number of rows, by default as many as memory allows.
     on_full: At capacity, "error" rejects the push. With "evict", the table takes the rows of any push or checkpoint,
         and its shard frees the least valuable ones after each push (ps.table.budget).
+    catalog_slot: A slot whose rows are evicted last, because training does not restore what they stand for.
     remembered_fids, admission_window_s: The size and time window of the filter that admits new IDs.
     served_as: The number format on replicas. Shards always keep float32.
     serves_evidence: Whether replicas also keep each row's uncertainty estimate (serving.replica.evidence).
@@ -74,6 +75,7 @@ class TableSpec:
     served_as: ServedAs = "float32"
     serves_evidence: bool = False
     is_served: bool = True
+    catalog_slot: int | None = None
 
     def __post_init__(self) -> None:
         if not 1 <= self.width <= _MAX_WIDTH:

@@ -25,6 +25,7 @@ TABLE = TableSpec(
 )
 POPULAR = fids_of(range(200))
 FROZEN_SLOT = 3
+CATALOG_SLOT = 4
 
 
 class Traffic:
@@ -144,6 +145,23 @@ def test_a_restored_table_keeps_its_trained_rows_at_any_capacity(seconds, capaci
     assert restored.table.contains(POPULAR).mean() >= 0.9
 
 
+def test_a_table_that_shrinks_by_far_keeps_its_best_rows_and_its_capacity():
+    rows = 100 * CAPACITY
+    fids = fids_of(range(rows))
+    ranks = np.random.default_rng(0).permutation(rows)
+    traffic = Traffic(replace(TABLE, capacity_rows=300))
+    state = np.repeat(1 + ranks[:, None], WIDTH, axis=1).astype(np.float32)
+    traffic.table.upsert(fids, np.zeros_like(state), state, np.zeros(rows, np.uint32))
+
+    sizes = set()
+    for _ in range(10):
+        traffic.push_one_time_ids(50)
+        sizes.add(len(traffic.table))
+
+    assert sizes == {300}
+    assert traffic.table.contains(fids[ranks >= rows - 200]).all()
+
+
 def test_a_standby_and_a_replica_follow_a_table_that_shrinks():
     traffic = Traffic()
     traffic.push_one_time_ids(2 * CAPACITY)
@@ -195,6 +213,18 @@ def test_frozen_imports_are_never_evicted(initializer, imported):
     assert traffic.table.contains(fids).all()
     assert traffic.table.contains(POPULAR[:10]).all()
     assert len(traffic.table) <= max(CAPACITY, 1.15 * imported)
+
+
+def test_a_catalog_is_evicted_only_once_it_fills_its_table():
+    traffic = Traffic(replace(TABLE, catalog_slot=CATALOG_SLOT))
+    catalog = fids_of(range(600), CATALOG_SLOT)
+    traffic.push(catalog)
+
+    traffic.push_one_time_ids(3 * CAPACITY)
+    assert traffic.table.contains(catalog).all()
+
+    traffic.push_one_time_ids(3 * CAPACITY, slot=CATALOG_SLOT)
+    assert len(traffic.table) == CAPACITY
 
 
 def test_a_table_of_overwritten_rows_keeps_the_newest():
@@ -260,6 +290,8 @@ def test_the_kernels_match_a_plain_reference(optimizer, is_restored):
     lowest = sweep_order[values[sweep_order] <= threshold][:40]
     found = np.empty(40, np.uint64)
     scratch = np.empty(WIDTH, np.float32)
-    result = evict.find_rows_to_evict(*arguments, threshold, len(fids) - 10, scratch, found)
+    result = evict.find_rows_to_evict(
+        *arguments, evict.NO_SLOT, threshold, len(fids) - 10, scratch, found
+    )
     assert result == (40, 0, lowest[-1] + 1)
     assert found.tolist() == fids[lowest].tolist()

@@ -38,6 +38,10 @@ VECTOR = 1
 UNSEEN_S = 2
 SAMPLE_COLUMNS = 3
 
+# The value of `spared_slot` that spares no rows.
+NO_SLOT = -1
+
+_SLOT_SHIFT = np.uint64(48)
 # The prefetch distance of the sweep.
 _ROWS_AHEAD = 32
 _SMALLEST_VARIANCE = 1e-12
@@ -179,10 +183,18 @@ def _starts_with_initial_weights(
 
 @inlined
 def _is_irreplaceable(
-    t: TableArrays, layout: RowLayout, policies: SlotPolicies, row: Int, initial: F32
+    t: TableArrays,
+    layout: RowLayout,
+    policies: SlotPolicies,
+    spared_slot: Int,
+    row: Int,
+    initial: F32,
 ) -> bool:
-    """Return whether a row is frozen with other weights than a new row would get, for example imported ones."""
-    if policy_index(policies, _key(t, layout, row)) != policies.frozen:
+    """Return whether a row is in `spared_slot`, or is frozen with other weights than a new row would get."""
+    fid = _key(t, layout, row)
+    if np.int64(fid >> _SLOT_SHIFT) == spared_slot:
+        return True
+    if policy_index(policies, fid) != policies.frozen:
         return False
     # The first weight of the vector decides for nearly all imported rows, and costs less than all weights.
     first_columns = min(policies.leading_zeros + 1, layout.width)
@@ -198,6 +210,7 @@ def sample_rows(
     layout: RowLayout,
     policies: SlotPolicies,
     evidence: Evidence,
+    spared_slot: Int,
     seed: np.uint64,
     initial: F32,
     rows: I64,
@@ -205,6 +218,7 @@ def sample_rows(
 ) -> tuple[Int, Int]:
     """Draw len(rows) positions, or take all of a smaller table. Return the numbers of evictable and of live rows in them.
 
+    spared_slot: The slot whose rows are not evictable, or NO_SLOT.
     initial: float32[width], scratch space.
     rows, columns: Receive the numbers of the evictable rows, and their properties, float64[SAMPLE_COLUMNS, len(rows)].
     """
@@ -222,7 +236,7 @@ def sample_rows(
         if not is_live(t, layout, row):
             continue
         live += 1
-        if _is_irreplaceable(t, layout, policies, row, initial):
+        if _is_irreplaceable(t, layout, policies, spared_slot, row, initial):
             continue
 
         linear, vector = _read_evidence(t, layout, policies, evidence, row)
@@ -258,6 +272,7 @@ def find_rows_to_evict(
     evidence: Evidence,
     scale: Scale,
     stamp: np.uint32,
+    spared_slot: Int,
     threshold: np.float64,
     first_row: Int,
     initial: F32,
@@ -282,7 +297,8 @@ def find_rows_to_evict(
 
         if is_live(t, layout, row):
             value = _value(t, layout, policies, evidence, scale, stamp, row)
-            if value <= threshold and not _is_irreplaceable(t, layout, policies, row, initial):
+            is_low = value <= threshold
+            if is_low and not _is_irreplaceable(t, layout, policies, spared_slot, row, initial):
                 fids[found] = _key(t, layout, row)
                 found += 1
                 expired += value == 0

@@ -155,6 +155,18 @@ def test_a_full_table_keeps_frozen_imports_that_never_occur(limit):
     assert len(model.embeddings("user")) < 200
 
 
+@pytest.mark.parametrize("limit", [{"memory": "200KiB"}, {"tables": capacity(300)}])
+def test_a_full_table_keeps_the_items_that_only_a_catalog_update_can_add(limit):
+    options = {"kind": "recommender", "user": "user", "item": "item", "catalog_only": True}
+    model = trilith.Model(options, batch_size=64, **limit)
+    model.fit({"user": [None] * 100, "item": range(100)})
+
+    model.partial_fit(pq.read_table("log.parquet", columns=["user", "item"])[:1_500])
+
+    assert len(model.embeddings("user")) < 500
+    assert {item.state for item in model.get_items([*range(100)])} == {"available"}
+
+
 def test_a_full_shard_keeps_the_attributes_that_training_only_reads():
     records = 20_000
     numbers = np.arange(records)

@@ -22,6 +22,7 @@ from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
 from trilith.job.schema.problems import did_you_mean
+from trilith.job.tasks import task_of
 from trilith.model.features import describe_features
 from trilith.model.labeling.sample_weights import HISTOGRAM
 from trilith.model.pipeline import find_module_core
@@ -286,8 +287,18 @@ def _table_spec(
             on_full=_policy_at_capacity(defaults, section),
             served_as=section.served_as,
             serves_evidence=job.settings.serve.uncertainty,
+            catalog_slot=_catalog_slot(job, features, name),
             **optional,
         )
+
+
+def _catalog_slot(job: LoadedJob, features: FeatureSpec, table: str) -> int | None:
+    """Return the table's slot of items if the job sets `catalog_only`, with which no event restores an evicted item."""
+    is_catalog_only = task_of(job).unlisted_events is not None
+    if not is_catalog_only:
+        return None
+    slots = {field.name: field.slot for field in features.layout.fields if field.table == table}
+    return slots.get(str(features.recommended))
 
 
 def _evicts_at_memory_limit(defaults: Defaults) -> bool:
