@@ -38,6 +38,7 @@ from trilith.ps.store.lifecycle import size_limit
 from trilith.ps.store.lifecycle.maintenance import MaintenancePolicy
 from trilith.ps.store.records.lease import LEASE_S
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
+from trilith.ps.table import memory
 from trilith.serving import replica_process
 from trilith.serving.server import model_set
 from trilith.serving.server.request_counts import RequestCounts
@@ -284,15 +285,18 @@ class Cluster:
 
     def _run_shard(self, instance: Instance) -> None:
         process = self.scheduler.current.process
+        limits = ShardServerLimits(
+            log_blocks=self.setup.log_blocks, rollback_bytes=self.setup.rollback_bytes
+        )
+        if self.setup.memory_rows and self.setup.saves_early:
+            limits = replace(limits, log_bytes=1)
         server = ShardServer(
             instance.name,
             open_store=lambda: self.store,
             connect=partial(ShardClient, self),
             clock=self.scheduler,
             node=f"node of {instance.name}",
-            limits=ShardServerLimits(
-                log_blocks=self.setup.log_blocks, rollback_bytes=self.setup.rollback_bytes
-            ),
+            limits=limits,
             prepare=lambda _: None,
         )
         server.address = process.name
@@ -383,6 +387,8 @@ def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
         patch.setattr(size_limit, "LEAST_BYTES", 0)
         for module in (holds, trainers, model_set):
             patch.setattr(module, "open_location", lambda _: cluster.challenger.store)
+        if setup.saves_early:
+            patch.setattr(memory, "_BASE_CHANGE_BYTES", 0)
         if setup.has_files:
             patch.setattr(retirement, "_FEWEST", 1)
             patch.setattr(ownership, "_POLL_S", 0.5)

@@ -110,6 +110,7 @@ def _setup(draw: random.Random) -> Setup:
         push_s=draw.choice([0.0, 0.5]),
         layer_sync_interval_s=draw.choice([None, None, 2.5, 3_600.0]),
         is_capacity=setup.batch_size == 8,
+        saves_early=setup.log_blocks == 2,
     )
     if setup.compact_after_blocks == 300 and setup.batch_size == 5:  # these runs merge blocks
         return replace(setup, compact_after_blocks=6, compact_least_bytes=1, compact_share=1_000)

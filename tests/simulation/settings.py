@@ -18,6 +18,7 @@ class Setup:
     rolls_back: whether the guard rolls back after an alarm. has_challenger: whether another job can be served.
     has_files: whether files come and go. memory_rows, evicts: each shard's limit, and its effect.
     is_capacity: whether an evicting limit is the table's capacity instead of the shard's memory.
+    saves_early: whether the memory limit leaves almost nothing for unsaved changes.
     layer_sync_interval_s: if set, the model has layers, which sync at this interval.
     """
 
@@ -50,4 +51,5 @@ class Setup:
     memory_rows: int | None = None
     evicts: bool = False
     is_capacity: bool = False
+    saves_early: bool = False
     layer_sync_interval_s: float | None = None

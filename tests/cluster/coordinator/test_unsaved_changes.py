@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from tests.cluster.coordinator.scripted import Job
-from tests.simulation import cluster
 from tests.simulation.served import served_counts
 from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.checkpointing.unsaved_changes import UnsavedChanges
-from trilith.ps.server.concurrent_shard import ShardServerLimits
-from trilith.ps.table import memory
 
 MIB = 1 << 20
 LENGTHS = {"p": 1_000}
@@ -79,16 +75,15 @@ def test_a_replaced_leader_does_not_pause_training():
 
 
 @pytest.fixture(params=[False, True], ids=["cluster", "local"])
-def world(request, make_world, monkeypatch):
+def world(request, make_world):
     """Return a job that syncs and saves once an hour, and whose shard has no memory to spare."""
-    monkeypatch.setattr(memory, "_BASE_CHANGE_BYTES", 0)
-    monkeypatch.setattr(cluster, "ShardServerLimits", partial(ShardServerLimits, log_bytes=1))
     world = make_world(
         lengths=LENGTHS,
         shards=1,
         standbys=1,
         replicas=1,
         memory_rows=MEMORY_ROWS,
+        saves_early=True,
         sync_interval_s=3_600.0,
         checkpoint_every_s=3_600.0,
         is_local=request.param,
