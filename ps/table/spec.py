@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from trilith.base.errors import SpecError
 from trilith.ps.admission import AdmitAll
@@ -97,6 +97,10 @@ class TableSpec:
                 f"table {self.name!r} has more than {_MAX_POLICIES - 1} different ttl_s and "
                 "learning_rate settings; use the same settings for several slots"
             )
+
+    def __setstate__(self, values: list[Any]) -> None:
+        # Pickles of earlier releases lack the last fields.
+        TableSpec.__init__(self, *values)
 
     @property
     def strict_capacity_rows(self) -> int | None:

@@ -254,11 +254,16 @@ class Engine:
             return
         from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
 
+        evicted_rows = {
+            table.name: sum(shard.table(table.name).counter().rows_evicted for shard in self.shards)
+            for table in self.spec.shards[0].tables
+        }
+
         # Each step gives the names of some tables, and the keys to remove from them, in chunks.
         for table_names, chunks in purge_steps(
             deleted_fids(self.spec.examples.features, pending),
             [shard.list_fids(ITEM_TABLES) for shard in self.shards],
-            [table.name for table in self.spec.shards[0].tables],
+            evicted_rows,
             lambda table, fids: [shard.table(table).pull(fids) for shard in self.shards],
         ):
             for keys in chunks:

@@ -105,14 +105,17 @@ def label_count_keys(fids: U64) -> U64:
 
 
 def purge_steps(
-    fids: U64, items: Iterable[U64], tables: Collection[str], read: Callable[[str, U64], list[F32]]
+    fids: U64,
+    items: Iterable[U64],
+    tables: Mapping[str, int],
+    read: Callable[[str, U64], list[F32]],
 ) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
     """Yield tables, and chunks of the users' keys in them. Histories come last, because they list the pairs.
 
     The chunks are computed lazily with `read`, so the caller must consume them before it deletes the histories.
 
     fids: The feature IDs of the deleted users.
-    tables: The names of the tables that the model has.
+    tables: The number of rows that each of the model's tables has evicted, by its name.
     items: The keys of ITEM_TABLES, which are tried only for users whose histories lack some of their items.
     read: Returns each shard's rows of a table, with zeros for missing rows.
     """
@@ -123,7 +126,10 @@ def purge_steps(
 
 
 def _pair_row_keys(
-    fids: U64, items: Iterable[U64], tables: Collection[str], read: Callable[[str, U64], list[F32]]
+    fids: U64,
+    items: Iterable[U64],
+    tables: Mapping[str, int],
+    read: Callable[[str, U64], list[F32]],
 ) -> Iterator[U64]:
     """Yield the keys that some users may have in PAIR_TABLES. These keys are hashes, so they must be recomputed."""
     has_trails = TRAILS in tables
@@ -133,6 +139,8 @@ def _pair_row_keys(
     ]
 
     incomplete = [_NONE]  # the users whose histories lack some of their items
+    if any(tables.get(name) for name in USER_TABLES):
+        incomplete.append(fids)  # any history may have been evicted, and started again since
     for users in np.array_split(fids, len(fids) // _CHUNK_USERS + 1):
         for table in history_tables:
             for rows in read(table, users):

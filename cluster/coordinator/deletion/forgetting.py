@@ -7,6 +7,7 @@ rows.
 
 from __future__ import annotations
 
+from collections import Counter
 from operator import methodcaller
 from typing import TYPE_CHECKING
 
@@ -70,7 +71,9 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
         pass
 
     items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
-    tables = [table.name for table in job.layout.specs[0].tables]
+    evicted_rows = Counter[str]()
+    for tables in call_all_leaders(job, "tables", lambda port: port.tables()):
+        evicted_rows.update({table.name: table.rows_evicted for table in tables})
     users = deleted_fids(job.plan.examples.features, pending)
 
     def read(table: str, fids: U64) -> list[F32]:
@@ -78,7 +81,7 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
 
     # Each step names some tables, and the keys to remove from them. The last step has USER_TABLES, the histories.
     # They go last, because purge_steps() reads them to find the users' pairs.
-    for step_tables, chunks in purge_steps(users, items, tables, read):
+    for step_tables, chunks in purge_steps(users, items, evicted_rows, read):
         for keys in chunks:
             with checkpoints.block_checkpoints():  # 3
                 call_all_leaders(job, "forget", methodcaller("remove", job.term, step_tables, keys))

@@ -26,6 +26,7 @@ from trilith.ps.shard.shard import Shard
 from trilith.ps.store.formats.rows import ALL_BUCKETS
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
 from trilith.ps.store.resume import ResumeSpec
+from trilith.ps.table.eviction import Evictor
 from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.system
@@ -214,6 +215,20 @@ def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monk
     assert pairs_without("a") == (305, 5)
     assert sum(tried) < 20
     assert pairs_without("b") == (300, 0)  # the login has emptied this history
+
+
+def test_a_purge_finds_the_items_of_a_user_whose_history_was_evicted(tmp_path):
+    model = trilith.Model("recommender", user="user", item="item")
+    model.partial_fit([{"user": "bob", "item": n} for n in range(5)])
+    [shard] = model._fitted.engine.shards
+    Evictor(shard.table("@users"), max_rows=0).after_push()
+    assert (len(shard.table("@users")), len(shard.table("@seen"))) == (0, 5)
+    model.save(tmp_path)
+
+    ps_admin("forget", "user", "bob", "--yes", "-t", str(tmp_path / "store"))
+
+    [shard] = deepcopy(trilith.load(tmp_path))._fitted.engine.shards
+    assert len(shard.table("@seen")) == 0
 
 
 def test_serving_processes_ignore_the_pair_counts_of_a_deleted_user_during_a_pause(tmp_path):
