@@ -5,7 +5,14 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import NonFiniteWeightsError, NotSharedError, PsError, error_signature
+from trilith.base.errors import (
+    NonFiniteWeightsError,
+    NotSharedError,
+    PsError,
+    StoreError,
+    StoreUnavailableError,
+    error_signature,
+)
 from trilith.cluster.coordinator.checkpointing.saving_budget import LONGEST_INTERVAL_S, SavingBudget
 from trilith.cluster.coordinator.pace import (
     checkpoint_interval_s,
@@ -40,6 +47,8 @@ LONG_SYNC_INTERVAL_S = 5.0
 _MILESTONE_POLL_S = 0.5
 # Unsaved changes may fill this share of store.compact_after.memory, because their buffers need room to grow.
 _UNSAVED_SHARE = 0.75
+# A job that does not serve ends if its training has waited this long for a store that fails.
+_LONGEST_PAUSE_S = 600.0
 # The least time between two early saves, which keeps a shard that cannot save from causing a busy loop.
 _EARLY_SAVE_PAUSE_S = 0.1
 # Versions that nobody reads only detect divergence and clear the lists of changes, so each spans several intervals.
@@ -110,7 +119,7 @@ class Schedule:
         self._job = job
         self._checkpoints = checkpoints
         self._is_worth_saving = is_worth_saving
-        self.state_error: WorkerStateError | NonFiniteWeightsError | NotSharedError | None = None
+        self.state_error: WorkerStateError | NonFiniteWeightsError | StoreError | None = None
 
     def run_seal_loop(self, intervals: int = 1) -> None:
         """Create a model version every `intervals` sync intervals, unless a checkpoint has just created one.
@@ -216,10 +225,23 @@ class Schedule:
                 has_saved = save()
             finally:
                 unsaved.record_save_attempt()
+                self._check_pause(unsaved.paused_s)
             if has_saved:
                 job.lifecycle.woken.set()  # the next poll of the shards resumes paused workers
 
         self._run_periodically(_EARLY_SAVE_PAUSE_S, save_when_due)
+
+    def _check_pause(self, paused_s: float) -> None:
+        """End a job that has waited too long for a failing store. One with replicas keeps waiting, because it serves."""
+        job = self._job
+        if paused_s < _LONGEST_PAUSE_S or job.fleet.replicas:
+            return
+        status = job.store.status()
+        if status is not None and status.state == "failing":
+            self.state_error = StoreUnavailableError(
+                f"training has waited {paused_s:.0f} s for a checkpoint, but the store keeps failing "
+                f"({status.last_error}); repair it, and start the job again"
+            )
 
     def purge_loop(self) -> None:
         """Complete the pending deletions of IDs, including those that a rollback has reopened."""

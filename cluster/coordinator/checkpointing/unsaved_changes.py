@@ -48,7 +48,7 @@ class UnsavedChanges:
         self._has_warned = False
 
     def observe(self, statuses: Mapping[str, ShardServerStatus], polled_s: float) -> None:
-        """Decide anew from the status of each shard instance, by name. `polled_s` is when the poll began."""
+        """Decide again from the status of each shard instance, by name. `polled_s` is when the poll began."""
         job = self._job
         # A replaced leader that hangs still appears to lead, so only the routing table is reliable.
         names = [leader.instance.name for leader in job.leaders.by_shard().values()]
@@ -65,6 +65,11 @@ class UnsavedChanges:
         if fill >= _SAVE_AT and polled_s >= self._saved_s:
             self.save_due.set()
         self._set_paused(is_paused=fill >= 1, now_s=polled_s)
+
+    @property
+    def paused_s(self) -> float:
+        """For how long training has been paused, or 0."""
+        return self._job.clock.monotonic_s() - self._unpaused_s if self.pauses_training else 0.0
 
     def record_save_attempt(self) -> None:
         """Record the end of an early save, so that only a later poll can request the next one."""

@@ -9,6 +9,8 @@ import pytest
 from tests.cluster.coordinator.scripted import Job
 from tests.simulation.served import served_counts
 from trilith.base.clock import ManualClock
+from trilith.base.errors import StoreError
+from trilith.cluster.coordinator import schedule
 from trilith.cluster.coordinator.checkpointing.unsaved_changes import UnsavedChanges
 
 MIB = 1 << 20
@@ -130,3 +132,26 @@ def test_a_new_coordinator_resumes_paused_workers(world):
     world.cluster.store.is_full = False
     world.replace_coordinator()
     world.finish_and_check()
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_only_a_job_that_serves_waits_forever_for_its_store(make_world, monkeypatch, replicas):
+    monkeypatch.setattr(schedule, "_LONGEST_PAUSE_S", 60.0)
+    world = make_world(
+        lengths=LENGTHS,
+        shards=1,
+        replicas=replicas,
+        memory_rows=MEMORY_ROWS,
+        saves_early=True,
+        sync_interval_s=3_600.0,
+        checkpoint_every_s=3_600.0,
+    )
+    world.stream.limit = 0
+    world.start()
+    world.scheduler.sleep(3.0)
+    pause_with_a_full_store(world)
+    assert world.coordinator.failure is None
+
+    world.scheduler.sleep(60.0)
+
+    assert isinstance(world.coordinator.failure, StoreError) == (replicas == 0)
