@@ -90,6 +90,7 @@ class Job:
             down_reasons=dict,
         )
         self.plan = SimpleNamespace(
+            shards=(SimpleNamespace(evicts=False),),
             name="job",
             store=StoreSection("store"),
             train=TrainingSettings(batch_size=10, active_workers="all", **train),

@@ -185,6 +185,7 @@ def test_job_runs_only_needed_tasks_and_none_after_it_is_abandoned(
     coordinator = world.start()
     assert {thread.name for thread in coordinator._threads} == {
         "purge",
+        "save-early",
         "supervise",
         "deal",
         "watch",
