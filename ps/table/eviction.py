@@ -24,7 +24,7 @@ _SAMPLE_ROWS = 256
 # In a table that has shrunk, most positions are free, so a sample draws more of them. This bounds its time and memory.
 _MOST_DRAWS = 1 << 16
 # Evicted rows come from this share of the rows with the lowest values. A smaller share makes the sweep longer.
-_LOWEST_SHARE = 1 / 16
+_LOWEST_SHARE = 1 / 8
 # The weight of each part of a typical row's evidence, if a row without evidence has the weight 1. The log loss hardly
 # changes between 4 and 1,000, and a lower weight gives new rows more time.
 _TYPICAL_EVIDENCE = 8
