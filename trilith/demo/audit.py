@@ -14,7 +14,8 @@ from trilith.demo.loop import stage_offsets, stage_records
 from trilith.ingest.sources.log_source import LogSource
 from trilith.ingest.stream.joiner_marks import COUNTER, tally_kinds
 from trilith.model.columns.numbers import parse_numbers
-from trilith.model.fids import IDENTITY_BITS, make_fid
+from trilith.model.features.statistics import EVERY_ID
+from trilith.model.fids import make_fid
 from trilith.model.record_kinds import Kind, is_kind
 from trilith.ps.state.counters import total_counts
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -37,7 +38,8 @@ class Audit:
     examples_logged: The number of examples in the historical data and the live stream.
     examples_applied: The number of views that the shard counted, minus the views whose labels had not arrived yet.
         It should equal `examples_logged`.
-    views_miscounted: The absolute difference between counted and logged views, summed over all items. It should be 0.
+    views_miscounted: The error in the total of all views, plus the views by which items' counters exceed the log. It
+        should be 0.
     user_arrivals: The index of each user's first example, ascending.
     users_admitted: The number of user embeddings that were created.
     new_items: The number of items that occur in live examples, but not in the historical data.
@@ -79,24 +81,24 @@ def audit_checkpoint(plan: Plan, folder: Path) -> Audit | None:
 
     slot = by_name["item"].slot
     rows = shard.table(features.statistics.table).export()
-    is_item_row = rows.fids >> np.uint64(IDENTITY_BITS) == slot
-    # The counts have the shape [items, windows, kinds of count]. The demo counts only views, and its last window
+    # The counts have the shape [rows, windows, kinds of count]. The demo counts only views, and its last window
     # covers the whole run.
-    counted = total_counts(features.statistics.rule, rows.weights[is_item_row])[:, -1, 0]
-    counted_by_fid = dict(zip(rows.fids[is_item_row].tolist(), counted.tolist(), strict=True))
-    logged_by_fid = {
-        make_fid(slot, item): n for item, n in zip(items.tolist(), views.tolist(), strict=True)
-    }
-    differences = Counter(counted_by_fid)
-    differences.subtract(logged_by_fid)
+    counted = total_counts(features.statistics.rule, rows.weights)[:, -1, 0]
+    counted_by_fid = Counter(dict(zip(rows.fids.tolist(), counted.tolist(), strict=True)))
+    total_views = counted_by_fid[int(EVERY_ID)]
+    # An item's counter expires with the item, so it may be too low, but never too high.
+    excess_views = sum(
+        max(counted_by_fid[make_fid(slot, item)] - logged, 0)
+        for item, logged in zip(items.tolist(), views.tolist(), strict=True)
+    )
 
     unlabeled_views = len(viewed_items) - len(labeled_items)
     is_new = ~np.isin(labeled_items, past_items)
     _, first_example_of_user = np.unique(users, return_index=True)
     return Audit(
         examples_logged=len(users),
-        examples_applied=int(counted.sum()) - unlabeled_views,
-        views_miscounted=sum(map(abs, differences.values())),
+        examples_applied=int(total_views) - unlabeled_views,
+        views_miscounted=int(abs(total_views - views.sum()) + excess_views),
         user_arrivals=np.sort(first_example_of_user),
         users_admitted=shard.table(by_name["user"].table).counter().rows_admitted,
         new_items=len(np.unique(labeled_items[is_new])),
