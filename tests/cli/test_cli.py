@@ -216,9 +216,10 @@ def test_source_failure_mid_stream_exits_with_code_3(tmp_path: Path) -> None:
 
 @pytest.mark.system
 def test_full_table_exits_with_code_1(tmp_path: Path) -> None:
-    result = trilith("train", write_job(tmp_path, tables={"default": {"capacity_rows": 10}}))
+    tables = {"default": {"capacity_rows": 10, "on_full": "error"}}
+    result = trilith("train", write_job(tmp_path, tables=tables))
     assert result.exit_code == 1
-    assert "raise capacity_rows" in result.output
+    assert "raise its capacity_rows" in result.output
 
 
 def test_usage_error_exits_with_code_2(tmp_path: Path) -> None:

@@ -73,7 +73,12 @@ def test_killed_run_matches_an_uninterrupted_run(
 def test_each_example_is_applied_once_after_kills_at_the_memory_limit(tmp_path: Path) -> None:
     stream = write_stream(tmp_path, 5, RECORDS, partitions=2)
     expected = stream.counts()
-    keys = {"model": "counting", "shards": 2, "memory": len(expected) * 32 // 6}
+    keys = {
+        "model": "counting",
+        "shards": 2,
+        "memory": len(expected) * 32 // 6,
+        "on_full": "refuse",
+    }
     whole = train_uninterrupted(write_job(tmp_path, stream, store=None, **keys))
     job = write_job(tmp_path, stream, store=tmp_path / "store", **keys)
     rng = np.random.default_rng(5)
@@ -125,6 +130,10 @@ def test_every_event_is_counted_once_whichever_process_is_killed(
     job = write_job(tmp_path, stream, model="fm", shards=shards, store=tmp_path / "store")
     text = json.loads(job.read_text())
     text["statistics"] = {"windows": ["60s", "500s"]}
+    # Statistics follow the filter and the TTL of their IDs, whereas the reference counts every event.
+    for feature in text["features"]:
+        feature.pop("admission", None)
+        feature.pop("ttl", None)
     text["explode"] = {"columns": {"item": "item", "click": "click"}}
     job.write_text(json.dumps(text))
     ended = train_and_kill(

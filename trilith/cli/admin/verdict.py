@@ -42,6 +42,7 @@ NEXT_STEPS: Mapping[Kind, str | None] = {
     "quality": None,
     "loop": None,
     "memory": None,
+    "expiry": None,
 }
 
 
