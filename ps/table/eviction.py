@@ -39,7 +39,7 @@ _find_rows_to_evict = bypass_dispatch(evict.find_rows_to_evict)
 
 
 class _Sample(NamedTuple):
-    """What a random sample shows about a table.
+    """The statistics of a random sample of a table's rows.
 
     spared_slot: The slot whose rows may not be evicted, or evict.NO_SLOT.
     values: The sorted values of the sampled rows that may be evicted.
