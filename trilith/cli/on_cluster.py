@@ -61,6 +61,14 @@ Replace = Annotated[
         rich_help_panel=_PANEL,
     ),
 ]
+Detach = Annotated[
+    bool,
+    typer.Option(
+        "--detach",
+        help="Return once the job serves, and leave it running. Fail if it does not get there.",
+        rich_help_panel=_PANEL,
+    ),
+]
 
 
 class ClusterOptions(NamedTuple):
@@ -135,10 +143,6 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
     """Train and serve on a cluster until a signal arrives or another command replaces the job."""
     from trilith.cluster.errors import ReplacedError
 
-    if replace and options.address == "local":
-        raise typer.BadParameter(
-            "--cluster local starts a new cluster, which has no job to replace; leave out --replace"
-        )
     plan = job.config()
     with (
         # A private cluster must end with its terminal, because `trilith stop` cannot reach it.
@@ -163,6 +167,32 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
             reporter.notify(str(error))
             return
     _raise_if_failed(None if poll is None else poll.failure, outcome)
+
+
+def deploy_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) -> int:
+    """Start, replace or attach to a job, leave it running once it serves, and return the exit code.
+
+    A signal ends only the wait, so that canceling a pipeline does not stop the job.
+    """
+    plan = job.config()
+    with (
+        _ignoring_sighup(),
+        _open_cluster_run(job, options, serves=True, replace=replace) as (run, reporter, signals),
+    ):
+        _warn_if_loopback(plan, reporter)
+        timeout_s = plan.cluster.start_timeout_s
+        if not run.wait_until_serving(signals.stop, reporter.show_progress, timeout_s):
+            run.detach(
+                f"stopped waiting after {signals.signal_name}; {job.name} keeps running, but may not "
+                "serve yet. See ps-admin status, or end the job with trilith stop"
+            )
+            return signals.exit_code
+
+        activity = "serving" if plan.cluster.replicas else "training"
+        run.detach(
+            RoutineMessage(f"{job.name} is {activity}, and keeps running until trilith stop")
+        )
+    return 0
 
 
 def _leave_without_finishing(

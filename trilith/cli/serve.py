@@ -11,12 +11,14 @@ from trilith.cli.frozen import FrozenOptions, HeldPart, Listen, PartAddresses, s
 from trilith.cli.on_cluster import (
     Address,
     ClusterOptions,
+    Detach,
     Replace,
     Replicas,
     Shards,
     ShowLogs,
     Standbys,
     Workers,
+    deploy_on_cluster,
     reject_cluster_options,
     serve_on_cluster,
 )
@@ -69,6 +71,7 @@ def serve(
     parts: PartAddresses = None,
     cluster: Address = None,
     replace: Replace = False,
+    detach: Detach = False,
     shards: Shards = None,
     standbys: Standbys = None,
     workers: Workers = None,
@@ -89,6 +92,10 @@ def serve(
     forward events to it. To deploy with zero downtime, start the new process, wait until it is ready, and
     send SIGTERM to the old one. On a Ray cluster (--cluster), use --replace instead.
 
+    With --detach, the command returns once all replicas serve and any replaced replicas have stopped, or once a
+    job without replicas trains. It fails if the job makes no progress toward that for cluster.start_timeout.
+    Ctrl-C and SIGTERM then end only the wait, and trilith stop ends the job.
+
     With --frozen, the command serves one checkpoint and needs only read access to the store, so any number of such
     servers can run next to a job. It writes nothing but the cached ONNX export of a PyTorch module.
     For a model larger than one machine, start embedding servers with --part
@@ -99,6 +106,7 @@ def serve(
       trilith serve examples/custom-csv.yaml
       trilith serve my-job.yaml --http 127.0.0.1:8080 --wait
       trilith serve my-job.yaml --cluster auto --replace
+      trilith serve my-job.yaml --cluster auto --replace --detach
       trilith serve my-job.yaml --frozen
       trilith serve my-job.yaml --frozen --snapshot before-launch --listen 127.0.0.1:8600
       trilith serve my-job.yaml --frozen --part 1/2 --listen 127.0.0.1:8601
@@ -116,11 +124,7 @@ def serve(
         "workers": workers,
         "replicas": replicas,
     }
-    if cluster is None and replace:
-        raise typer.BadParameter(
-            "--replace is for a cluster; add --cluster auto, or use --wait to take over from a local "
-            "process"
-        )
+    _check_deploy_options(cluster, replace=replace, detach=detach)
     if cluster is None:
         reject_cluster_options(**process_counts, show_logs=show_logs)
     elif http is not None or wait:
@@ -175,6 +179,8 @@ def serve(
                 show_logs=show_logs,
                 accepts_change=accept_change,
             )
+            if detach:
+                raise typer.Exit(deploy_on_cluster(job_text, cluster_options, replace=replace))
             serve_on_cluster(job_text, cluster_options, replace=replace)
         else:
             with load_job_for_serving(
@@ -193,6 +199,28 @@ def serve(
 
     if not quiet:
         typer.echo(f"{subject}: stopped", err=True)
+
+
+def _check_deploy_options(cluster: str | None, *, replace: bool, detach: bool) -> None:
+    """Raise BadParameter for --replace or --detach without a cluster that outlives the command."""
+    if replace and cluster is None:
+        raise typer.BadParameter(
+            "--replace is for a cluster; add --cluster auto, or use --wait to take over from a local "
+            "process"
+        )
+    if replace and cluster == "local":
+        raise typer.BadParameter(
+            "--cluster local starts a new cluster, which has no job to replace; leave out --replace"
+        )
+    if detach and cluster is None:
+        raise typer.BadParameter(
+            "--detach leaves a job running on a cluster; add --cluster auto, or leave out --detach"
+        )
+    if detach and cluster == "local":
+        raise typer.BadParameter(
+            "the cluster of --cluster local ends with this command, so --detach cannot leave a job on "
+            "it; run ray start --head, and use --cluster auto"
+        )
 
 
 def _reject_with_frozen(options: list[str]) -> None:

@@ -16,11 +16,12 @@ from trilith.cluster.fleet.ray.calls import call_actor
 from trilith.cluster.fleet.ray.ending import kill_run
 from trilith.cluster.fleet.ray.internals import actor_id
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
+from trilith.cluster.fleet.ray.readiness import NotServingError, ServingDeadline, find_wait
 from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
 if TYPE_CHECKING:
     import threading
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from ray.actor import ActorHandle
 
@@ -123,42 +124,44 @@ class ClusterRun:
         over, or RunError if the events service stays down, or the coordinator is gone or, without `hold`, stays unresponsive.
         """
         poll: JobPoll | None = None
-        pace = _PollPace()
-
-        while not stop.is_set():
-            try:
-                poll = self._poll_coordinator()
-            except ShardUnavailableError as error:
-                now_s = self._clock.monotonic_s()
-                self._check_coordinator_exists()
-                lost_s = 0.0 if self._lost_since_s is None else now_s - self._lost_since_s
-                if not hold and lost_s >= _LOST_S:
-                    raise RunError(
-                        f"the coordinator of {self.job.name} has not responded for {_LOST_S:g} s; check "
-                        "the cluster (ray status), then run the same command again"
-                    ) from error
-                if self._lost_since_s is None:
-                    self._lost_since_s = now_s
-                    remark = (
-                        "; training and serving do not wait for it" if self.has_begun else " yet"
-                    )
-                    self._notify(f"{error.where} does not respond{remark} ({error.why})")
-            else:
-                if self._lost_since_s is not None:
-                    self._lost_since_s = None
-                    self._notify("the coordinator is responding again")
-
-                if self._result is not None:  # another command has ended the run
-                    return poll
-                has_ended_or_failed = self._handle_poll(poll, on_progress)
-                if has_ended_or_failed and not hold:
-                    self._has_reached_end = poll.failure is None
-                    return poll
-                if isinstance(poll.failure, EventsDownError):
-                    raise poll.failure
-                pace.record(poll)
-            stop.wait(pace.interval_s)
+        for poll in self._polls(stop, gives_up=not hold):
+            if self._result is not None:  # another command has ended the run
+                return poll
+            has_ended_or_failed = self._handle_poll(poll, on_progress)
+            if has_ended_or_failed and not hold:
+                self._has_reached_end = poll.failure is None
+                return poll
+            if isinstance(poll.failure, EventsDownError):
+                raise poll.failure
         return poll
+
+    def wait_until_serving(
+        self, stop: threading.Event, on_progress: Callable[[RunProgress], None], timeout_s: float
+    ) -> bool:
+        """Report progress until the run serves in place of any earlier run. Return False if `stop` is set first.
+
+        timeout_s: How long the run may make no progress toward serving.
+        Raises the job's error, NotServingError, or RunError if the run ends or its coordinator is lost.
+        """
+        deadline = ServingDeadline(timeout_s, self._clock)
+        for poll in self._polls(stop, gives_up=True):
+            if self._result is not None:
+                raise RunError("another command ended this run before it served")
+            self._handle_poll(poll, on_progress)
+            if poll.failure is not None:
+                raise poll.failure
+
+            has_started = poll.step is None
+            replicas = find_replicas(self.job.name) if has_started else []
+            is_catching_up = has_started and self._is_catching_up()
+            wait = find_wait(poll, replicas, self._run, is_catching_up=is_catching_up)
+            if wait is None:
+                # The coordinator may have reported the takeover since the last poll.
+                with suppress(ShardUnavailableError):
+                    self._handle_poll(self._poll_coordinator(), on_progress)
+                return True
+            deadline.check(wait)
+        return False
 
     def finish(self, *, digest: bool = False) -> JobResult:
         """Stop the job gracefully and return its result. Raises RunError if that fails."""
@@ -189,25 +192,26 @@ class ClusterRun:
         self._has_finished = True
         return outcome
 
-    def detach(self) -> None:
-        """Leave the job running when this command ends."""
+    def detach(self, message: str | None = None) -> None:
+        """Leave the job running when this command ends, and report that with `message` or with general advice."""
         self._is_detached = True
         self._notify(
-            f"{self.job.name} keeps running; end it with trilith stop. Run the same command to attach "
+            message
+            or f"{self.job.name} keeps running; end it with trilith stop. Run the same command to attach "
             "again if its coordinator is healthy; otherwise use trilith serve --replace"
         )
 
     def clean_up_after_error(self, error: BaseException) -> None:
         """Clean up after an error in this command. Raises RunError if processes cannot be stopped.
 
-        A job that may be serving keeps running, unless it was told to stop. A job that this command only
-        attached to also keeps running, unless it failed to start.
+        A job that may be serving, or is only late to serve, keeps running, unless it was told to stop. A job that
+        this command only attached to also keeps running, unless it failed to start.
         """
         was_told_to_stop = self._has_finished or isinstance(error, UnsavedError)
         if not was_told_to_stop:
             if self.ended_elsewhere or (self.attached and not self.failed):
                 return
-            if self._may_be_serving():
+            if isinstance(error, NotServingError) or self._may_be_serving():
                 self.detach()
         self.clean_up()
 
@@ -238,6 +242,17 @@ class ClusterRun:
             for replica in replicas
         )
 
+    def _is_catching_up(self) -> bool:
+        """Return whether the coordinator reports that the old replicas wait for its model to catch up."""
+        if not hasattr(self._coordinator, "is_catching_up"):  # an earlier release
+            return False
+        try:
+            return bool(
+                call_actor("the coordinator", self._coordinator, "is_catching_up", _POLL_DEADLINE_S)
+            )
+        except ShardUnavailableError:
+            return False  # the next poll reports the outage
+
     def _is_superseded(self) -> bool:
         """Return whether a newer run of the job has replaced this run or is replacing it."""
         name = self.job.name
@@ -252,6 +267,38 @@ class ClusterRun:
         if self._is_superseded():
             self.ended_elsewhere = True
             raise ReplacedError(self.job.name)
+
+    def _polls(self, stop: threading.Event, *, gives_up: bool) -> Iterator[JobPoll]:
+        """Yield the job's status again and again until `stop` is set, and report outages of the coordinator.
+
+        Raises ReplacedError, or RunError if the coordinator is gone or, with `gives_up`, stays unresponsive.
+        """
+        pace = _PollPace()
+        while not stop.is_set():
+            try:
+                poll = self._poll_coordinator()
+            except ShardUnavailableError as error:
+                self._handle_missed_poll(error, gives_up=gives_up)
+            else:
+                if self._lost_since_s is not None:
+                    self._lost_since_s = None
+                    self._notify("the coordinator is responding again")
+                yield poll
+                pace.record(poll)
+            stop.wait(pace.interval_s)
+
+    def _handle_missed_poll(self, error: ShardUnavailableError, *, gives_up: bool) -> None:
+        now_s = self._clock.monotonic_s()
+        self._check_coordinator_exists()
+        if self._lost_since_s is None:
+            self._lost_since_s = now_s
+            remark = "; training and serving do not wait for it" if self.has_begun else " yet"
+            self._notify(f"{error.where} does not respond{remark} ({error.why})")
+        elif gives_up and now_s - self._lost_since_s >= _LOST_S:
+            raise RunError(
+                f"the coordinator of {self.job.name} has not responded for {_LOST_S:g} s; check "
+                "the cluster (ray status), then run the same command again"
+            ) from error
 
     def _poll_coordinator(self) -> JobPoll:
         def poll_once() -> JobPoll:
