@@ -15,6 +15,7 @@ stream.partitions                              where the job began to read a top
 serving.models                                 the models to serve, and any pause or hold
 deletions/v00000000008589934592.list           the deleted IDs; the highest version wins
 replicas.addresses                             the addresses of a cluster job's ready replicas
+starts/ID.notice                               a notice that a cluster job is starting
 guard.state                                    the guard's baseline of normal behavior
 recent.examples                                a sample of the latest training examples
 waiting/…                                      what a replay served, until the labels arrive
@@ -44,6 +45,7 @@ PARTITIONS = "stream.partitions"
 SERVING = "serving.models"
 DELETIONS = "deletions"
 ADDRESSES = "replicas.addresses"
+STARTS = "starts"
 LOCK = "store.lock"
 GUARD = "guard.state"
 RECENT_EXAMPLES = "recent.examples"
@@ -185,7 +187,8 @@ def is_store_file(name: str) -> bool:
         expected.add(lease_name(fencing_token))
     if snapshot is not None:
         expected.add(snapshot_file_name(snapshot))
-    return name in expected or name.startswith((f"{WAITING}/", f"{RETIRED}/", f"{GRAPHS}/"))
+    folders = (f"{WAITING}/", f"{RETIRED}/", f"{GRAPHS}/", f"{STARTS}/")
+    return name in expected or name.startswith(folders)
 
 
 def is_snapshot_name(name: str) -> bool:
