@@ -122,6 +122,42 @@ def review_change(
 
 
 @dataclass(frozen=True, slots=True)
+class _Assessment:
+    """The effect of a change on the model's predictions.
+
+    harm: The reasons for which the change is harmful, if any.
+    is_intended: Whether the edit itself states that predictions will change.
+    is_similar: Whether every loss that was computed is similar in both models.
+    """
+
+    comparison: Comparison
+    harm: tuple[str, ...]
+    is_intended: bool
+    is_similar: bool
+
+    @property
+    def needs_consent(self) -> bool:
+        return bool(self.harm) and not self.is_intended
+
+    @property
+    def has_risen(self) -> bool:
+        return any(label.has_risen for label in self.comparison.labels)
+
+    @property
+    def may_change_losses(self) -> bool:
+        """Whether a loss differs, or the comparison is incomplete and a difference is expected."""
+        is_expected = self.is_intended or bool(self.harm)
+        is_unmeasured = is_expected and bool(self.comparison.obstacle)
+        return is_unmeasured or not self.is_similar
+
+    def summary(self) -> str:
+        """Return the message with the comparison, which is a warning if the model may have become worse."""
+        if self.is_intended or self.has_risen or self.comparison.obstacle:
+            return WarningMessage(self.comparison)
+        return RoutineMessage(self.comparison)
+
+
+@dataclass(frozen=True, slots=True)
 class _Reviewer:
     """The arguments of review_change()."""
 
@@ -132,6 +168,7 @@ class _Reviewer:
     notify: Callable[[str], None]
 
     def review(self, edits: Edits) -> Review:
+        """Apply the policy in this module's docstring."""
         untrained = self._untrained_parts(edits)
         if untrained and not self.use.trains:
             problem = f"the checkpoint has no trained weights for {_list_names(untrained)}"
@@ -141,11 +178,17 @@ class _Reviewer:
         if comparison is None:  # a recommender only counts, so it has no weights to mismatch
             return Review(is_changed=edits.is_certain)
 
-        is_similar = all(label.is_similar for label in comparison.labels)
-        has_unchecked_keys = bool(edits.keys and comparison.obstacle)
-        if is_similar and not (edits.is_certain or untrained or has_unchecked_keys):
-            return Review()  # the edited keys have no effect
+        if not untrained and _has_no_effect(edits, comparison):
+            return Review()
 
+        assessment = self._assess(edits, comparison)
+        if assessment.needs_consent and self.use is not Use.TRAIN_WITH_CONSENT:
+            raise self.rejection([*assessment.harm, str(assessment.comparison)])
+
+        return self._accept(edits, assessment, has_untrained_parts=bool(untrained))
+
+    def _assess(self, edits: Edits, comparison: Comparison) -> _Assessment:
+        is_similar = _are_losses_similar(comparison)
         if removed := self._unrecorded_removals(comparison):
             # Neither model has seen these features, so the losses would be misleading.
             obstacle = f"the checkpoint uses {_list_names(removed)}, which the recent records lack"
@@ -154,27 +197,29 @@ class _Reviewer:
         else:
             harm = _describe_harm(edits, comparison)
 
-        is_intended = self._is_intended(edits)
-        if harm and not is_intended and self.use is not Use.TRAIN_WITH_CONSENT:
-            raise self.rejection([*harm, str(comparison)])
+        return _Assessment(
+            comparison=comparison,
+            harm=tuple(harm),
+            is_intended=self._is_intended(edits),
+            is_similar=is_similar,
+        )
 
-        has_risen = any(label.has_risen for label in comparison.labels)
-        is_doubtful = is_intended or has_risen or bool(comparison.obstacle)
-        summary = WarningMessage(comparison) if is_doubtful else RoutineMessage(comparison)
+    def _accept(
+        self, edits: Edits, assessment: _Assessment, *, has_untrained_parts: bool
+    ) -> Review:
+        """Return the outcome of a change that may run."""
+        summary = assessment.summary()
+        unmeasured_inputs = self._unmeasured_inputs(edits, assessment.comparison)
+        input_warnings = _input_warnings(unmeasured_inputs, assessment.comparison)
 
-        is_unmeasured = bool(comparison.obstacle) and (is_intended or bool(harm))
-        unmeasured_inputs = self._unmeasured_inputs(edits, comparison)
-        has_other_parts = bool(untrained or edits.labels or unmeasured_inputs)
+        has_other_labels = bool(edits.labels)
+        has_other_parts = has_untrained_parts or has_other_labels or bool(unmeasured_inputs)
         return Review(
             is_changed=True,
-            messages=(
-                *self._notes(edits),
-                summary,
-                *_input_warnings(unmeasured_inputs, comparison),
-            ),
-            loss_warning=summary if has_risen else None,
-            outdates_metrics=not is_similar or is_unmeasured or has_other_parts,
-            has_other_labels=bool(edits.labels),
+            messages=(*self._notes(edits), summary, *input_warnings),
+            loss_warning=summary if assessment.has_risen else None,
+            outdates_metrics=assessment.may_change_losses or has_other_parts,
+            has_other_labels=has_other_labels,
         )
 
     def _unmeasured_inputs(self, edits: Edits, comparison: Comparison) -> list[str]:
@@ -286,6 +331,18 @@ class _Reviewer:
         """Return the store's checkpoints, oldest first."""
         manifests = CheckpointCatalog(self.location).take_inventory().manifests
         return [manifests[at] for at in sorted(manifests)]
+
+
+def _are_losses_similar(comparison: Comparison) -> bool:
+    return all(label.is_similar for label in comparison.labels)
+
+
+def _has_no_effect(edits: Edits, comparison: Comparison) -> bool:
+    """Return whether the comparison shows that the edits leave the model as it was."""
+    has_unchecked_keys = bool(edits.keys and comparison.obstacle)
+    if edits.is_certain or has_unchecked_keys:
+        return False
+    return _are_losses_similar(comparison)
 
 
 def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:

@@ -24,6 +24,7 @@ from trilith.job.opening.stream import read_span_records
 from trilith.job.plan import Plan
 from trilith.job.record_search import RawRows
 from trilith.job.schema.event_source import FilesSource
+from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.sources import ParquetSource
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.recent_examples import MOST_EXAMPLES
@@ -86,8 +87,8 @@ def _open_source(job: LoadedJob, spec: ModelSpec, events_at: str | None) -> Sour
     """Open the source with the columns of the job's examples. The name of a shuffled partition gives its order."""
     # A followed source may seem idle before its first records arrive, which would end a read early.
     section = job.settings.source
-    if getattr(section, "follow", None):
-        job = job.with_source(section.model_copy(update={"follow": False}))  # type: ignore[union-attr]
+    if isinstance(section, FilesSource | EmbeddedLogSource | KafkaSourceSection) and section.follow:
+        job = job.with_source(section.model_copy(update={"follow": False}))
 
     needed = source_columns(spec.examples, spec.train)
     also = [name for name in dict.fromkeys(spec.examples.optional_columns) if name not in needed]
