@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import xxhash
 
@@ -334,65 +334,83 @@ class RunningJob:
         """
         job = self.coordinator.job
         is_final = ended or stopped
-        state = self._state(ended=ended, stopped=stopped)
-        is_training = state == "training"
-
         if shards is None:
             shards = shard_statuses(self.coordinator)
-        tables = sum_records(TableStats, chain.from_iterable(self._embedding_tables().values()))
-        replicas = [heartbeat.status for heartbeat in job.members.replica_heartbeats()]
-        workers = live_worker_heartbeats(job)
-        examples_per_s = sum(worker.examples_per_s for worker in workers)
-        stalls = () if is_final else stall_problems(state, workers, self._joining())
 
         worker_state = job.members.merged_state() if is_final else job.members.cached_merged_state()
         metrics = restore_metrics(worker_state, job.plan.train.metrics)
-        final_metrics = metrics if is_final else None
-        summary = summarize_metrics(metrics)
-        ranking = metrics.ranking()
-        store = job.store.status()
-        worker_state = worker_state or WorkerState({})
-        quality: dict[str, Any] = {name: summary.get(name) for name in LABEL_METRICS}
+        progress = self._progress_of_stream(worker_state or WorkerState({}))
+        progress.state = self._state(ended=ended, stopped=stopped)
 
+        _add_metrics(progress, metrics)
+        self._add_workers(progress, is_final=is_final)
+        self._add_shards(progress, shards)
+        self._add_store(progress)
+        self._add_publishing(progress)
+
+        final_metrics = metrics if is_final else None
+        progress.loop_problem = self._diagnose_closed_loop(final_metrics)
+        progress.underperformance = self._compare_with_baseline(shards, final_metrics)
+        return progress
+
+    def _progress_of_stream(self, worker_state: WorkerState) -> RunProgress:
+        """Return a report with the counts of the records that were read. Its other fields have their defaults."""
+        job = self.coordinator.job
         return RunProgress(
             elapsed_s=job.clock.monotonic_s() - self._began_s,
-            examples=worker_state.examples,
             recipe=explained_decisions(job.plan.recipe, job.plan.mode),
+            examples=worker_state.examples,
             examples_before=self._examples_before,
-            examples_per_s=examples_per_s if is_training else None,
-            event_ts_us=max((shard.event_ts_us for shard in shards), default=0),
-            **quality,
-            ranking={} if ranking is None else ranking.metrics(),
-            retrieval=None if metrics.retrieval is None else metrics.retrieval.total(),
-            has_labels=metrics.spec.has_labels,
-            rows=tables.rows,
-            rows_admitted=tables.rows_admitted,
-            rows_expired=tables.rows_expired,
-            state_rows=self._count_state_rows(),
-            expiry_gap=self._report_expiry_gap(shards),
-            epoch=max((shard.epoch for shard in shards), default=0),
-            staleness_p50_s=_max_or_none(replica.staleness_p50_s for replica in replicas),
-            staleness_p99_s=_max_or_none(replica.staleness_p99_s for replica in replicas),
-            **worker_state.counters.counts(),
             passes=worker_state.passes.pass_count_summary() if worker_state.passes else None,
             quarantined=dict(worker_state.quarantine.reasons),
-            store=None if store is None else store.state,
-            saved_epoch=None if store is None else store.committed_epoch,
-            state=state,
-            is_publishing=job.publishing.is_enabled,
-            allocated_bytes=sum(shard.allocated_bytes for shard in shards),
-            history=self.coordinator.history if is_training else None,
-            held=() if job.publishing.hold is None else job.publishing.hold.reasons,
-            stall=next((problem.text for problem in stalls), ""),
-            skew=WorkerSkew.from_shards(shards),
-            workers=job.fleet.workers,
-            active_workers=job.ownership.active.workers,
-            idle_workers_reason=job.ownership.active.reason,
             drifting_columns=self.coordinator.drifting_columns,
-            loop={name: value for name, value in summary.items() if name.startswith("loop_")},
-            loop_problem=self._diagnose_closed_loop(final_metrics),
-            underperformance=self._compare_with_baseline(shards, final_metrics),
+            **worker_state.counters.counts(),
         )
+
+    def _add_workers(self, progress: RunProgress, *, is_final: bool) -> None:
+        """Fill in the workers' activity. `progress.state` must be set."""
+        job = self.coordinator.job
+        progress.workers = job.fleet.workers
+        progress.active_workers = job.ownership.active.workers
+        progress.idle_workers_reason = job.ownership.active.reason
+
+        heartbeats = live_worker_heartbeats(job)
+        if progress.state == "training":
+            progress.examples_per_s = sum(heartbeat.examples_per_s for heartbeat in heartbeats)
+            progress.history = self.coordinator.history
+
+        if not is_final:
+            stalls = stall_problems(progress.state, heartbeats, self._joining())
+            progress.stall = next((problem.text for problem in stalls), "")
+
+    def _add_shards(self, progress: RunProgress, shards: Sequence[ShardStatus]) -> None:
+        progress.event_ts_us = max((shard.event_ts_us for shard in shards), default=0)
+        progress.epoch = max((shard.epoch for shard in shards), default=0)
+        progress.allocated_bytes = sum(shard.allocated_bytes for shard in shards)
+        progress.skew = WorkerSkew.from_shards(shards)
+        progress.expiry_gap = self._report_expiry_gap(shards)
+
+        tables = sum_records(TableStats, chain.from_iterable(self._embedding_tables().values()))
+        progress.rows = tables.rows
+        progress.rows_admitted = tables.rows_admitted
+        progress.rows_expired = tables.rows_expired
+        progress.state_rows = self._count_state_rows()
+
+    def _add_store(self, progress: RunProgress) -> None:
+        store = self.coordinator.job.store.status()
+        if store is not None:
+            progress.store = store.state
+            progress.saved_epoch = store.committed_epoch
+
+    def _add_publishing(self, progress: RunProgress) -> None:
+        job = self.coordinator.job
+        hold = job.publishing.hold
+        progress.is_publishing = job.publishing.is_enabled
+        progress.held = () if hold is None else hold.reasons
+
+        replicas = [heartbeat.status for heartbeat in job.members.replica_heartbeats()]
+        progress.staleness_p50_s = _max_or_none(replica.staleness_p50_s for replica in replicas)
+        progress.staleness_p99_s = _max_or_none(replica.staleness_p99_s for replica in replicas)
 
     def _state(self, *, ended: bool, stopped: bool) -> str:
         if ended:
@@ -419,6 +437,20 @@ class RunningJob:
         for _, leader in sorted(self.coordinator.job.leaders.by_shard().items()):
             digest.update(leader.instance.port.digest().encode())
         return digest.hexdigest()
+
+
+def _add_metrics(progress: RunProgress, metrics: ProgressiveMetrics) -> None:
+    summary = summarize_metrics(metrics)
+    progress.has_labels = metrics.spec.has_labels
+    for name in LABEL_METRICS:
+        setattr(progress, name, summary.get(name))
+    progress.loop = {name: value for name, value in summary.items() if name.startswith("loop_")}
+
+    ranking = metrics.ranking()
+    if ranking is not None:
+        progress.ranking = ranking.metrics()
+    if metrics.retrieval is not None:
+        progress.retrieval = metrics.retrieval.total()
 
 
 def _max_or_none(seconds: Iterable[float | None]) -> float | None:
