@@ -136,14 +136,14 @@ class ServeSection:
         default=1,
     )
     listen: Address = key(
-        "gRPC address (HOST:PORT) of the first replica. Other replicas use the next ports, and port 0 "
-        "picks free ones. The host 0.0.0.0 requires `tokens`, `tls.client_ca` or `anonymous`.",
+        "gRPC address (HOST:PORT) of the job, on each machine that has a replica. Replica N also has "
+        "the port plus N to itself, and port 0 picks free ones. The host 0.0.0.0 requires `tokens`, `tls.client_ca` or `anonymous`.",
         "0.0.0.0:8500",
         default="127.0.0.1:8500",
     )
     http: Address | None = key(
-        "Address (HOST:PORT) of the HTTP/JSON API, including feedback, /healthz and /readyz. Further "
-        "replicas use the following ports. Limits, tokens and TLS are shared with gRPC. If null, only "
+        "Address (HOST:PORT) of the HTTP/JSON API, including feedback, /healthz and /readyz. Replicas "
+        "get their ports as for `listen`. Limits, tokens and TLS are shared with gRPC. If null, only "
         "gRPC is served.",
         "0.0.0.0:8080",
         default=None,
@@ -326,6 +326,13 @@ class ServingConfig(ServeSection):
     beside_http: Callable[[Any], Any] | None = None
     # Whether other processes may listen on the same ports.
     shares_port: bool = False
+    # The distance of this replica's fixed ports from those of the job.
+    port_offset: int = 0
+    # The job's ports, on which this replica also answers if replica 0 is on another machine, or 0 if it does not.
+    job_port: int = 0
+    job_http_port: int = 0
+    # Why this replica does not get a port that the job file sets, if it does not. Shown in the status.
+    port_fault: str = ""
     # Whether each replica serves from one child process, instead of from threads of the process that trains.
     in_child: bool = False
     # Why the replicas serve from threads, if `processes` is None and no child process can be used. Shown in the status.
@@ -398,12 +405,45 @@ class ServingConfig(ServeSection):
         return {name: (host, port) for name, (host, port) in listeners.items() if port is not None}
 
     @property
+    def client_ports(self) -> dict[str, tuple[str, int]]:
+        """The fixed ports among `ports` to which clients send requests."""
+        return {
+            name: (host, port)
+            for name, (host, port) in self.ports.items()
+            if port and name != "metrics"
+        }
+
+    @property
+    def job_ports(self) -> dict[str, tuple[str, int]]:
+        """The (host, port) of the job's ports on which this server also answers, by job-file key."""
+        listeners = {
+            "listen": (self.host, self.job_port),
+            "http": (self.http_host, self.job_http_port),
+        }
+        return {name: (host, port) for name, (host, port) in listeners.items() if port}
+
+    @property
+    def with_job_ports(self) -> Self:
+        """A copy of a later replica's settings that also answers on those of the job's ports that are fixed."""
+        return replace(
+            self,
+            job_port=self.port - self.port_offset if self.port else 0,
+            job_http_port=self.http_port - self.port_offset if self.http_port else 0,
+        )
+
+    @property
     def with_free_ports(self) -> Self:
         """A copy of these settings that uses any free ports."""
         http_port = None if self.http_port is None else 0
         metrics_port = None if self.metrics_port is None else 0
         return replace(
-            self, port=0, http_port=http_port, metrics_port=metrics_port, shares_port=False
+            self,
+            port=0,
+            http_port=http_port,
+            metrics_port=metrics_port,
+            shares_port=False,
+            job_port=0,
+            job_http_port=0,
         )
 
     @property
@@ -418,4 +458,5 @@ class ServingConfig(ServeSection):
             port=self.port and self.port + number,
             http_port=self.http_port and self.http_port + number,
             metrics_port=self.metrics_port and self.metrics_port + number,
+            port_offset=number,
         )

@@ -46,6 +46,7 @@ class ReplicaHeartbeat:
     deletions_version, withdrawals_version: The versions of those lists that the replica has applied.
     http_url: Empty if HTTP is disabled.
     layer_requests: Increases whenever the replica needs large layers before their next regular sync.
+    port_fault: Why the replica does not get a port that the job file sets, or "".
     """
 
     replica: int
@@ -62,6 +63,7 @@ class ReplicaHeartbeat:
     http_url: str = ""
     withdrawals_version: int = 0
     layer_requests: int = 0
+    port_fault: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import uuid
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -20,6 +21,7 @@ from trilith.ps.store.records.withdrawals import refresh_withdrawals
 from trilith.serving.background_task import BackgroundTask
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
+from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.multiprocess.sole_process import SoleProcessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.follower import replica_status
@@ -27,6 +29,7 @@ from trilith.serving.replica.replication import LeaderReplication
 from trilith.serving.replica.row_store import shared_store_factories
 from trilith.serving.replica.served_blocks import build_replica, replication_selection
 from trilith.serving.server.model_set import ModelSet, model_status
+from trilith.serving.server.port_claims import announce_owner, announce_ready, has_ready_replica
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport
 from trilith.serving.server.server import PredictServer
@@ -47,6 +50,7 @@ if TYPE_CHECKING:
     from trilith.serving.config import ServingConfig
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaCoordination
     from trilith.serving.server.impressions import ImpressionSink
+    from trilith.serving.server.port_claims import Addresses
     from trilith.serving.server.served_models import ServedModels
     from trilith.serving.sharded.part import Part
     from trilith.serving.starting import AnyServer
@@ -56,6 +60,9 @@ logger = logging.getLogger(__name__)
 BEAT_S = 0.5
 # How long stop() waits beyond the notice period and the server's grace period.
 _STOP_S = 15.0
+# How long a part of a replaced run serves its rows to peers that are still finishing their requests. They get their
+# command to stop at the same time, so this only has to cover a slow machine. It must stay below _STOP_S.
+_LINGER_S = 10.0
 _ANY_ADDRESS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # compared with, not bound
 
 
@@ -189,6 +196,10 @@ class ReplicaProcess:
         self._is_marked_not_ready = False
         # This lock keeps listen() from starting the server after mark_not_ready().
         self._open_lock = threading.Lock()
+        # The announcements to other replicas on the same ports, which mark_not_ready() ends. They have their own lock,
+        # because a change of the weights may add one while listen() runs.
+        self._announcements = ExitStack()
+        self._announce_lock = threading.Lock()
         # The reason why the server failed to start, if it did.
         self._fault: str | None = None
         # Whether the job has ended, so that the replica serves its last weights without heartbeats.
@@ -241,7 +252,15 @@ class ReplicaProcess:
         return self._notice_s + self._config.grace_s + _STOP_S
 
     def start(self) -> None:
-        """Start serving, sending heartbeats and fetching model updates. Raises ServerStartError."""
+        """Start serving, sending heartbeats and fetching model updates. Raises ServerStartError.
+
+        If another replica of the job is ready on the same port, this one accepts connections only once it is ready too.
+        """
+        config = self._config
+        if config.shares_port and has_ready_replica(config.client_ports.values()):
+            self.start_when_ready()
+            return
+
         server: AnyServer | None = self._start_child_server()
         if server is None:
             start = start_with_port_fallback if self._any_port else start_server
@@ -254,6 +273,7 @@ class ReplicaProcess:
                 raise
         self._is_listening = True
         self._start_serving(server)
+        self._announce_listening(server.config)
 
     def start_without_listening(self) -> None:
         """Start heartbeats and replication, but accept no connections until listen() is called."""
@@ -271,14 +291,23 @@ class ReplicaProcess:
     def listen(self) -> None:
         """Warm up and accept connections, unless already listening or shutting down. Weights must be loaded.
 
+        A part of a model first waits for the other parts, until the replica stops.
         Raises ServerStartError, or the errors of Predictor.predict().
         """
-        if isinstance(self.server, PredictServer | SoleProcessServer):
-            self.server.warm_up()
+        server = self.server
+        if isinstance(server, PredictServer | SoleProcessServer):
+            if self._exchange is None:
+                server.warm_up()
+            elif not self._exchange.weights.call_when_reachable(server.warm_up):
+                return
+
         with self._open_lock:
-            if self.server is not None and not self._is_listening and not self._is_marked_not_ready:
-                self.server.start()
+            if server is not None and not self._is_listening and not self._is_marked_not_ready:
+                server.start()
+                if isinstance(server, MultiprocessServer) and self._config.is_multiprocess:
+                    server.wait_listening()
                 self._is_listening = True
+                self._announce_listening(server.config)
         self.request_heartbeat()
 
     def wait_serving(self, timeout_s: float) -> None:
@@ -295,6 +324,8 @@ class ReplicaProcess:
         """Report NOT_SERVING to health checks, but keep serving."""
         with self._open_lock:
             self._is_marked_not_ready = True
+        with self._announce_lock:
+            self._announcements.close()
         if self._exchange is not None:
             self._exchange.mark_not_ready()
         if self.server is not None:
@@ -353,6 +384,7 @@ class ReplicaProcess:
             http_url=self.http_url,
             withdrawals_version=withdrawals_version,
             layer_requests=self.replica.layer_requests,
+            port_fault=self._config.port_fault,
             models=models or ModelsReport(models=(model_status(self._predictor, 0),)),
             counts=ReplicaCounts(
                 RequestCounts() if self.server is None else self.server.request_counts(),
@@ -363,6 +395,21 @@ class ReplicaProcess:
 
     def _advertised_host(self, host: str) -> str:
         return self._node_ip if host in _ANY_ADDRESS and self._node_ip is not None else host
+
+    def _announce_listening(self, config: ServingConfig) -> None:
+        """Let the job's other replicas on this machine know that this one listens, and when it is ready."""
+        if not config.shares_port:
+            return
+        own_ports = list(config.client_ports.values())
+        all_ports = [*own_ports, *config.job_ports.values()]
+
+        def announce(state: Callable[[Addresses, ExitStack], None], ports: Addresses) -> None:
+            with self._announce_lock:
+                if not self._is_marked_not_ready:
+                    state(ports, self._announcements)
+
+        announce(announce_owner, own_ports)
+        self.replica.when_ready(partial(announce, announce_ready, all_ports))
 
     def _start_child_server(self) -> SoleProcessServer | None:
         """Start the child process that serves, or return None if this replica has none.
@@ -522,7 +569,8 @@ class ReplicaProcess:
                 threading.Event().wait(self._notice_s)  # nobody sets this event, so this sleeps
             self.server.stop()  # 2
         if self._exchange is not None:
-            self._exchange.stop()  # 2
+            # The parts of a replaced run stop together, and no other copy can serve the rows of their last requests.
+            self._exchange.stop(_LINGER_S if self.is_behind else 0.0)  # 2
         self.replication.stop()  # 3
         if isinstance(self._models, ModelSet):
             self._models.stop()

@@ -77,7 +77,7 @@ def claim_shared_ports(plan: Deployment, claims: ExitStack) -> None:
 
     Raises ServerStartError if an unrelated process has one of the ports.
     """
-    if plan.store is None or plan.serve.is_multiprocess:
+    if plan.store is None:
         # These ports cannot be shared, so only check that they are free.
         JobPorts(plan, "serve").release()
         return

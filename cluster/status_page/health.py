@@ -51,6 +51,7 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
             *_guard_problems(job),
             *_store_problems(job),
             *(problem for rule in _RULES for problem in rule(job)),
+            *_port_problems(job),
             *_request_problems(job.lately),
             *_memory_problems(job),
             *_expiry_problems(job),
@@ -105,6 +106,17 @@ def _store_problems(job: JobSnapshot) -> Iterator[Problem]:
         why = store.last_error or "the store does not respond"
         text = f"Checkpoints are not being saved: {why}"
         yield Problem("bad", text, "training continues meanwhile", "store")
+
+
+def _port_problems(job: JobSnapshot) -> Iterator[Problem]:
+    for replica in job.replicas:
+        if replica.port_fault:
+            yield Problem(
+                "warning",
+                f"Replica {replica.replica} does not get a port of the job file: {replica.port_fault}",
+                "give each job its own serve.listen, serve.http and serve.metrics, and replace the job",
+                "job",
+            )
 
 
 def _request_problems(lately: RequestCounts) -> Iterator[Problem]:

@@ -79,6 +79,7 @@ class ServingProcessSpec:
     config: The server settings, with fixed ports.
     orphaned_s: How long to keep serving after the parent process dies, unless a new replica takes over the port. It is
         None for a replica's sole process.
+    has_neighbors: Whether other replicas may be serving on the same port.
     """
 
     features: FeatureSpec
@@ -89,6 +90,7 @@ class ServingProcessSpec:
     config: ServingConfig
     impressions: ImpressionSettings | None
     orphaned_s: float | None
+    has_neighbors: bool = False
 
     @property
     def is_only_process(self) -> bool:
@@ -204,6 +206,12 @@ class ServingChild:
 
     def _on_first_model(self) -> None:
         """Listen only now, because Linux would route connections here before they can be served."""
+        if self._spec.has_neighbors:
+            # The others can take the requests until this process has loaded its catalog.
+            try:
+                self._server.warm_up()
+            except Exception as error:
+                raise ServerStartError(f"the model failed to warm up: {error}") from error
         self._server.start()
 
     def _report_loop(self) -> None:

@@ -56,9 +56,9 @@ if TYPE_CHECKING:
     from trilith.ps.deletions import Deletions
     from trilith.ps.withdrawals import Withdrawals
     from trilith.serving.config import ServingConfig
-    from trilith.serving.multiprocess.shared_port import BoundPort
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.replica.shard_set import ShardSet
+    from trilith.serving.server.bound_port import BoundPort
     from trilith.serving.server.impressions import ImpressionSink
     from trilith.serving.server.request_counts import RequestCounts
 
@@ -214,6 +214,18 @@ class MultiprocessServer:
         except (PortUnavailableError, SpecError) as error:
             raise ServerStartError(str(error)) from error
 
+    def wait_listening(self) -> None:
+        """Wait until all processes listen, which needs start() and a model. Raises ServerStartError."""
+        with self._changed:
+            has_ended = self._changed.wait_for(
+                lambda: self._stopping or self._fault or self.serving_count == len(self._instances),
+                START_S,
+            )
+            if self._fault or not has_ended:
+                raise ServerStartError(
+                    self._fault or "timed out waiting for the serving processes to listen"
+                )
+
     def mark_not_ready(self) -> None:
         """Report NOT_SERVING to health checks but keep serving, so that clients move to other servers."""
         self._broadcast(Withdraw())
@@ -257,9 +269,11 @@ class MultiprocessServer:
     def _reserve_ports(self) -> None:
         """Reserve the server's ports. Raises PortUnavailableError or ServerStartError."""
         config = self.config
-        self._port = SharedPort(config.host, config.port)
+        self._port = SharedPort(config.host, config.port, is_claimed=config.shares_port)
         if config.http_port is not None:
-            self._http_port = SharedPort(config.http_host, config.http_port)
+            self._http_port = SharedPort(
+                config.http_host, config.http_port, is_claimed=config.shares_port
+            )
         self._serve_metrics()
 
     def _serve_metrics(self) -> None:
@@ -269,7 +283,7 @@ class MultiprocessServer:
                 config.metrics_host,
                 config.metrics_port,
                 self._merged.registry,
-                shares_port=config.shares_port and self._orphaned_s is None,
+                shares_port=config.shares_port,
             )
 
     def _build_process_spec(self, port: int) -> ServingProcessSpec:
@@ -292,6 +306,7 @@ class MultiprocessServer:
             ),
             impressions=None if self._impressions is None else self._impressions.settings,
             orphaned_s=self._orphaned_s,
+            has_neighbors=self.config.shares_port,
         )
 
     def _start_thread(self, work: Callable[..., None], *args: object) -> None:
@@ -379,7 +394,9 @@ class MultiprocessServer:
             case StartFailed(reason):
                 self._record_fault(reason)
             case FirstModelReceived():
-                process.is_serving = True
+                with self._changed:
+                    process.is_serving = True
+                    self._changed.notify_all()
                 are_all_serving = self.serving_count == len(self._instances)
                 if are_all_serving and isinstance(self._port, SharedPort):
                     self._port.mark_ready()

@@ -33,7 +33,7 @@ from trilith.serving.multiprocess.process_messages import (
     Withdraw,
 )
 from trilith.serving.multiprocess.process_pool import START_S, MultiprocessServer
-from trilith.serving.multiprocess.shared_port import BoundPort
+from trilith.serving.server.bound_port import BoundPort
 from trilith.serving.server.model_set import model_status
 from trilith.serving.server.served_models import ModelsReport
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -15,6 +16,7 @@ from trilith.serving.config import RecommendSettings, ServingConfig
 from trilith.serving.errors import PartAwayError, PartBusyError, ServerStartError
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog
+from trilith.serving.server.job_port import JobPortListener, Listeners
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 from trilith.serving.server.model_server import ModelServer
 from trilith.serving.server.router import ModelRouter
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.http_server import HttpServer
+    from trilith.base.rpc.tokens import TokenChecker
     from trilith.base.rpc.web_server import WebServer
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.server.handlers import ComputeLock
@@ -60,6 +63,8 @@ class PredictServer(ModelServer):
         self.metrics = ServingMetrics(predictor.replica)
         self._predictor = predictor
         self._is_warmed_up = is_warmed_up
+        self._is_prepared = False  # warm_up() has succeeded
+        self._stopped = threading.Event()
         self._page: WebServer | None = None  # the metrics endpoint
         self._impressions = (
             None
@@ -74,23 +79,12 @@ class PredictServer(ModelServer):
             self._own_handlers, self.config.split_columns, predictor.spec.missing
         )
 
-        self._server = GrpcServer(
-            SERVICE,
-            GrpcSettings(
-                self.config.host,
-                self.config.port,
-                self.config.threads,
-                max_calls=self.config.max_concurrent_requests,
-                max_message_bytes=self.config.max_message_bytes,
-                tls=self.config.tls,
-                tokens=self.config.tokens,
-                bounds_wait=True,
-                shares_port=self.config.shares_port,
-            ),
-            self._register_services,
-            rejected=self.metrics.observe_rejection,
-        )
+        self._server = self._grpc_server(self.config.port)
         self._http = None if self.config.http_port is None else self._http_server()
+        self._listeners = Listeners(self._server, self._http)
+        self._job_port = (
+            JobPortListener(self.config, self._job_port_servers) if self.config.job_ports else None
+        )
 
     @property
     def http_port(self) -> int | None:
@@ -117,6 +111,8 @@ class PredictServer(ModelServer):
                 shares_port=shares_port,
             )
 
+        if self._is_prepared and not self._stopping:
+            self._listeners.mark_ready()  # first, so that no health check finds a shared port starting
         super().start()
         if self._http is not None:
             try:
@@ -125,23 +121,33 @@ class PredictServer(ModelServer):
                 raise ServerStartError(f"the HTTP address {error}") from error
 
         self._while_serving.enter_context(serving_from(config.graph_store))
+        if self._is_prepared:
+            self.mark_ready()
         self._predictor.weights.when_ready(self._on_replica_ready)
 
     def mark_ready(self) -> None:
-        super().mark_ready()
-        if self._http is not None:
-            self._http.mark_ready()
+        if self._stopping:
+            return
+        self._listeners.mark_ready()
+        if self._job_port is not None:
+            self._job_port.start()
 
     def mark_not_ready(self) -> None:
-        super().mark_not_ready()
-        if self._http is not None:
-            self._http.mark_not_ready()
+        """Report NOT_SERVING but keep serving. A shared port stays healthy while another replica is ready there."""
+        if self._stopping:
+            return
+        self._stopping = True
+        shared = self.config.client_ports.values() if self.config.shares_port else ()
+        self._listeners.leave(shared, self._stopped)
+        if self._job_port is not None:
+            self._job_port.leave()
 
     def warm_up(self) -> None:
         """Warm up before start(), so that even the first request is fast. Raises like prepare()."""
-        self._own_handlers.warm_up_model()
+        self._own_handlers.warm_up_model(once=self._is_warmed_up)
         self._own_handlers.start(wait=True)
         self._is_warmed_up = True
+        self._is_prepared = True
 
     def prepare(self, predictor: Predictor, own: RecommendSettings | None = None) -> ModelHandlers:
         """Warm up another model, and return its handlers for serve(). `own` is its serve.recommend.
@@ -171,11 +177,13 @@ class PredictServer(ModelServer):
     def stop(self, grace_s: float | None = None) -> bool:
         grace_s = self.config.grace_s if grace_s is None else grace_s
         self._while_serving.close()
-        if self._http is not None:
-            self._http.begin_stop(grace_s)
-        finished = super().stop(grace_s)
-        if self._http is not None:
-            finished &= self._http.stop(grace_s)
+        self._stopping = True
+        self._stopped.set()
+        if self._job_port is not None:
+            self._job_port.begin_stop(grace_s)
+        finished = self._listeners.stop(grace_s)
+        if self._job_port is not None:
+            finished &= self._job_port.wait_stopped()
 
         self.router.close()
         if self._impressions is not None:
@@ -192,6 +200,32 @@ class PredictServer(ModelServer):
     def _register_services(self, server: grpc.Server) -> None:
         PredictService(self.router).register(server)
         ReceiptsService(self._impressions, self.config.tokens).register(server)
+
+    def _grpc_server(self, port: int, tokens: TokenChecker | None = None) -> GrpcServer:
+        config = self.config
+        settings = GrpcSettings(
+            config.host,
+            port,
+            config.threads,
+            max_calls=config.max_concurrent_requests,
+            max_message_bytes=config.max_message_bytes,
+            tls=config.tls,
+            tokens=config.tokens,
+            bounds_wait=True,
+            shares_port=config.shares_port,
+        )
+        rejected = self.metrics.observe_rejection
+        return GrpcServer(
+            SERVICE, settings, self._register_services, rejected=rejected, tokens=tokens
+        )
+
+    def _job_port_servers(self) -> Listeners:
+        config = self.config
+        tokens = self._server.tokens
+        return Listeners(
+            grpc=self._grpc_server(config.job_port, tokens) if config.job_port else None,
+            http=self._http_server() if config.job_http_port else None,
+        )
 
     def _http_server(self) -> HttpServer:
         # Imported lazily, because aiohttp takes 0.1 s to load.

@@ -127,7 +127,11 @@ class OtherParts:
 
     def when_ready(self, callback: Callable[[], None]) -> None:
         """Call `callback` once this replica and the servers of all other model partitions are ready."""
-        self.held.when_ready(partial(self._call_when_reachable, callback))
+        self.held.when_ready(partial(self._call_in_thread, callback))
+
+    def call_when_reachable(self, then: Callable[[], object]) -> bool:
+        """Wait until all model partitions are reachable, and call `then`. Return False if close() comes first."""
+        return self.wait_reachable(self._closed, logger.warning, then, _SILENT_TRIES)
 
     def wait_reachable(
         self,
@@ -171,10 +175,9 @@ class OtherParts:
             if client is not None:
                 client.close()
 
-    def _call_when_reachable(self, callback: Callable[[], None]) -> None:
-        arguments = (self._closed, logger.warning, callback, _SILENT_TRIES)
+    def _call_in_thread(self, callback: Callable[[], None]) -> None:
         threading.Thread(
-            target=self.wait_reachable, args=arguments, name="parts", daemon=True
+            target=self.call_when_reachable, args=(callback,), name="parts", daemon=True
         ).start()
 
     def _check_version(self, version: ModelVersion) -> None:

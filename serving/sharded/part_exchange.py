@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.net.access import DataAccess
     from trilith.serving.replica.replica import Replica
+
+_POLL_S = 0.02
 
 
 class PartExchange:
@@ -41,6 +44,7 @@ class PartExchange:
         host: The address at which peers reach this replica, or None for loopback.
         """
         self.part = part
+        self._clock = clock
         self._host = host or "127.0.0.1"
         self._addresses: Mapping[int, Sequence[str]] = {}
         self._server = RowsServer(
@@ -94,10 +98,16 @@ class PartExchange:
         """Keep serving rows, but tell peers to move to other replicas of this model partition."""
         self._server.mark_not_ready()
 
-    def stop(self) -> None:
-        """Finish the reads in flight and close all connections."""
-        self._server.stop()
+    def stop(self, linger_s: float = 0.0) -> None:
+        """Close the connections to the peers, and finish their reads in flight.
+
+        linger_s: How long to keep serving rows to peers that have not stopped yet.
+        """
         self.weights.close()
+        until_s = self._clock.monotonic_s() + linger_s
+        while self._server.has_clients and self._clock.monotonic_s() < until_s:
+            threading.Event().wait(_POLL_S)
+        self._server.stop()
 
     def _part_addresses(self, number: int) -> Sequence[str]:
         return self._addresses.get(number, ())

@@ -139,6 +139,11 @@ class RowsServer(ModelServer):
         super().start()
         self._replica.when_ready(self._on_replica_ready)
 
+    @property
+    def has_clients(self) -> bool:
+        """Whether any server still reads from this one. Each watches its health until it closes its connection."""
+        return self._server.health.is_watched
+
     def _on_replica_ready(self) -> None:
         if not self._stopping:
             self._service.warm_up_model()

@@ -52,6 +52,7 @@ def make_process(
     impressions: ImpressionSink | None = None,
     specs: Callable[[int], list[ShardSpec]] = make_specs,
     checkpoints=None,
+    **options,
 ) -> ReplicaProcess:
     return ReplicaProcess(
         number,
@@ -71,6 +72,7 @@ def make_process(
         notice_s=0.2,
         impressions=impressions,
         checkpoints=checkpoints,
+        **options,
     )
 
 

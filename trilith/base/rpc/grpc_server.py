@@ -86,10 +86,12 @@ class GrpcServer:
         register: Callable[[grpc.Server], object],
         *,
         rejected: Rejected | None = None,
+        tokens: TokenChecker | None = None,
     ) -> None:
         """Create a gRPC server for the fully qualified `service`. Raises SpecError for bad token files.
 
         register: Adds the servicer to the server. See AdmissionInterceptor for `rejected`.
+        tokens: Another server's checker of the same tokens, so that both count toward the same limits.
         """
         self._settings = settings
         clock = SystemClock()
@@ -97,7 +99,7 @@ class GrpcServer:
         name = service.rpartition(".")[2].lower()
         max_threads = settings.threads + _MORE_THREADS
         max_streams = settings.max_calls + _MORE_STREAMS
-        self.tokens = TokenChecker(settings.tokens, clock) if settings.tokens else None
+        self.tokens = tokens or (TokenChecker(settings.tokens, clock) if settings.tokens else None)
         self._threads = CallThreadPool(settings.threads, max_threads, name)
         self._intake = AdmissionInterceptor(
             service,

@@ -96,6 +96,12 @@ class Health(health_pb2_grpc.HealthServicer):
     # This makes gRPC pass send_response_callback, and keep the call open after Watch returns.
     Watch.experimental_non_blocking = True  # type: ignore[attr-defined]
 
+    @property
+    def is_watched(self) -> bool:
+        """Whether any client has a Watch stream open."""
+        with self._lock:
+            return bool(self._watches)
+
     def set_serving(self, *, serving: bool) -> None:
         """Set the status of all services and notify the watchers. Has no effect after close()."""
         with self._lock:

@@ -79,8 +79,9 @@ class HttpServer:
         self._idle_s = services[0].idle_s if services else IDLE_S
         self._max_connections = max_connections()
         # These flags only change from False to True, so threads share them without a lock. The controlling thread
-        # sets the first two. The event loop sets the last if all requests finish within the grace period.
+        # sets the first three. The event loop sets the last if all requests finish within the grace period.
         self._is_ready = False
+        self._closes_connections = False
         self._is_shutting_down = False
         self._has_finished = False
         self._thread: threading.Thread | None = None
@@ -114,6 +115,11 @@ class HttpServer:
     def mark_not_ready(self) -> None:
         """Report the server as not ready but keep serving, and close each connection after its next response."""
         self._is_shutting_down = True
+        self.end_keep_alive()
+
+    def end_keep_alive(self) -> None:
+        """Close each connection after its next response, so that its client may reach another server."""
+        self._closes_connections = True
 
     def begin_stop(self, grace_s: float) -> None:
         """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
@@ -264,7 +270,7 @@ class HttpServer:
             status=status,
             headers={"Content-Type": "application/json", "Server": "trilith"},
         )
-        if self._is_shutting_down:
+        if self._closes_connections:
             response.force_close()
         return response
 
