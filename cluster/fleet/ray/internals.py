@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _WITHOUT_SIZE = "a restarted coordinator forgets the numbers that ps-admin scale has set"
+_WITHOUT_HANDOVER = "a deploy fails if its coordinator is restarted before it has taken over"
 _WITHOUT_CAUSE = "the job does not report why a process has exited"
 
 
@@ -205,6 +206,18 @@ def save_process_counts(workers: int, replicas: int) -> None:
 def load_process_counts() -> list[int] | None:
     """Return [workers, replicas] as this actor last passed them to save_process_counts(), or None."""
     return _kv_get("size", _WITHOUT_SIZE)
+
+
+def record_handover() -> None:
+    """Record in Ray's head that the calling coordinator has replaced the job's earlier runs."""
+    _kv_put("handover", [True], _WITHOUT_HANDOVER)
+
+
+def has_recorded_handover() -> bool:
+    """Return whether a process of this actor has called record_handover(). This is True if Ray cannot tell."""
+    module = "ray.experimental.internal_kv"
+    can_tell = _private_attr(module, "_internal_kv_get", _WITHOUT_HANDOVER) is not None
+    return not can_tell or _kv_get("handover", _WITHOUT_HANDOVER) is not None
 
 
 def swap_recorded_process() -> ActorProcess | None:
