@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
-import time
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import typer
@@ -122,14 +119,16 @@ def test_the_pods_of_the_ray_cluster_have_the_shipped_settings(name: str) -> Non
     assert shipped_settings().items() <= RECIPES[name].environment.items()
 
 
-def test_ray_cluster_service_reaches_every_replica_in_any_pod() -> None:
-    plan, service = plan_of(spread=ProcessCounts()), RAY["Service"]["spec"]
-    wanted = {"grpc-events": ports_of(plan)["grpc-events"]}
-    for number, server in enumerate(plan.serve.replica_configs):
-        wanted |= {f"http-{number}": server.http_port, f"grpc-{number}": server.port}
-    assert {port["name"]: port["port"] for port in service["ports"]} == wanted
-    for group in (HEAD, NODES):
+def test_ray_cluster_service_reaches_the_replicas_and_the_events_service() -> None:
+    ports, service = ports_of(plan_of(spread=ProcessCounts())), RAY["Service"]["spec"]
+    assert all(ports[port["targetPort"]] == port["port"] for port in service["ports"])
+    targets = {port["targetPort"] for port in service["ports"]}
+    for group, names in ((HEAD, {"grpc-events"}), (NODES, {"http", "grpc"})):
         assert service["selector"].items() <= group["template"]["metadata"]["labels"].items()
+        [container] = group["template"]["spec"]["containers"]
+        declared = {port["name"]: port["containerPort"] for port in container["ports"]}
+        reached = {name: declared[name] for name in targets & declared.keys()}
+        assert reached == {name: ports[name] for name in names}
 
 
 @pytest.mark.parametrize(("folder", "pod"), [("one", POD), ("ray", HEAD["template"])])
@@ -200,39 +199,10 @@ def test_node_drain_or_loss_removes_at_most_one_replica() -> None:
     assert plan_of(spread=ProcessCounts()).cluster.replicas_apart == "required"
 
 
-@pytest.mark.parametrize(
-    ("local", "elsewhere", "age_s", "is_ready"),
-    [
-        ({}, {}, 5, False),
-        ({}, {0: 200}, 5, False),
-        ({1: 503}, {0: 200}, 5, False),
-        ({1: 503}, {0: 200}, 900, False),
-        ({0: 200}, {}, 5, True),
-        ({1: 200}, {}, 5, True),
-        ({}, {0: 200, 1: 200}, 5, True),
-        ({}, {0: 200}, 900, True),
-    ],
-)
-def test_ray_pod_is_ready_with_its_replica_or_if_it_needs_none(
-    local, elsewhere, age_s, is_ready
-) -> None:
-    ports = [server.http_port for server in plan_of(spread=ProcessCounts()).serve.replica_configs]
-    hosts = {"127.0.0.1": local, RAY["Service"]["metadata"]["name"]: elsewhere}
-
-    def connect(host, port, **_):
-        if (status := hosts[host].get(ports.index(port))) is None:
-            raise ConnectionRefusedError
-        response = SimpleNamespace(status=status)
-        return SimpleNamespace(request=lambda *_: None, getresponse=lambda: response)
-
+def test_each_ray_pod_gets_a_replica_and_is_ready_with_it() -> None:
     [container] = NODES["template"]["spec"]["containers"]
-    script = container["readinessProbe"]["exec"]["command"][-1]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("http.client.HTTPConnection", connect)
-        patch.setattr(os, "lstat", lambda _: SimpleNamespace(st_mtime=time.time() - age_s))
-        with pytest.raises(SystemExit) as ended:
-            exec(f"{script}sys.exit(0)", {})  # noqa: S102
-    assert (ended.value.code == 0) == is_ready
+    assert container["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "http"}
+    assert plan_of(spread=ProcessCounts()).cluster.replicas == NODES["replicas"]
 
 
 def test_aws_has_the_python_of_the_image_which_make_smoke_tests() -> None:

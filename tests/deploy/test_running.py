@@ -179,11 +179,10 @@ def test_ray_cluster_pods_train_and_serve(site) -> None:
     # The name of a pod does not come back, so what stays on one machine has to be on the head.
     assert f"accepting events on {head.machine.address}:" in head.said
     for port in objects("ray")["Service"]["spec"]["ports"]:
-        [machine] = [pod.machine for pod in pods if is_open(pod.machine, port["port"])]
-        if port["name"].startswith("http"):
-            web = machine.web(port=port["port"])
-            head.until(lambda web=web: web.status("/readyz") == 200)
-            click_until_first(head, "lamp", machine, port["port"])
+        reached = [pod for pod in pods if is_open(pod.machine, port["port"])]
+        assert reached == ([head] if port["name"] == "grpc-events" else pods[1:])
+    for pod in pods[1:]:
+        click_until_first(head, "lamp", pod.machine)
     assert "shop" in head.run("ps-admin", "status").stdout
     for pod in pods:
         missed = pod.run("sh", "-c", "grep -rh 'trilith warm-up' /tmp/ray/session_latest/logs/")
@@ -194,9 +193,10 @@ def test_ray_cluster_pods_train_and_serve(site) -> None:
 def is_probed(pod, group: dict) -> bool:
     [encoded] = group["template"]["spec"]["containers"]
     probes = (encoded[f"{kind}Probe"] for kind in ("startup", "readiness", "liveness"))
+    ports = {port["name"]: port["containerPort"] for port in encoded["ports"]}
     return all(
-        pod.run(*probe["exec"]["command"]).returncode == 0
-        if "exec" in probe
+        pod.machine.web(port=ports[request["port"]]).status(request["path"]) == 200
+        if (request := probe.get("httpGet"))
         else is_open(pod.machine, probe["tcpSocket"]["port"])
         for probe in probes
     )

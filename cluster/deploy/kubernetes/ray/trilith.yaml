@@ -32,6 +32,7 @@ spec:
                 && exec trilith serve /etc/trilith/job.yaml --cluster auto --plain
             ports:
               - {name: gcs-server, containerPort: 6379}
+              - {name: grpc-events, containerPort: 8600}
               - &metrics {name: metrics, containerPort: 8070}    # Ray's metrics need EXTRAS=dashboard. KubeRay's default port is taken by serve.http.
             # Ray rejects clients without this token.
             env: &env
@@ -94,28 +95,11 @@ spec:
           containers:
             - name: ray
               image: trilith-shop
-              ports: [*metrics]
+              ports: [*metrics, {name: http, containerPort: 8080}, {name: grpc, containerPort: 8500}]
               env: *env
               startupProbe: {tcpSocket: {port: 6380}, periodSeconds: 2, failureThreshold: 60}
-              # A pod is ready with its replica. Without one, it is ready if other pods serve every port, or 10 minutes after its start.
-              readinessProbe:
-                timeoutSeconds: 10
-                exec:
-                  command:
-                    - python3
-                    - -c
-                    - |
-                      import contextlib, http.client, os, sys, time
-                      PORTS = [8080, 8081]    # CHANGE, together with the Service's HTTP ports
-                      def status(host, port):
-                          with contextlib.suppress(OSError):
-                              connection = http.client.HTTPConnection(host, port, timeout=2)
-                              connection.request("GET", "/readyz")
-                              return connection.getresponse().status
-                      if local := {status("127.0.0.1", port) for port in PORTS} - {None}:
-                          sys.exit(200 not in local)
-                      if time.time() - os.lstat("/tmp/ray/session_latest").st_mtime < 600:
-                          sys.exit(any(status("shop", port) != 200 for port in PORTS))
+              # A pod is ready once it has a ready replica. Ray also uses pods that are not ready.
+              readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2, timeoutSeconds: 2}
               livenessProbe: {tcpSocket: {port: 6380}, failureThreshold: 6}
               resources:
                 requests: {cpu: "3", memory: 6Gi}
@@ -133,24 +117,20 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: shop}
 spec:
-  minAvailable: 1    # CHANGE: the number of pods minus one. Pods of a RayCluster do not support maxUnavailable.
+  minAvailable: 1    # CHANGE: the number of replicas minus one. Pods of a RayCluster do not support maxUnavailable.
   selector:
     matchLabels: {app.kubernetes.io/part-of: shop, app.kubernetes.io/component: nodes}
 ---
-# Replica N listens on the job's ports plus N, in whichever pod Ray chooses. This name therefore resolves to all pods,
-# and a client uses the first address that accepts its connection.
+# Each pod with a replica answers on the job's ports. A named target port reaches only the pods that declare it.
 apiVersion: v1
 kind: Service
 metadata: {name: shop}
 spec:
-  clusterIP: None
   selector: {app.kubernetes.io/part-of: shop}
   ports:
-    - {name: http-0, port: 8080}
-    - {name: http-1, port: 8081}
-    - {name: grpc-0, port: 8500}
-    - {name: grpc-1, port: 8501}
-    - {name: grpc-events, port: 8600}
+    - {name: http, port: 8080, targetPort: http}
+    - {name: grpc, port: 8500, targetPort: grpc}
+    - {name: grpc-events, port: 8600, targetPort: grpc-events}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
