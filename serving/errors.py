@@ -43,6 +43,10 @@ class FeatureValueError(BadRequestError):
         super().__init__(f"feature {feature!r}{where}: {reason}")
 
 
+class UnknownFeatureError(FeatureValueError):
+    """A request has a feature that the model does not read, and that no earlier version of it did."""
+
+
 class NotReadyError(ServingError, TemporaryError):
     """The replica has not loaded the whole model yet. Wait, or try another replica."""
 

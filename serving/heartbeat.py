@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Protocol
 
 from trilith.base.metrics import counter, gauge
+from trilith.serving.server.rejections import RecentRejections
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport
 
@@ -47,6 +48,7 @@ class ReplicaHeartbeat:
     http_url: Empty if HTTP is disabled.
     layer_requests: Increases whenever the replica needs large layers before their next regular sync.
     port_fault: Why the replica does not get a port that the job file sets, or "".
+    rejections: The requests that it has rejected recently.
     """
 
     replica: int
@@ -64,6 +66,7 @@ class ReplicaHeartbeat:
     withdrawals_version: int = 0
     layer_requests: int = 0
     port_fault: str = ""
+    rejections: RecentRejections = field(default_factory=RecentRejections)
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ from trilith.serving.replica.row_store import shared_store_factories
 from trilith.serving.replica.served_blocks import build_replica, replication_selection
 from trilith.serving.server.model_set import ModelSet, model_status
 from trilith.serving.server.port_claims import announce_owner, announce_ready, has_ready_replica
+from trilith.serving.server.rejections import RejectionWindow
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport
 from trilith.serving.server.server import PredictServer
@@ -191,6 +192,8 @@ class ReplicaProcess:
         self._applied_deletions_version = 0
         self._deletion_task = BackgroundTask("deletions")
         self._routing_task = BackgroundTask("routing table")
+
+        self._rejections = RejectionWindow()
 
         self._is_listening = False
         self._is_marked_not_ready = False
@@ -371,6 +374,7 @@ class ReplicaProcess:
         elif isinstance(server, PredictServer):
             status = replace(status, why_in_threads=self._config.why_in_threads or None)
 
+        requests = RequestCounts() if server is None else server.request_counts()
         return ReplicaHeartbeat(
             replica=self._number,
             process=self.process,
@@ -385,9 +389,10 @@ class ReplicaProcess:
             withdrawals_version=withdrawals_version,
             layer_requests=self.replica.layer_requests,
             port_fault=self._config.port_fault,
+            rejections=self._rejections.update(requests, self._clock.monotonic_s()),
             models=models or ModelsReport(models=(model_status(self._predictor, 0),)),
             counts=ReplicaCounts(
-                RequestCounts() if self.server is None else self.server.request_counts(),
+                requests,
                 self.replica.blocks_applied,
                 self.replica.staleness_by_shard(),
             ),

@@ -117,6 +117,8 @@ def _replica_to_json(replica: ReplicaHeartbeat) -> dict[str, Any]:
         "failed": requests.calls - requests.success_count,
         "unused_impressions": requests.unused_impressions,
         "dropped_impressions": dict(requests.dropped_impressions),
+        "removed_features": dict(requests.removed_features),
+        "rejected": dict(requests.rejected),
         "error": status.last_error,
         "serving_pid": status.serving_pid,
         "why_in_threads": status.why_in_threads,

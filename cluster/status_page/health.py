@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base import phrases
 from trilith.base.formatting import summarize_reasons
+from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.reports import Problem
 from trilith.cluster.coordinator.shards.memory import memory_problem
 from trilith.cluster.status_page.causes import sort_problems
@@ -19,6 +20,7 @@ from trilith.cluster.status_page.process_health import (
 )
 from trilith.cluster.status_page.trainers import trainer_problems
 from trilith.ps.status import GAP_ADVICE
+from trilith.serving.server.rejections import RecentRejections
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -33,6 +35,11 @@ if TYPE_CHECKING:
 _FAILED_SHARE = 0.01
 # With fewer requests than this, failures are not reported.
 _FEW_CALLS = 100
+# The tolerated fraction of rejected requests in the last half minute. It is higher than that of failures, because
+# every service gets some invalid requests.
+_REJECTED_SHARE = 0.05
+# Fewer rejections than this are stray requests, such as those of a person who tries the API, whatever their share.
+_FEW_REJECTIONS = 20
 # The tolerated relative difference between the predicted and the observed number of positives.
 MISCALIBRATED = 0.1
 # Report miscalibration only beyond this many standard errors.
@@ -53,6 +60,7 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
             *(problem for rule in _RULES for problem in rule(job)),
             *_port_problems(job),
             *_request_problems(job.lately),
+            *_rejection_problems(job),
             *_memory_problems(job),
             *_expiry_problems(job),
             *_diagnosis_as_problems(job.loop_problem, "loop"),
@@ -134,6 +142,20 @@ def _request_problems(lately: RequestCounts) -> Iterator[Problem]:
             else "check the replicas' logs"
         )
         yield Problem("bad", f"{share:.0%} of requests fail, most with {worst}", advice, "requests")
+
+
+def _rejection_problems(job: JobSnapshot) -> Iterator[Problem]:
+    recent = sum_records(RecentRejections, (replica.rejections for replica in job.replicas))
+    rejected = sum(recent.by_cause.values())
+    share = rejected / max(recent.calls, rejected, 1)
+    if rejected >= _FEW_REJECTIONS and share > _REJECTED_SHARE:
+        commonest = max(recent.by_cause, key=lambda cause: recent.by_cause[cause])
+        yield Problem(
+            "bad",
+            f"{share:.0%} of requests are rejected, most often for {commonest}",
+            "correct the clients or the job file; the response to each request has the details",
+            "requests",
+        )
 
 
 def _prediction_problems(job: JobSnapshot) -> Iterator[Problem]:

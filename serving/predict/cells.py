@@ -34,10 +34,11 @@ class WireRequest(NamedTuple):
     """A valid PredictRequest parsed into arrays. The fields from `model` to `explore` are those of the message.
 
     body: The serialized request. size: The number of candidates.
-    columns: The names of all columns that the server accepts, whether or not the request has them.
+    columns: The names of all columns that the server reads or logs, whether or not the request has them.
     kinds, words: One element for each cell. Cell 0 is a missing value, which all absent columns point to.
     firsts, varies: One element for each column.
     context_bytes: The approximate size of the context.
+    removed: The removed inputs that the request has. They are not among `columns`.
     """
 
     body: bytes
@@ -56,6 +57,7 @@ class WireRequest(NamedTuple):
     firsts: I64
     varies: Bool
     context_bytes: int
+    removed: Sequence[str] = ()
 
     def to_protobuf(self) -> pb.PredictRequest:
         """Decode the request into a regular protobuf message."""

@@ -9,6 +9,7 @@ others, at the indices that `wire` names. The second turns each feature value in
 
 from __future__ import annotations
 
+from itertools import compress
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -45,29 +46,37 @@ class FastPathReader:
         if max_ids is not None:
             # Each candidate counts as one ID for each field.
             self._max_candidates = min(max_candidates, max_ids // max(1, len(spec.layout.fields)))
-        self.accept_columns(())
+        self.accept_columns((), spec.removed_inputs)
 
     @staticmethod
     def can_read(spec: FeatureSpec) -> bool:
         """Return whether the fast path applies, which it does unless the job has computed columns."""
         return not spec.computed
 
-    def accept_columns(self, others: Iterable[InputField]) -> None:
-        """Parse the inputs of the server's other models too, because impressions must include them."""
+    def accept_columns(self, others: Iterable[InputField], removed: Iterable[str] = ()) -> None:
+        """Parse the inputs of the server's other models too, because impressions must include them.
+
+        removed: Further columns to accept and ignore, so that clients which still send them keep the fast path.
+        """
         fields = input_fields(self._spec)
         counted = {*self._spec.counted_feature_names}
         fields |= {f.name: f for f in others if f.name not in fields and f.name not in counted}
 
-        names = [name.encode() for name in fields]
+        # The removed columns come last, and take any value.
+        ignored = tuple(sorted(name for name in removed if name not in fields))
+        takes_lists = [*(field.multi_valued for field in fields.values()), *(True for _ in ignored)]
+
+        names = [name.encode() for name in (*fields, *ignored)]
         # wire.read_cells() takes the concatenated names, their offsets, their hash table, and which columns take
         # lists.
         arrays = (
             np.frombuffer(b"".join(names) or b"\0", np.uint8).copy(),
             np.cumsum([0, *map(len, names)]).astype(np.int32),
             _build_name_index(names),
-            np.array([field.multi_valued for field in fields.values()], np.bool_),
+            np.array(takes_lists, np.bool_),
         )
-        self._columns = tuple(fields), arrays  # one attribute, because requests read it meanwhile
+        # This is one attribute, because requests read it meanwhile.
+        self._columns = tuple(fields), ignored, arrays
 
     def decode(self, body: bytes) -> WireRequest | pb.PredictRequest:
         """Parse a request on the fast path if possible, or else with protobuf. Raises protobuf's DecodeError."""
@@ -122,19 +131,27 @@ class FastPathReader:
         if size > self._max_candidates or header[wire.TIME] < 0:
             return None
 
-        columns, arrays = self._columns
+        columns, ignored, arrays = self._columns
+        column_count = len(columns) + len(ignored)
         # Each column needs at most a cell per candidate, and each element of a list takes at least a byte of the
         # body.
-        capacity = len(columns) * size + len(body)
+        capacity = column_count * size + len(body)
         if capacity >= 1 << 31:  # a list's range of cells must fit in a word
             return None
         kinds = np.empty(capacity, np.uint8)
         words = np.empty(capacity, np.int64)
-        firsts = np.zeros(len(columns), np.int64)
-        varies = np.zeros(len(columns), np.bool_)
+        firsts = np.zeros(column_count, np.int64)
+        varies = np.zeros(column_count, np.bool_)
         used, context_bytes = wire.read_cells(data, outline, *arrays, kinds, words, firsts, varies)
         if used < 0:  # the kernel cannot parse the features
             return None
+
+        removed: Sequence[str] = ()
+        if ignored:
+            # A column is in the request if its first cell is not 0.
+            removed = list(compress(ignored, firsts[len(columns) :].tolist()))
+            firsts = firsts[: len(columns)]
+            varies = varies[: len(columns)]
 
         explore = None
         if begin := header[wire.EXPLORE]:
@@ -160,6 +177,7 @@ class FastPathReader:
             firsts,
             varies,
             int(context_bytes),
+            removed,
         )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,11 +12,11 @@ from trilith.model.columns.arrow import as_lists
 from trilith.model.columns.canonical import as_string
 from trilith.model.columns.time_units import is_wrong_unit, wrong_unit_message
 from trilith.model.features.history import History
-from trilith.serving.errors import BadRequestError, FeatureValueError
+from trilith.serving.errors import BadRequestError, FeatureValueError, UnknownFeatureError
 from trilith.serving.predict.inputs import build_column, input_fields, list_column
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Collection, Iterable, Mapping, Sequence
 
     from trilith.model.columns.arrow import Column
     from trilith.model.features import FeatureSpec
@@ -43,6 +42,7 @@ class Query:
     synthetic: True for a synthetic warm-up query, whose invalid values are not rejected.
     histories: The items that the context brings for a history feature, by its name, latest first.
     session, guest: As in a Recommend request, for a model with a history feature.
+    removed: The removed inputs that the request had, and that the query omits.
     """
 
     candidates: pa.RecordBatch
@@ -53,6 +53,7 @@ class Query:
     histories: Mapping[str, Sequence[str]] = field(default_factory=dict)
     session: tuple[str, ...] = ()
     guest: str = ""
+    removed: Collection[str] = ()
 
     @property
     def size(self) -> int:
@@ -69,6 +70,7 @@ class QueryRules:
 
     also: Extra columns to accept and log with impressions, namely statistics and other models' inputs.
     histories: The names of the history features, for which a context may bring items.
+    removed: The columns that only earlier versions of the models read. Requests may have them, but they are not parsed.
     """
 
     fields: Mapping[str, InputField]
@@ -76,17 +78,19 @@ class QueryRules:
     max_ids: int | None = None
     also: frozenset[str] = frozenset()
     histories: frozenset[str] = frozenset()
+    removed: frozenset[str] = frozenset()
 
     def accepts_column(
         self, name: str, candidate: int | None = None, *, ignore_unknown: bool
     ) -> bool:
-        """Return True if the model accepts a column. Otherwise return False if `ignore_unknown`, or else raise.
+        """Return True if the model accepts a column. Return False for one to skip, and raise for any other.
 
-        candidate: The index of the candidate that has the column, for the FeatureValueError.
+        candidate: The index of the candidate that has the column, for the UnknownFeatureError.
+        ignore_unknown: Whether to skip every unknown column, and not only the removed ones.
         """
         if name in self.fields or name in self.also or name in self.histories:
             return True
-        if ignore_unknown:
+        if ignore_unknown or name in self.removed:
             return False
 
         reason = f"is not an input of this model, which accepts {', '.join(sorted(self.fields))}"
@@ -95,7 +99,7 @@ class QueryRules:
         ]
         if sources:
             reason += f"; it is computed from {' and '.join(sources)}, so send that instead"
-        raise FeatureValueError(name, reason, candidate)
+        raise UnknownFeatureError(name, reason, candidate)
 
     def history_items(self, name: str, values: Sequence[object]) -> list[str]:
         """Return the items that a context brings for a history, as strings. Raises FeatureValueError."""
@@ -111,7 +115,8 @@ def build_query_rules(spec: FeatureSpec, max_candidates: int, max_ids: int | Non
     """Return the rules for requests to a model with these features."""
     also = frozenset(spec.counted_feature_names)
     histories = frozenset(feature.name for feature in spec.features if isinstance(feature, History))
-    return QueryRules(input_fields(spec), max_candidates, max_ids, also, histories)
+    removed = frozenset(spec.removed_inputs)
+    return QueryRules(input_fields(spec), max_candidates, max_ids, also, histories, removed)
 
 
 def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Query:
@@ -149,6 +154,7 @@ def read_query(request: pb.PredictRequest, rules: QueryRules, now_us: int) -> Qu
         time_us,
         rules.max_ids,
         histories=histories,
+        removed=reader.removed,
     )
 
 
@@ -225,7 +231,10 @@ class _RequestReader:
     """
 
     def __init__(self, rules: QueryRules, *, ignore_unknown: bool) -> None:
-        self._accepts_column = partial(rules.accepts_column, ignore_unknown=ignore_unknown)
+        # The removed inputs that the request has.
+        self.removed: set[str] = set()
+        self._rules = rules
+        self._ignores_unknown = ignore_unknown
         self._max_candidates = rules.max_candidates
 
     def parse_row_wise(
@@ -263,6 +272,11 @@ class _RequestReader:
                     f"has {_example_count(column)} examples, but a context column must have exactly one",
                 )
         return self._packed_columns(packed.context), self._packed_columns(packed.candidates), size
+
+    def _accepts_column(self, name: str, candidate: int | None) -> bool:
+        if name in self._rules.removed:
+            self.removed.add(name)
+        return self._rules.accepts_column(name, candidate, ignore_unknown=self._ignores_unknown)
 
     def _examples_to_columns(
         self, examples: Iterable[Mapping[str, pb.Value]], *, size: int = 1, shared: bool = False

@@ -184,10 +184,16 @@ class ModelHandlers:
         histories = frozenset(name for rules in all_rules for name in rules.histories)
         extra_columns = frozenset(columns - self._rules.fields.keys())
         # A name that another model reads as a column is not read as a history.
-        self._rules = replace(self._rules, also=extra_columns, histories=histories - extra_columns)
+        removed = frozenset(name for rules in all_rules for name in rules.removed)
+        self._rules = replace(
+            self._rules,
+            also=extra_columns,
+            histories=histories - extra_columns,
+            removed=removed - columns - histories,
+        )
         if self._fast_path is not None:
             inputs = (field for rules in all_rules for field in rules.fields.values())
-            self._fast_path.accept_columns(inputs)
+            self._fast_path.accept_columns(inputs, self._rules.removed)
 
         self._served_names = ", ".join(repr(model.name) for model in models)
         self._response_counter = (
@@ -362,6 +368,8 @@ class ModelHandlers:
         finally:
             self.compute_lock.release()
 
+        if query.removed:
+            self._metrics.observe_removed(query.removed)
         if not request.dry_run:
             self._metrics.observe_prediction(len(prediction.probabilities), prediction.unknown_fids)
             if self._response_counter is not None:
@@ -401,6 +409,8 @@ class ModelHandlers:
         finally:
             self.compute_lock.release()
 
+        if self._rules.removed:
+            self._metrics.observe_removed(self._rules.removed.intersection(request.context))
         request_id = request.request_id or best.prediction.request_id
         if self._impressions is not None and best.items and not request.dry_run:
             request_id = self._impressions.enqueue(
@@ -494,6 +504,8 @@ class ModelHandlers:
             return handler(*arguments)
         except Exception as error:
             code = error.code if isinstance(error, ServingError) else ServingError.code
+            if isinstance(error, BadRequestError | WrongModelError):
+                self._metrics.observe_invalid(method, error)
             # The base class's code marks an internal error. Errors with other codes are meant for the client.
             if code != ServingError.code:
                 raise

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import grpc
 import msgspec
 
 from trilith.base.rpc.http_calls import Endpoint, HttpError, HttpService, decode_json_body
@@ -23,7 +25,7 @@ from trilith.serving.server import json_messages as plain
 from trilith.serving.server.json_requests import PredictDecoder, as_mapping, copy_common_fields
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from trilith.base.rpc.http_calls import HttpCall
     from trilith.base.rpc.intake import Rejected
@@ -44,13 +46,16 @@ def build_http_service(
 
     def predict(call: HttpCall) -> plain.PredictResponse:
         # The fast path parses protobuf bytes. They are deterministic, because the traffic split may hash them.
-        body = json_to_proto(call.body).SerializeToString(deterministic=True)
+        with _counting_rejections("Predict", rejected):
+            body = json_to_proto(call.body).SerializeToString(deterministic=True)
         model, request = router.decode(body)
         response = pb.PredictResponse.FromString(model.predict(request, call))
         return plain.PredictResponse(**_prediction_json(response))
 
     def recommend(decoder: msgspec.json.Decoder[Any], call: HttpCall) -> plain.RecommendResponse:
-        response = router.recommend(_to_recommend_proto(decode_json_body(decoder, call.body)), call)
+        with _counting_rejections("Recommend", rejected):
+            request = _to_recommend_proto(decode_json_body(decoder, call.body))
+        response = router.recommend(request, call)
         return plain.RecommendResponse(
             **_prediction_json(response.prediction),
             items=response.items[:],
@@ -131,6 +136,16 @@ def build_http_service(
         idle_s=config.http_idle_timeout_s,
         origins=config.origins,
     )
+
+
+@contextmanager
+def _counting_rejections(method: str, rejected: Rejected) -> Iterator[None]:
+    """Count a request whose JSON is invalid, which never reaches the handlers that count all others."""
+    try:
+        yield
+    except (HttpError, ServingError) as error:
+        rejected(method, grpc.StatusCode[error.code])
+        raise
 
 
 def _with_http_errors(work: Callable[[HttpCall], object]) -> Callable[[HttpCall], object]:

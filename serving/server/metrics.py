@@ -11,10 +11,13 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.serving.errors import ServerStartError
+from trilith.serving.server.rejections import CauseNames
 from trilith.serving.server.request_counts import (
     DROPPED,
     LATENCY,
     LATENCY_BUCKETS_S,
+    REJECTED,
+    REMOVED,
     REQUESTS,
     UNUSED,
     WRITTEN,
@@ -22,12 +25,13 @@ from trilith.serving.server.request_counts import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from grpc import StatusCode
     from prometheus_client.samples import Sample
 
     from trilith.base.rpc.web_server import WebServer
+    from trilith.serving.errors import BadRequestError, WrongModelError
     from trilith.serving.replica.replica import Replica
     from trilith.serving.server.request_counts import RequestCounts
 
@@ -81,6 +85,15 @@ class ServingMetrics:
             "Distinct feature IDs in requests that have no embedding, by table.",
             ("table",),
         )
+        self._removed = counter(
+            REMOVED,
+            "Requests with a feature that the job has removed, which is accepted and ignored.",
+            ("feature",),
+        )
+        self._rejected = counter(
+            REJECTED, "Predict and Recommend requests that were invalid, by cause.", ("cause",)
+        )
+        self._causes = CauseNames()
         self.answers = counter(
             "trilith_serving_answers",
             "Predictions served, by model. Counted only while the server has several models.",
@@ -141,6 +154,16 @@ class ServingMetrics:
             series = self._rejections[method, code] = self._requests.labels(method, code.name)
         series.inc()
 
+    def observe_invalid(self, method: str, error: BadRequestError | WrongModelError) -> None:
+        """Record why a request was invalid. Its status code is recorded separately."""
+        if method in ("Predict", "Recommend"):
+            self._rejected.labels(self._causes.of(error)).inc()
+
+    def observe_removed(self, features: Iterable[str]) -> None:
+        """Record a request that has these removed features."""
+        for feature in features:
+            self._removed.labels(feature).inc()
+
     def observe_prediction(self, candidates: int, unknown_fids: Mapping[str, int]) -> None:
         """Record a prediction's numbers of candidates and unknown feature IDs. observe_call() flushes them."""
         self._predictions.append((candidates, unknown_fids))
@@ -160,8 +183,9 @@ class ServingMetrics:
         logged = _collect_samples(
             self.impressions, self.impressions_unused, self._dropped_by_reason
         )
+        noted = _collect_samples(self._removed, self._rejected)
         # A sample starts with its name, labels and value.
-        return request_counts(sample[:3] for sample in (*calls, *latencies, *logged))
+        return request_counts(sample[:3] for sample in (*calls, *latencies, *logged, *noted))
 
     def predictions_by_model(self) -> dict[str, int]:
         """Return each model's prediction count, which grows only while the server has several models."""

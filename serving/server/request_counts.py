@@ -25,6 +25,8 @@ LATENCY = "trilith_serving_latency_seconds"
 WRITTEN = "trilith_serving_impressions"
 UNUSED = "trilith_serving_impressions_unused"
 DROPPED = "trilith_serving_impressions_dropped_by_reason"
+REMOVED = "trilith_serving_removed_features"
+REJECTED = "trilith_serving_rejected_requests"
 DROP_REASONS = "queue full", "write failed", "too large", "invalid"
 QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = DROP_REASONS
 
@@ -55,6 +57,16 @@ class RequestCounts:
         by="reason",
         keys=DROP_REASONS,  # Prometheus's rate() misses the first value of a new series
     )
+    removed_features: Mapping[str, int] = counter(
+        "serving_removed_feature_requests",
+        "Requests with a feature that the job has removed, which replicas accept and ignore.",
+        by="feature",
+    )
+    rejected: Mapping[str, int] = counter(
+        "serving_rejections",
+        "Predict and Recommend requests that were invalid, by cause.",
+        by="cause",
+    )
 
     @property
     def success_count(self) -> int:
@@ -82,6 +94,10 @@ class RequestCounts:
             unused_impressions=self.unused_impressions - before.unused_impressions,
             written_impressions=self.written_impressions - before.written_impressions,
             dropped_impressions=dict(dropped),
+            removed_features=dict(
+                Counter(self.removed_features) - Counter(before.removed_features)
+            ),
+            rejected=dict(Counter(self.rejected) - Counter(before.rejected)),
         )
 
     def percentile_s(self, percent: float) -> float | None:
@@ -110,6 +126,8 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
     unused = 0
     written = 0
     dropped = Counter[str]()
+    removed = Counter[str]()
+    rejected = Counter[str]()
     for name, labels, value in samples:
         if name == f"{UNUSED}_total":
             unused += int(value)
@@ -117,6 +135,10 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
             written += int(value)
         elif name == f"{DROPPED}_total":
             dropped[labels["reason"]] += int(value)
+        elif name == f"{REMOVED}_total":
+            removed[labels["feature"]] += int(value)
+        elif name == f"{REJECTED}_total":
+            rejected[labels["cause"]] += int(value)
 
         if labels.get("method") not in ("Predict", "Recommend"):
             continue
@@ -136,4 +158,6 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
         unused_impressions=unused,
         written_impressions=written,
         dropped_impressions=dict(dropped),
+        removed_features=dict(removed),
+        rejected=dict(rejected),
     )

@@ -95,6 +95,7 @@ class ModelRecipe(Struct, frozen=True):
     item: The feature that identifies a request's candidates. It is stored for loaded models, whose definition lacks
         serve.impressions.item.
     generations: The features that were added to a trained bandit (model.bandit.generations).
+    removed_inputs: The request columns that earlier versions of the model read, and that servers still accept.
 
     The flags below turn on newer behavior. Models from earlier releases lack them, and so train as before.
 
@@ -138,6 +139,7 @@ class ModelRecipe(Struct, frozen=True):
     evicts: bool = False
     state_follows_ids: bool = False
     generations: dict[str, int] | None = None
+    removed_inputs: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

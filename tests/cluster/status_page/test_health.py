@@ -15,6 +15,7 @@ from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.status import JoinStatus
 from trilith.ps.block.block import Cursor
 from trilith.ps.stream import stage_partition_name
+from trilith.serving.server.rejections import RecentRejections
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
 from trilith.worker.metrics.progress import HistoryProgress
@@ -174,7 +175,7 @@ def test_miscalibration_within_sampling_noise_is_not_reported() -> None:
     assert find_problems(replace(WELL, status=status, window_positives=100.0)) == []
 
 
-def test_failed_requests_are_reported_but_invalid_requests_are_not() -> None:
+def test_failed_requests_are_reported_without_counting_invalid_requests() -> None:
     def requested(**by_code: int) -> JobSnapshot:
         return replace(WELL, lately=RequestCounts(by_code))
 
@@ -183,6 +184,26 @@ def test_failed_requests_are_reported_but_invalid_requests_are_not() -> None:
     [problem] = find_problems(requested(OK=800, RESOURCE_EXHAUSTED=200))
     assert problem.text == "20% of requests fail, most with RESOURCE_EXHAUSTED"
     assert "add more" in problem.advice
+
+
+def test_a_high_share_of_rejected_requests_is_reported_with_its_commonest_cause() -> None:
+    def problems(calls: int, **by_cause: int) -> list[str]:
+        first, *others = WELL.replicas
+        first = replace(first, rejections=RecentRejections(calls, by_cause))
+        return [problem.text for problem in find_problems(replace(WELL, replicas=[first, *others]))]
+
+    assert problems(5, typo=5) == []
+    assert problems(10_000, typo=100) == []
+    assert problems(100, typo=10, token=30) == [
+        "40% of requests are rejected, most often for token"
+    ]
+
+
+def test_a_replica_without_its_port_is_reported() -> None:
+    first, *others = WELL.replicas
+    first = replace(first, port_fault="127.0.0.1:8500 cannot be listened on")
+    [problem] = find_problems(replace(WELL, replicas=[first, *others]))
+    assert "127.0.0.1:8500 cannot be listened on" in problem.text
 
 
 def test_stale_weights_are_not_a_problem_without_new_training() -> None:

@@ -99,6 +99,8 @@ class FeatureSpec:
     selection: SelectionRules | None = None
     # The value by which candidates are ranked, or None if the first label ranks them. It is in no fingerprint.
     value: ValueFormula | None = None
+    # The columns that only earlier versions of the model read. Servers accept and ignore them. They are in no fingerprint.
+    removed_inputs: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "features", tuple(self.features))

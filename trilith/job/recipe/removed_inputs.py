@@ -1,0 +1,82 @@
+"""Find the request columns that earlier versions of a model accepted, and that its job no longer reads.
+
+Clients are updated later than the job, so servers keep accepting these columns (docs/design/replicas.md#removed-features).
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+
+from trilith.job.errors import JobFileError
+from trilith.job.recipe.provenance import Provenance
+from trilith.job.schema.document import Document
+from trilith.job.schema.job_file import validate_job
+from trilith.model.errors import ModelError
+from trilith.model.features.history import History
+
+if TYPE_CHECKING:
+    from trilith.job.model_recipe import ModelRecipe, RecipeInputs
+    from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.features import FeatureSpec
+    from trilith.ps.features import Features
+    from trilith.ps.store.description import ModelDescription
+
+
+def with_removed_inputs(
+    inputs: RecipeInputs,
+    stored: ModelDescription | None,
+    recipe: ModelRecipe,
+    features: FeatureSpec,
+) -> tuple[ModelRecipe, FeatureSpec]:
+    """Return the recipe and the features with the inputs that the job has removed, now or in any earlier run."""
+    if stored is None or inputs.stored is None:
+        return recipe, features
+
+    earlier = {*inputs.stored.removed_inputs, *_stored_inputs(stored, inputs.job, features)}
+    histories = (feature.name for feature in features.features if isinstance(feature, History))
+    current = {*features.columns, *features.counted_feature_names, *histories}
+    removed = tuple(sorted(earlier - current))
+    if not removed:
+        return recipe, features
+    return structs.replace(recipe, removed_inputs=removed), replace(
+        features, removed_inputs=removed
+    )
+
+
+def _stored_inputs(stored: ModelDescription, job: LoadedJob, features: FeatureSpec) -> set[str]:
+    """Return the names that a request to the stored model could have."""
+    described = stored.features or ()
+    if not stored.definition:
+        return _guess_removed_inputs(described, features)
+
+    keys = Provenance.decode(stored.definition).keys
+    try:
+        # This imports none of the stored job's code.
+        settings = validate_job(Document("the stored job", job.code_folder, keys, {}), {}).settings
+        listed = [section.to_feature() for section in settings.features]
+    except (JobFileError, ModelError):  # another release may have had other keys
+        return _guess_removed_inputs(described, features)
+
+    computed = settings.computed or {}
+    names = {feature.name for feature in listed if isinstance(feature, History)}
+    for feature in listed:
+        for column in feature.columns:
+            names.update(computed[column].of if column in computed else (column,))
+
+    # The job file does not list statistics and pair counts, which a request may also give.
+    listed_names = {feature.name for feature in listed}
+    counted = (feature.name for feature in described if feature.slot is None)
+    return names | (set(counted) - listed_names)
+
+
+def _guess_removed_inputs(described: Features, features: FeatureSpec) -> set[str]:
+    """Return the likely column of each removed feature, for a checkpoint that does not record its job file."""
+    kept = {feature.name for feature in features.features}
+    return {
+        dict(feature.settings).get("column", feature.name)
+        for feature in described
+        if feature.name not in kept and feature.kind != "cross"
+    }
