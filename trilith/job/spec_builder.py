@@ -30,6 +30,7 @@ from trilith.job.recipe.recommender import (
     with_item_attributes,
     with_task_tables,
 )
+from trilith.job.recipe.removed_inputs import with_removed_inputs
 from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
 from trilith.job.recipe.retrieval_loss import with_item_sampling
 from trilith.job.recipe.shards import build_shard_specs
@@ -164,6 +165,7 @@ class JobSpecBuilder:
             label = task.target()
         recipe, features = resolve_recipe(inputs, features)
         features = with_enrichers(job, features)
+        recipe, features = with_removed_inputs(inputs, trained, recipe, features)
         defaults = Defaults(job, learned, recipe)
 
         if bases is not None:
