@@ -1,7 +1,7 @@
 """Foundations that do not depend on models: time, errors, settings, kernel compilation and RPC servers.
 
 Interface: `arrays`, `clock`, `contexts`, `crash_points`, `errors`, `formatting`, `metrics`, `phrases`, `redaction`, `section`,
-`system`, `units`, `jit` and `rpc`.
+`system`, `units`, `jit`, `job_code` and `rpc`.
 """
 
 from pathlib import Path

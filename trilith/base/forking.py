@@ -15,6 +15,8 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from trilith.base.job_code.files import JobCode
+from trilith.base.job_code.pinning import pin_code
 from trilith.base.log_format import configure_logging
 from trilith.base.process_channel import ProcessChannel
 
@@ -46,6 +48,8 @@ def serve_forks(
 ) -> None:
     """Run the fork server's message loop until the parent process closes the channel.
 
+    A message that is a JobCode is pinned, and gets no reply.
+
     prepare: Returns the reply to a message that has no socket attached. If the message cannot be unpickled,
         `prepare` receives the exception instead.
     run: Runs in a new child for each message with a socket attached. The reply is the child's process ID.
@@ -65,6 +69,10 @@ def serve_forks(
             except (AttributeError, ImportError) as error:
                 message = error
                 sockets = []
+
+            if isinstance(message, JobCode):
+                pin_code(message)
+                continue
 
             if not sockets:
                 channel.send(prepare(message))

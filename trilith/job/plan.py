@@ -40,6 +40,7 @@ class Deployment:
     streams: The folder of the event logs that the events service and the joiner use.
     actions: The stream that receives feedback.
     has_separate_joiners: Whether the user starts the joiners, so that the job runs none.
+    code_hash: The hash of the user's code that the run has pinned, or "" if it has none (base.job_code).
     """
 
     serve: ServingConfig = field(default_factory=ServingConfig)
@@ -54,6 +55,7 @@ class Deployment:
     actions: str = "actions"
     has_separate_joiners: bool = False
     cluster: ClusterSection = field(default_factory=ClusterSection)
+    code_hash: str = ""
 
     @property
     def store_url(self) -> str | None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.contexts import CloseOnExit
 from trilith.base.errors import StoreError, StoreUnavailableError
+from trilith.base.job_code.pinning import pin_entries
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
@@ -20,6 +21,8 @@ from trilith.cluster.fleet.job_processes import stop_replicas
 from trilith.cluster.fleet.local.local_fleet import LocalFleet
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import IncidentLog
+from trilith.job.own_code import code_entries
+from trilith.job.ray_upload import check_outside_upload
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -76,6 +79,13 @@ class LocalRun(CloseOnExit):
         prepare: Called after the checkpoint store is locked and validated, before weights are read.
         waiting: Set if this process waited for the checkpoint store lock. The run takes over its replicas.
         """
+        if plan.builder is not None:  # the plan has a job file
+            job = plan.builder.job
+            keeps_state = serve or plan.store is not None
+            if keeps_state:
+                check_outside_upload(job, plan)
+            plan = replace(plan, code_hash=pin_entries(code_entries(job)).hash)
+
         if not serve:
             plan = replace(plan, serve=replace(plan.serve, replicas=0))
         elif not plan.serve.in_child and not plan.serve.why_in_threads:

@@ -1,21 +1,24 @@
-"""A job in a form that can be sent to other machines: its file's text and the context to resolve it."""
+"""A job in a form that can be sent to other machines: its file's text, its code and the context to resolve them."""
 
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from trilith.base.job_code.pinning import pin_code, pin_entries, unload_edited
 from trilith.base.local_path import resolve_local_path
 from trilith.job import parse_job
 from trilith.job.opening.access import token_env_variables
 from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.events import resolve_events_section
 from trilith.job.opening.runtime import ProcessCounts
+from trilith.job.own_code import code_entries
 from trilith.job.plan import JobConfig, with_cli_overrides
 from trilith.job.planner import resolve_job_config, resolve_plan
+from trilith.job.ray_upload import check_outside_upload
 from trilith.job.schema.document import referenced_variables, url_or_path
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.ps.store.records.serving_record import ModelSource  # noqa: TC001  # pickled by its name
@@ -23,13 +26,18 @@ from trilith.ps.store.records.serving_record import ModelSource  # noqa: TC001  
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from trilith.base.job_code.files import JobCode
     from trilith.cluster.fleet.ray.sharing import PathKind
-    from trilith.job.model_spec import AnySpec
-    from trilith.job.plan import Plan
+    from trilith.job.plan import AnyConfig, Plan
     from trilith.job.schema.job_file import LoadedJob
 
+# Ray keeps up to 10 MiB of an actor's arguments for its restarts (inline_arguments), and the code is not the only one.
+_MOST_CODE_BYTES = 8 << 20
+# A message names at most this many modules.
+_LISTED_MODULES = 3
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(frozen=True)
 class JobText:
     """A job file's text, with the options and environment of the command that started the job.
 
@@ -41,6 +49,9 @@ class JobText:
     serve: Follow the source, and start replicas even if the cluster section sets none.
     keep_going: Allow any number of invalid records.
     base: The job that trains the base model.
+    code: The copy of the user's code, from which every process imports. Earlier releases sent none.
+
+    A running job returns this object to the commands of later releases. So add fields only at the end, with a default.
     """
 
     name: str
@@ -55,6 +66,15 @@ class JobText:
     serve: bool = False
     keep_going: bool = False
     base: ModelSource | None = None
+    code: JobCode | None = field(default=None, repr=False)
+
+    def __getstate__(self) -> list[object]:
+        return [getattr(self, declared.name) for declared in fields(self)]
+
+    def __setstate__(self, values: list[object]) -> None:
+        """Restore the fields in order. Those that an earlier release lacked keep the defaults of the class."""
+        names = (declared.name for declared in fields(self))
+        vars(self).update(zip(names, values, strict=False))
 
     @classmethod
     def read(
@@ -68,7 +88,7 @@ class JobText:
         serve: bool = False,
         keep_going: bool = False,
     ) -> JobText:
-        """Read a local job file. Raises JobFileError if the job cannot run on a cluster."""
+        """Read a local job file and the code that it names. Raises JobFileError if the job cannot run on a cluster."""
         from trilith.job import load_job
 
         job = load_job(job_file)
@@ -94,8 +114,16 @@ class JobText:
             keep_going=keep_going,
             base=base,
         )
-        shipped.config()  # raise any error here, before the job is sent
-        return shipped
+
+        entries = code_entries(job)
+        unload_edited(entries)
+        config = shipped.config()  # raise any error here, before the job is sent
+        check_outside_upload(job, config)
+
+        # The module has now run, so the copy also gets the files that it imports by computed names.
+        code = pin_entries(entries)
+        _check_code_size(job, code)
+        return replace(shipped, code=code)
 
     def config(self) -> JobConfig:
         """Resolve the job without opening its source. The result is the same on every machine."""
@@ -135,7 +163,10 @@ class JobText:
             self.text, file=self.file, folder=Path(self.folder), environment=environment
         )
 
-    def _parse_and_resolve(self, resolver: Callable[..., AnySpec]) -> AnySpec:
+    def _parse_and_resolve(self, resolver: Callable[..., AnyConfig]) -> AnyConfig:
+        if self.code is not None:
+            pin_code(self.code)
+
         job = self._parse()
         spread = self.spread
         if spread.replicas is None and job.settings.cluster.replicas is None:
@@ -149,6 +180,8 @@ class JobText:
             follow=self.serve,
             base=self.base,
         )
+        if self.code is not None:
+            config = replace(config, code_hash=self.code.hash)
         return with_cli_overrides(
             config, max_examples=self.max_examples, keep_going=self.keep_going
         )
@@ -157,9 +190,33 @@ class JobText:
         """Describe how this job differs from another of the same name, or return None if they are equal."""
         if self.text != other.text:
             return f"its job file differs from {other.file}"
-        if replace(self, file="") != replace(other, file=""):
+
+        if self.code is not None and other.code is not None and self.code.hash != other.code.hash:
+            modules = ", ".join(self.code.changed_modules(other.code)[:_LISTED_MODULES])
+            return (
+                f"its code differs in {modules} (it runs {self.code.hash or 'none'}, and the files here "
+                f"are {other.code.hash or 'none'})"
+            )
+
+        if self.folder != other.folder:
+            return f"it was started from another folder, {self.folder}"
+        if replace(self, file="", code=None) != replace(other, file="", code=None):
             return "it was started with different options or environment variables"
         return None
+
+
+def _check_code_size(job: LoadedJob, code: JobCode) -> None:
+    """Raise JobFileError if the code is too large to travel with the job."""
+    total_bytes = sum(len(file.source) for file in code.files)
+    if total_bytes <= _MOST_CODE_BYTES:
+        return
+    largest = max(code.files, key=lambda file: len(file.source))
+    job.reject(
+        (),
+        f"the job imports {total_bytes / 2**20:.1f} MiB of local Python files, but at most "
+        f"{_MOST_CODE_BYTES >> 20} MiB can travel with it. The largest is {largest.path}; move data to a "
+        "file that the machines share, or install a large package on every machine",
+    )
 
 
 def _absolute_url(url: str | None) -> str | None:

@@ -5,7 +5,6 @@ A function receives whole columns and must depend on nothing else, to avoid trai
 
 from __future__ import annotations
 
-import importlib
 import math
 import sys
 from contextlib import suppress
@@ -17,6 +16,8 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.code_digest import container_digest
+from trilith.base.job_code.files import Entry
+from trilith.base.job_code.pinning import import_entry, is_received, read_source
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.plain_values import (
     column_to_numbers,
@@ -205,7 +206,7 @@ def _are_close(first: Any, other: Any) -> bool:
 
 
 def import_function(path: str, folder: Path) -> Callable[..., Any]:
-    """Import the function "module:name", also searching the job file's directory.
+    """Import the function "module:name", also searching the job file's directory, and pin its code for the run.
 
     Raises FeatureError if there is no such function.
     """
@@ -215,15 +216,12 @@ def import_function(path: str, folder: Path) -> Callable[..., Any]:
     from trilith.base.collector import enable_gc_at_exit
 
     enable_gc_at_exit()
-    sys.path.insert(0, str(folder))
     try:
-        target: Any = importlib.import_module(module)
+        target: Any = import_entry(Entry.of(path, folder))
         for part in name.split("."):
             target = getattr(target, part)
     except (ImportError, AttributeError) as error:
         raise FeatureError(path, f"cannot be imported: {error}") from error
-    finally:
-        sys.path.remove(str(folder))
 
     if not callable(target):
         raise FeatureError(path, "the imported object is not callable")
@@ -232,16 +230,27 @@ def import_function(path: str, folder: Path) -> Callable[..., Any]:
     return function
 
 
-def conflicting_source_path(path: str, folder: Path) -> Path | None:
-    """Return the path of the imported module if its source differs from the copy in `folder`, else None."""
-    module = path.partition(":")[0]
-    local_file = folder / f"{module.replace('.', '/')}.py"
-    imported_file = getattr(sys.modules.get(module), "__file__", None)
-    if imported_file is None or not local_file.is_file() or not Path(imported_file).is_file():
+def conflicting_source_path(path: str, folder: Path, *, sees_edits: bool = False) -> Path | None:
+    """Return the path of the imported module if its source differs from the file in `folder`, else None.
+
+    sees_edits: Whether it is also a conflict if the run's own file has been edited since the run began.
+    """
+    entry = Entry.of(path, folder)
+    local_file = folder / f"{entry.module.replace('.', '/')}.py"
+    imported_name = getattr(sys.modules.get(entry.module), "__file__", None)
+    if imported_name is None:
         return None
-    return (
-        None if local_file.read_bytes() == Path(imported_file).read_bytes() else Path(imported_file)
-    )
+
+    imported_file = Path(imported_name)
+    is_own_file = is_received(entry) or imported_file == local_file.absolute()
+    if is_own_file and not sees_edits:
+        return None
+
+    try:
+        is_same = local_file.read_bytes() == read_source(imported_file)
+    except OSError:  # there is nothing to compare
+        return None
+    return None if is_same else imported_file
 
 
 def _to_function_argument(column: Column, kind: Kind, size: int, missing: MissingStrings) -> Any:
