@@ -3,7 +3,7 @@
 The protocol (base.forking.serve_forks) has three steps:
 
 1. The client sends sys.path, and gets no reply.
-2. The client sends a ServingProcessSpec. The server warms up, and replies with None or StartFailed.
+2. The client sends the job's code and a ServingProcessSpec. The server warms up, and replies with None or StartFailed.
 3. For each new process, the client sends None with a socket attached. The server replies with the child's PID.
 
 A server that `is_warming_up` has already received sys.path and an earlier spec, whose reply is still unread.
@@ -17,6 +17,7 @@ import threading
 from typing import TYPE_CHECKING
 
 from trilith.base.forking import start_fork_server
+from trilith.base.job_code.pinning import pinned_code
 from trilith.base.priority import start_at_serving_priority
 from trilith.serving.errors import ServerStartError
 from trilith.serving.multiprocess.early_fork import (
@@ -104,6 +105,7 @@ class ForkClient:
                 channel.receive()  # the reply is ignored: if that model failed, so will this one
             else:
                 channel.send(sys.path)
+            channel.send(pinned_code())
             channel.send(self._spec)
             response = channel.receive()[0]
         except (OSError, EOFError) as error:

@@ -14,6 +14,7 @@ from ray.util.scheduling_strategies import (
     PlacementGroupSchedulingStrategy,
 )
 
+from trilith.cluster.fleet.ray.inline_arguments import inline_arguments
 from trilith.cluster.fleet.ray.internals import hide_unpickling_errors, live_actors
 from trilith.cluster.fleet.ray.names import (
     NAMESPACE,
@@ -156,6 +157,7 @@ def _create_actor(
     strategy: object,
     environment: Mapping[str, str] | None = None,
 ) -> ActorHandle:
+    actor, args = inline_arguments(actor, args)
     return (
         _remote_class(actor)
         .options(

@@ -61,10 +61,10 @@ def describe_followed_model(
     if host is not None:
         _warn_of_other_availability(job, host)
 
+    is_being_added = not source.added  # a model gets this version number once it is added
     if host is not None and store is not None and store.url == host_store:
         # The challenger is the host's own model with different label weights. Compare the two job files only when the
         # challenger is first added. Otherwise a later edit of the host's file could get the challenger rejected.
-        is_being_added = not source.added  # a model gets this version number once it is added
         if is_being_added:
             _check_same_model(job, host, store.url)
         settings = job.settings.model_copy(update={"labels": host.settings.labels})
@@ -90,7 +90,7 @@ def describe_followed_model(
     base = _base_model_source(job)
     job = replace(job, served_from=None if host is None else host.document.folder)
     spec = build_spec(job, base)
-    _check_no_module_conflicts(job)
+    _check_no_module_conflicts(job, is_being_added=is_being_added)
 
     if store is None:
         raise NoStoreError(f"serving model {job.name}")
@@ -146,13 +146,16 @@ def _warn_of_other_availability(job: LoadedJob, host: LoadedJob) -> None:
         )
 
 
-def _check_no_module_conflicts(job: LoadedJob) -> None:
-    """Raise SpecError if the servers have loaded other code under the name of one of the job's modules."""
+def _check_no_module_conflicts(job: LoadedJob, *, is_being_added: bool) -> None:
+    """Raise SpecError if the servers have loaded other code under the name of one of the job's modules.
+
+    An edit of the host's files does not get a challenger rejected once it has been added.
+    """
     for name in job.settings.model.dependencies:
-        if other := conflicting_source_path(name, job.document.folder):
+        if other := conflicting_source_path(name, job.document.folder, sees_edits=is_being_added):
             raise SpecError(
-                f"module {name} of {job.name} differs from {other}, which the servers have already "
-                "loaded; give the changed module another name"
+                f"module {name} of {job.name} differs from {other} as the servers have loaded it; "
+                "give the changed module another name, or restart the serving job with it"
             )
 
 

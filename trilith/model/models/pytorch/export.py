@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base.job_code.pinning import pin_code, pinned_code
 from trilith.base.system import exit_with_parent, lower_priority
 from trilith.model.errors import ModelError
 from trilith.model.extras import import_extra, onnx_session
@@ -87,13 +88,13 @@ class Runtime:
 def export_in_subprocess(spec: ModuleSpec, key: str | None) -> bytes | str:
     """Return the module's verified ONNX graph, or the reason that it has none. This takes many seconds.
 
-    key: The graph_key() that the module must also have in the subprocess, which imports its files again.
+    key: The graph_key() that the module must also have in the subprocess, which imports its pinned code again.
     Raises ModelError if another attempt may succeed.
     """
     try:
         done = subprocess.run(  # noqa: S603  # this module
             [sys.executable, "-P", "-m", __name__],
-            input=pickle.dumps((spec, key)),
+            input=pickle.dumps((pinned_code(), spec, key)),
             capture_output=True,
             env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
             timeout=EXPORT_DEADLINE_S,
@@ -321,8 +322,10 @@ def main() -> None:
     lower_priority(_NICENESS)
     with os.fdopen(os.dup(1), "wb") as output:
         os.dup2(2, 1)  # the module may print
+        code, spec, key = pickle.load(sys.stdin.buffer)  # noqa: S301
+        pin_code(code)
         try:
-            pickle.dump(_export_module(*pickle.load(sys.stdin.buffer)), output)  # noqa: S301
+            pickle.dump(_export_module(spec, key), output)
         except ModelError as error:
             sys.exit(f"\n{error}")
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from xxhash import xxh3_128
 
+from trilith.base.job_code.pinning import read_source
 from trilith.model.models.pytorch.module import import_torch, intercept_calls, persistent_buffers
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ def _hash_module(spec: ModuleSpec) -> str:
             files.append(Path(inspect.getfile(type(layer))))
     for file in dict.fromkeys(files):
         with suppress(OSError):
-            digest.update(file.read_bytes())
+            digest.update(read_source(file))
     return digest.hexdigest()
 
 
