@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
@@ -89,6 +90,7 @@ class AdminClient(CloseOnExit):
         token: str | Path | None = None,
         tls: Tls | None = None,
         timeout_s: float | None = None,
+        via: str | None = None,
     ) -> None:
         """Create a client for the admin service at `target` (host:port).
 
@@ -96,6 +98,7 @@ class AdminClient(CloseOnExit):
         tls: If None, non-loopback targets still use TLS with the system's CAs, to protect the token.
         timeout_s: The deadline of every call. Default: 20 s for status calls, 10 minutes for changes.
             By default, a rollback, resharding or failover is awaited while the job and its store respond.
+        via: The gRPC address of a tunnel that leads to `target`. Tokens and TLS work as without it.
         """
         self.target = target
         self._timeout_s = timeout_s
@@ -111,7 +114,10 @@ class AdminClient(CloseOnExit):
         ]
         self._tls_ca_given = tls is not None and tls.ca is not None
         self._is_plaintext = is_loopback(host_of(target)) and tls is None
-        self._channel = open_channel(target, None if self._is_plaintext else tls or Tls(), options)
+        channel_tls = None if self._is_plaintext else tls or Tls()
+        if via is not None and channel_tls is not None and channel_tls.server_name is None:
+            channel_tls = replace(channel_tls, server_name=host_of(target))
+        self._channel = open_channel(via or target, channel_tls, options)
         self._stub = pb_grpc.AdminStub(self._channel)
 
     def close(self) -> None:

@@ -34,7 +34,7 @@ def stop(
       trilith stop my-job --cluster ray://head.example:10001
     """
     with exit_on_error(job):
-        name = _resolve_job_name(job)
+        name = resolve_job_name(job)
         from trilith.cluster.fleet.ray.launch import job_stopper
 
         with job_stopper(name, cluster) as finish:
@@ -52,7 +52,8 @@ def stop(
             raise UnsavedError(outcome.unsaved)
 
 
-def _resolve_job_name(job: str) -> str:
+def resolve_job_name(job: str) -> str:
+    """Return the name in a job file, or `job` itself if it is a name."""
     # Unlike Path.is_file(), this accepts a string of any length.
     if not os.path.isfile(job):  # noqa: PTH113
         if Path(job).suffix in {".yaml", ".yml"}:

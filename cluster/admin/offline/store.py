@@ -11,6 +11,8 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import CorruptFileError, FileMissingError, NoCheckpointError, SpecError
 from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
+from trilith.cluster.admin.presence import Presence
+from trilith.cluster.admin.start_notice import read_start
 from trilith.cluster.coordinator.reports import ForgetReport, summarize_checkpoint
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
@@ -67,9 +69,39 @@ class OfflineStore:
         lease = active_lease(self.location, self.clock.now_us())
         return None if lease is None or _is_unreachable(lease.holder) else lease.holder.admin
 
+    def find(self) -> Presence:
+        """Look for the admin service of the job that uses the store."""
+        # The notice is read first, because a coordinator removes it only after it has published its address.
+        start = read_start(self.location, self.clock.now_us())
+        restarting = self.restart_message()
+        lease = active_lease(self.location, self.clock.now_us())
+        has_admin = restarting is None and lease is not None and lease.holder.admin is not None
+
+        if start is not None and not has_admin:
+            return Presence.starting(start)
+        if restarting is not None:
+            advice = "try again, or run the command that started the job, which attaches to it"
+            return Presence(reason=f"{restarting}; {advice}", is_temporary=True)
+        if lease is not None and has_admin and not _is_unreachable(lease.holder):
+            return Presence(admin=lease.holder.admin, start=start)
+        return Presence(reason=self._absence_reason(lease))
+
+    def job_name(self) -> str | None:
+        """Return the name of the job that is starting on the store or has used it last, or None."""
+        start = read_start(self.location, self.clock.now_us())
+        if start is not None:
+            return start.job
+        _, newest = newest_lease(self.location)
+        return None if newest is None else newest.holder.who
+
     def is_stopped(self) -> bool:
-        """Return whether a job has used the store, and none is running or restarting on it."""
-        is_used = active_lease(self.location, self.clock.now_us()) or self.restart_message()
+        """Return whether a job has used the store, and none is running, starting or restarting on it."""
+        now_us = self.clock.now_us()
+        is_used = (
+            read_start(self.location, now_us)
+            or active_lease(self.location, now_us)
+            or self.restart_message()
+        )
         return not is_used and bool(read_leases(self.location))
 
     def restart_message(self) -> str | None:
@@ -78,18 +110,14 @@ class OfflineStore:
         may_connect = newest is not None and not _is_unreachable(newest.holder)
         return _coordinator_wait_message(newest, self.clock.now_us(), may_connect=may_connect)
 
-    def unreachable_reason(self) -> str:
-        """Return a message that explains why no job is reachable and what to do."""
+    def _absence_reason(self, lease: LeaseRecord | None) -> str:
+        """Return a message that explains why no job is reachable and what to do, given the active lease."""
         url = self.location.url
-        restarting = self.restart_message()
-        if restarting is not None:
-            return f"{restarting}; try again, or run the command that started the job, which attaches to it"
-
-        lease = active_lease(self.location, self.clock.now_us())
         if lease is not None and lease.holder.admin is not None:
+            through_ray = ", or add --cluster auto" if lease.holder.is_replaced_on_failure else ""
             return (
                 f"{lease.holder} is using store {url}, but its admin service is reachable on that "
-                "machine only; run ps-admin there"
+                f"machine only; run ps-admin there{through_ray}"
             )
         if lease is not None:
             return (

@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 
 # A command polls at least once a second. After this long without a poll, it counts as gone.
 _GONE_S = 3.0
+# The name of a caller that polls only once, and for which the end of the job does not wait.
+ANONYMOUS = ""
 
 
 class FollowerRegistry:
@@ -25,6 +27,8 @@ class FollowerRegistry:
 
     def record(self, follower: str, *, ended: bool) -> None:
         """Record a status poll. If the previous response reported the job's end, this poll acknowledges it."""
+        if follower == ANONYMOUS:
+            return
         with self._changed:
             if follower in self._reported:
                 self._seen_s.pop(follower, None)

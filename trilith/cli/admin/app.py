@@ -24,13 +24,14 @@ from trilith.cli.terminal.standard_streams import run_command
 _HELP = """Inspect and operate a running job, or its checkpoint store while no job is running.
 
 Select the job or store with --target, or set TRILITH_TARGET for all commands. If you give a store, ps-admin
-finds the job that is running on it.
+finds the job that is running on it. With --cluster, it finds the job through Ray, from any machine of the cluster.
 
 \b
 Examples:
-  ps-admin status -t runs/clicks/store     show the job's status
+  ps-admin status -t runs/clicks/store      show the job's status
+  ps-admin status -t clicks --cluster auto  the same, for a job on Ray
   export TRILITH_TARGET=runs/clicks/store
-  ps-admin list                            list the checkpoints
+  ps-admin list                             list the checkpoints
   ps-admin pause training
 """
 

@@ -111,10 +111,10 @@ def restore(
       ps-admin restore 1100 --dry-run
       ps-admin restore before-launch --yes
     """
-    if session.running_job_client() is None:
+    if session.running_job_client() is None and not session.presence().is_temporary:
         epoch = which if which.isdigit() else session.store().manifest(which).at.epoch
         raise NoRunningJobError(
-            f"{session.store().unreachable_reason()}, or trilith train JOB.yaml --from {epoch} to "
+            f"{session.presence().reason}, or trilith train JOB.yaml --from {epoch} to "
             "start it from this checkpoint"
         )
     _roll_back(session, which, {}, yes=yes, dry_run=dry_run)

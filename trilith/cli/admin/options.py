@@ -37,7 +37,18 @@ _COMMON: dict[str, Any] = {
             envvar="TRILITH_TARGET",
             metavar="HOST:PORT|STORE",
             help="Admin address of a running job, or the path or URL of a checkpoint store. If a job is "
-            "running on the store, the command connects to that job.",
+            "running on the store, the command connects to that job. With --cluster: the job's name, file "
+            "or store.",
+            rich_help_panel=_PANEL,
+        ),
+    ],
+    "cluster": Annotated[
+        str | None,
+        typer.Option(
+            "--cluster",
+            metavar="ADDRESS",
+            help="Reach the job through this Ray cluster, from any machine: auto (the running one), "
+            "HOST:PORT or ray://HOST:PORT. The job's token and certificates still apply.",
             rich_help_panel=_PANEL,
         ),
     ],

@@ -19,18 +19,22 @@ from trilith.base.redaction import HIDDEN, redact_url
 from trilith.base.rpc.addresses import is_host_port
 from trilith.cli.admin.exit_codes import NoRunningJobError
 from trilith.cli.admin.progress import show_progress
+from trilith.cli.admin.through_ray import names_store, open_ray_finder
+from trilith.cluster.admin.presence import Presence
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from types import TracebackType
 
     from rich.console import RenderableType
 
     from trilith.cli.terminal.access_options import AccessOptions
     from trilith.cluster.admin.client import AdminClient
     from trilith.cluster.admin.offline import OfflineStore
+    from trilith.cluster.fleet.ray.job_finder import RayJobFinder
 
 
-# How long to wait for a replacement coordinator, for which the cluster may need to find capacity.
+# How long to wait for a new or restarted coordinator, for which the cluster may need to find capacity.
 _REPLACEMENT_TIMEOUT_S = 30.0
 _POLL_S = 0.5
 
@@ -44,15 +48,19 @@ class Session:
 
     target: str
     access: AccessOptions
+    cluster: str | None = None
     timeout_s: float | None = None
     as_json: bool = False
     _stack: ExitStack = field(default_factory=ExitStack, repr=False)
     _client: AdminClient | None = field(default=None, repr=False)
     _store: OfflineStore | None = field(default=None, repr=False)
-    # Whether the job was looked for. After that, a `_client` of None means that no job is running.
-    _is_job_known: bool = field(default=False, repr=False)
+    _finder: RayJobFinder | None = field(default=None, repr=False)
+    # None until the job has been looked for.
+    _presence: Presence | None = field(default=None, repr=False)
 
     def __enter__(self) -> Self:
+        if not self.target and self.cluster is not None:
+            raise SpecError("no job was given. Give --target the job's name, file or store")
         if not self.target:
             raise SpecError(
                 "no job or store was given. Give --target HOST:PORT or --target STORE, or set "
@@ -60,51 +68,81 @@ class Session:
             )
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._stack.close()
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        # The connection to Ray gets the error, so that it can explain one of Ray's.
+        self._stack.__exit__(kind, error, traceback)
 
     def running_job_client(self) -> AdminClient | None:
         """Return a client for the running job, or None if the target is a store without a running job.
 
-        If the cluster is replacing the job's coordinator, this waits for the replacement.
+        If the job is starting, or the cluster is replacing its coordinator, this waits for a limited time.
+        Raises NoRunningJobError if the job is not running on the cluster that the command names.
         """
-        if not self._is_job_known:
-            self._is_job_known = True
-            address: str | None = self.target
-            if not is_host_port(self.target):
-                with show_progress(f"looking for the job of {redact_url(self.target)}") as step:
-                    self._wait_for_new_coordinator(step)
-                    address = self.store().admin_address()
+        presence = self.presence()
+        if presence.admin is None:
+            if self.cluster is not None:
+                raise NoRunningJobError(presence.reason)
+            return None
 
-            if address is not None:
-                from trilith.cluster.admin.client import AdminClient
+        if self._client is None:
+            from trilith.cluster.admin.client import AdminClient
 
-                token = self.access.token
-                tls = self.access.tls
-                client = AdminClient(address, token=token, tls=tls, timeout_s=self.timeout_s)
-                self._client = self._stack.enter_context(client)
+            token = self.access.token
+            tls = self.access.tls
+            via = None if self.cluster is None else self._open_tunnel(self.cluster)
+            client = AdminClient(
+                presence.admin, token=token, tls=tls, timeout_s=self.timeout_s, via=via
+            )
+            self._client = self._stack.enter_context(client)
         return self._client
-
-    def _wait_for_new_coordinator(self, on_progress: Callable[[str], None]) -> None:
-        """Wait for a limited time while the cluster replaces the job's coordinator."""
-        clock = SystemClock()
-        longest_s = min(self.timeout_s or _REPLACEMENT_TIMEOUT_S, _REPLACEMENT_TIMEOUT_S)
-        deadline_s = clock.monotonic_s() + longest_s
-        while True:
-            message = self.store().restart_message()
-            if message is None or clock.monotonic_s() >= deadline_s:
-                return
-            on_progress(message)
-            threading.Event().wait(_POLL_S)
 
     def job_client(self) -> AdminClient:
         """Return a client for the running job. Raises NoRunningJobError."""
         client = self.running_job_client()
         if client is None:
-            with show_progress(f"looking for the last job of {redact_url(self.target)}"):
-                reason = self.store().unreachable_reason()
-            raise NoRunningJobError(reason)
+            raise NoRunningJobError(self.presence().reason)
         return client
+
+    def presence(self) -> Presence:
+        """Look for the job once, and wait for a limited time if its admin service is expected soon."""
+        if self._presence is None:
+            with show_progress(f"looking for the job of {redact_url(self.target)}") as step:
+                self._presence = self._wait_for_admin_service(step)
+        return self._presence
+
+    def look_again(self) -> None:
+        """Forget where the job was found, because another run may have taken over."""
+        self._presence = None
+        self._client = None
+
+    def _wait_for_admin_service(self, on_progress: Callable[[str], None]) -> Presence:
+        if self.cluster is None and is_host_port(self.target):
+            return Presence(admin=self.target)
+        finder = self.store() if self.cluster is None else self._ray_finder(self.cluster)
+
+        clock = SystemClock()
+        longest_s = min(self.timeout_s or _REPLACEMENT_TIMEOUT_S, _REPLACEMENT_TIMEOUT_S)
+        deadline_s = clock.monotonic_s() + longest_s
+        while True:
+            presence = finder.find()
+            if not presence.is_temporary or clock.monotonic_s() >= deadline_s:
+                return presence
+            on_progress(presence.reason.partition(";")[0])
+            threading.Event().wait(_POLL_S)
+
+    def _ray_finder(self, cluster: str) -> RayJobFinder:
+        if self._finder is None:
+            self._finder = self._stack.enter_context(open_ray_finder(self.target, cluster))
+        return self._finder
+
+    def _open_tunnel(self, cluster: str) -> str:
+        with show_progress("connecting to the job through Ray"):
+            return self._stack.enter_context(self._ray_finder(cluster).open_tunnel()).target
 
     def store(self) -> OfflineStore:
         """Open the target store, or the store of the target job. Raises NoStoreError."""
@@ -133,7 +171,10 @@ class Session:
         typer.echo(message, err=True)
 
     def _store_url(self) -> str:
-        if not is_host_port(self.target):
+        is_store = (
+            not is_host_port(self.target) if self.cluster is None else names_store(self.target)
+        )
+        if is_store:
             return self.target
         status = self.job_client().status()
         if status.store is None:

@@ -10,12 +10,15 @@ import typer
 from trilith.cli.admin.options import session_command
 from trilith.cli.admin.progress import show_progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # session_command reads it
+from trilith.cli.admin.starting import fetch_status, render_start, start_as_status
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from rich.console import RenderableType
 
+    from trilith.cluster.admin.start_notice import JobStart
+    from trilith.cluster.coordinator.reports import JobStatus
     from trilith.ps.status import TableStatus
 
 
@@ -24,16 +27,25 @@ def status(session: Session) -> None:
     """Show a job's health, progress, metrics, shards, replicas and checkpoint store.
 
     If no job is running on the store, the command reports the last job that used it and exits with code 3.
+    If a job on a cluster is starting or being deployed, the command waits up to 30 s for its status, and otherwise
+    reports the current step.
 
     \b
     Examples:
       ps-admin status -t 127.0.0.1:8600
       ps-admin status -t runs/clicks/store
+      ps-admin status -t clicks --cluster auto
       TRILITH_TARGET=s3://models/clicks ps-admin status --json | jq .epoch
     """
-    job = session.job_client()
-    with show_progress("fetching the status"):
-        job_status = job.status()
+    _show_status(session, fetch_status(session))
+
+
+def _show_status(session: Session, job_status: JobStatus | JobStart) -> None:
+    from trilith.cluster.admin.start_notice import JobStart
+
+    if isinstance(job_status, JobStart):
+        session.show(start_as_status(job_status), lambda: render_start(job_status))
+        return
 
     def render() -> RenderableType:
         from trilith.cli.admin.status_screen import status_panel
@@ -59,15 +71,14 @@ def top(
       ps-admin top -t 127.0.0.1:8600
       ps-admin top -t runs/clicks/store --interval 0.5
     """
-    from trilith.cli.admin.status_screen import status_panel, watch_status
+    from trilith.cli.admin.status_screen import watch_status
+    from trilith.cluster.admin.start_notice import JobStart
 
-    job = session.job_client()
-    with show_progress("fetching the status"):
-        job_status = job.status()
-    if once or session.as_json or not sys.stdout.isatty():
-        session.show(job_status, lambda: status_panel(job_status))
+    job_status = fetch_status(session)
+    if once or session.as_json or not sys.stdout.isatty() or isinstance(job_status, JobStart):
+        _show_status(session, job_status)
         return
-    watch_status(job, job_status, interval)
+    watch_status(session.job_client(), job_status, interval)
 
 
 @session_command

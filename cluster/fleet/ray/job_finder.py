@@ -1,0 +1,135 @@
+"""Find a job's admin service through Ray, or the reason why it has none now."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import ray
+from ray.util.client import ray as ray_client
+
+from trilith.base.errors import ShardUnavailableError
+from trilith.cluster.admin.presence import Presence
+from trilith.cluster.admin.start_notice import JobStart
+from trilith.cluster.fleet.ray.actors import actor_names, find_coordinator
+from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result
+from trilith.cluster.fleet.ray.followers import ANONYMOUS
+from trilith.cluster.fleet.ray.internals import actor_process
+from trilith.cluster.fleet.ray.names import parse_replica_name
+from trilith.cluster.fleet.ray.placement import job_groups
+from trilith.cluster.fleet.ray.replacing import is_being_replaced
+from trilith.cluster.fleet.ray.tunnel import Destination, Tunnel
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
+    from trilith.cluster.fleet.ray.internals import ActorProcess
+    from trilith.cluster.fleet.ray.report import JobPoll
+
+_CALL_TIMEOUT_S = 10.0
+
+
+class RayJobFinder:
+    """Looks for a job on the connected Ray cluster."""
+
+    def __init__(self, job: str) -> None:
+        self._job = job
+        # Where the last call of find() saw the admin service, if it did.
+        self._destination: Destination | None = None
+
+    def find(self) -> Presence:
+        self._destination = None
+        coordinator = find_coordinator(self._job)
+        if coordinator is None:
+            return self._without_coordinator()
+
+        try:
+            process = self._process_of(coordinator)
+            if process is None:
+                return self._starting("starting the coordinator")
+            poll: JobPoll = call_actor(
+                "the coordinator",
+                coordinator,
+                "look",
+                _CALL_TIMEOUT_S,
+                # Pass keywords, because the handle of an actor from another release rejects positional arguments.
+                process=None,
+                seen=0,
+                follower=ANONYMOUS,
+            )
+        except ShardUnavailableError as error:
+            if is_being_replaced(self._job):
+                return self._starting("switching to the new run")
+            why = f"the coordinator of {self._job} does not respond ({error.why}); it may be restarting"
+            return Presence(reason=f"{why}, so try again", is_temporary=True)
+        return self._from_poll(poll, process)
+
+    def open_tunnel(self) -> Tunnel:
+        """Return a tunnel to the admin service that find() has just found. Raises AdminUnreachableError."""
+        assert self._destination is not None  # noqa: S101  # the caller's precondition
+        return Tunnel(self._destination, self._locate)
+
+    def _locate(self) -> Destination | None:
+        # The tunnel calls this from its own thread, so it gets its own finder.
+        finder = RayJobFinder(self._job)
+        finder.find()
+        return finder._destination
+
+    def _from_poll(self, poll: JobPoll, process: ActorProcess) -> Presence:
+        job = self._job
+        if poll.result is not None and poll.result.is_handed_over and is_being_replaced(job):
+            return self._starting("switching to the new run")
+        if poll.result is not None:
+            return self._not_training(f"{job} has stopped training")
+        if poll.step is not None and poll.failure is not None:
+            return self._not_training(f"{job} could not start ({poll.failure})")
+        if poll.step is not None:
+            return self._starting(poll.step)
+
+        if poll.admin is None:
+            return Presence(
+                reason=f"{job} has no admin service; remove admin: off from its job file"
+            )
+        self._destination = Destination(poll.admin, process.node_id)
+        start = JobStart(job, "switching to the new run", is_deploy=True)
+        return Presence(admin=poll.admin, start=start if is_being_replaced(job) else None)
+
+    def _without_coordinator(self) -> Presence:
+        job = self._job
+        if is_being_replaced(job):
+            return self._starting("switching to the new run")
+        if self._count_replicas():
+            return self._not_training(f"{job} has no coordinator, so it does not train")
+        if job_groups(job):
+            return self._starting("reserving resources")
+        return Presence(
+            reason=f"job {job} is not running on this cluster; check its name and the cluster's address. "
+            "To work on the store of a stopped job, leave out --cluster, and give --target the store"
+        )
+
+    def _starting(self, step: str) -> Presence:
+        return Presence.starting(JobStart(self._job, step, is_being_replaced(self._job)))
+
+    def _not_training(self, cause: str) -> Presence:
+        replicas = self._count_replicas()
+        left = f"; {replicas} replica(s) are left, and may still serve" if replicas else ""
+        return Presence(
+            reason=f"{cause}{left}. Start it again with trilith serve --replace, or end it with trilith stop"
+        )
+
+    def _count_replicas(self) -> int:
+        names = actor_names(self._job)
+        return sum(parse_replica_name(self._job, name) is not None for name in names)
+
+    def _process_of(self, coordinator: ActorHandle) -> ActorProcess | None:
+        """Return the coordinator's process, or None while Ray starts it. Raises ShardUnavailableError."""
+        if not ray_client.is_connected():
+            return actor_process(coordinator)
+        # From outside the cluster (ray://), this process cannot read the table of actors, so a task in the cluster does.
+        task = ray.remote(num_cpus=0, max_retries=0)(actor_process)
+        process: ActorProcess | None = wait_for_result(
+            "the cluster",
+            "the search for the coordinator",
+            task.remote(coordinator),
+            _CALL_TIMEOUT_S,
+        )
+        return process
