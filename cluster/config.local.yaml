@@ -1,10 +1,13 @@
 # A Ray cluster for Trilith on your own machines, started with `ray up` over SSH. Edit the lines marked CHANGE.
 #
-#   make wheel                                    repeat after every code change
+#   make wheel                                    repeat after every change to Trilith
 #   ray get-auth-token --generate                 once; Ray rejects clients without this token
 #   ray up cluster/config.local.yaml              run from the root of the repository
 #   ray exec cluster/config.local.yaml 'trilith train ~/trilith/jobs/JOB.yaml --cluster auto'
+#   ray exec cluster/config.local.yaml 'trilith serve ~/trilith/jobs/JOB.yaml --cluster auto --replace --detach'
 #   ray down cluster/config.local.yaml            stops Ray on the head; see the end of this file
+#
+# A job carries its own Python files, so only the head needs them. Its data, token and TLS files must be on every machine.
 #
 # Your machine needs ssh, rsync, and the Ray version that the wheel uses (.venv/bin/ray).
 # The cluster's machines need an SSH server, rsync, and the same Python version, 3.11 or newer.

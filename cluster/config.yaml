@@ -1,11 +1,19 @@
 # An autoscaling Ray cluster for Trilith on AWS. Edit the lines marked CHANGE.
 #
-#   make wheel                              repeat after every code change; see ImageId for the Python to use
+#   make wheel                              repeat after every change to Trilith; see ImageId for the Python to use
 #   pip install boto3                       in the environment where you run `ray up`
 #   ray get-auth-token --generate           once; Ray rejects clients without this token
+#   aws iam create-service-linked-role --aws-service-name spot.amazonaws.com
+#                                           once per account, for spot machines; it fails if the role exists
 #   ray up cluster/config.yaml              run from the root of the repository
-#   ray exec cluster/config.yaml 'trilith serve ~/trilith/jobs/JOB.yaml --cluster auto'
+#   ray exec cluster/config.yaml 'trilith serve ~/trilith/jobs/JOB.yaml --cluster auto --replace --detach'
+#   ray exec cluster/config.yaml 'ps-admin status -t JOB --cluster auto'
 #   ray down cluster/config.yaml            terminates all machines; the checkpoint store remains
+#
+# `trilith serve` starts the job or replaces it, and returns once it serves. A job carries its own Python files, so only
+# the head needs them. To deploy an edit, copy it with `ray rsync-up cluster/config.yaml`, and repeat that command.
+#
+# Create two instance profiles first (docs/guides/cluster.md#permissions-on-aws). Only the head's may start machines.
 #
 # Ray starts the machines that a job's `cluster` section requires. They share no disk, so the store must be a
 # bucket, and the source a bucket, Kafka, or files in file_mounts. To try a job of the examples folder:
@@ -15,7 +23,7 @@
 # These settings of JOB.yaml hold 970 million embeddings of the default FM (see docs/guides/sizing.md):
 #
 #   serve: {parts: 6, listen: "0.0.0.0:8500", tokens: [{file: predict.token}]}    # CHANGE: put this file beside JOB.yaml
-#   store: {url: "s3://BUCKET/JOB"}                                 # CHANGE: a bucket of IamInstanceProfile below
+#   store: {url: "s3://BUCKET/JOB"}                                 # CHANGE: a bucket that both profiles can use
 #   cluster:
 #     shards: 4
 #     standbys: 1
@@ -61,10 +69,8 @@ available_node_types:
             BlockDeviceMappings:
                 - DeviceName: /dev/sda1
                   Ebs: {VolumeSize: 80, VolumeType: gp3}
-            # CHANGE: a profile that can read and write the bucket of the job's store. The head's profile
-            # and the user of `ray up` start machines, so they also need EC2, iam:GetInstanceProfile and
-            # iam:PassRole for this profile, and ssm:GetParameters for the ImageId above.
-            IamInstanceProfile: {Name: trilith-node}
+            # CHANGE: a profile that can use the bucket of the job's store, and start the other machines.
+            IamInstanceProfile: {Name: trilith-head}
 
     # High-memory nodes for embeddings. Each hosts one shard or standby, so a node failure loses only one of them.
     shard:
@@ -74,6 +80,8 @@ available_node_types:
         labels: {"trilith.role": "shard"}
         node_config:
             <<: *machine
+            # CHANGE: a profile that can use only the bucket. Without this key, the node would get the head's.
+            IamInstanceProfile: &node_profile {Name: trilith-node}
             # CHANGE: this type has 64 GiB, of which Ray offers 70%. A shard needs 1.3 times its rows, plus 1.5 GiB.
             InstanceType: r7i.2xlarge
 
@@ -87,6 +95,7 @@ available_node_types:
         labels: {"trilith.role": "compute"}
         node_config:
             <<: *machine
+            IamInstanceProfile: *node_profile
             InstanceType: m7i.4xlarge          # CHANGE: a replica needs up to twice its rows
             InstanceMarketOptions: {MarketType: spot}
 
@@ -97,14 +106,18 @@ file_mounts:
     ~/trilith/wheel: dist
     # Pins the libraries: Ray rejects a machine that was set up later with a newer Ray.
     ~/trilith/constraints.txt: constraints.txt
-    ~/trilith/jobs: examples                   # CHANGE: your folder of job files
+    ~/trilith/jobs: examples                   # CHANGE: your job files, with their token and data files
     ~/trilith/ray.env: cluster/ray.env         # Ray's timeouts, and Redis for the head
     # ~/trilith/redis.password: ~/trilith/redis.password    # CHANGE: required if ray.env uses Redis
     ~/.ray/auth_token: ~/.ray/auth_token
 
-# A new machine runs automatic updates for about a minute, so apt-get waits for the lock.
+# A new machine runs automatic updates for about a minute, which lock apt. `apt-get install` can wait for its lock,
+# but `apt-get update` cannot, so it is retried for five minutes.
 initialization_commands:
-    - sudo DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=300 update
+    - >-
+        deadline=$((SECONDS + 300));
+        until sudo DEBIAN_FRONTEND=noninteractive apt-get -qq update; do
+        test $SECONDS -lt $deadline || exit 1; sleep 2; done
     - sudo DEBIAN_FRONTEND=noninteractive apt-get -qq -o DPkg::Lock::Timeout=300 install -y python3-venv rsync
 
 # These commands run on every machine. For faster starts, bake them into your own image.
