@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.metrics import counter, gauge, status_record
@@ -71,6 +71,7 @@ class ReplicaStatus:
     newest_event_ts_us: Like age_s, it is None until the replica is ready.
     serving_pid: The ID of the child process that answers requests, if there is exactly one.
     why_in_threads: Why threads of the process that trains answer requests instead, if they do.
+    removed_features: The requests since its start that had a feature which the job has removed, by feature.
     """
 
     address: str
@@ -96,6 +97,7 @@ class ReplicaStatus:
         "Age of a replica's dense weights for the job's own model.",
         default=None,
     )
+    removed_features: Mapping[str, int] = field(default_factory=dict)
 
 
 @status_record

@@ -375,6 +375,7 @@ class ReplicaProcess:
             status = replace(status, why_in_threads=self._config.why_in_threads or None)
 
         requests = RequestCounts() if server is None else server.request_counts()
+        status = replace(status, removed_features=requests.removed_features)
         return ReplicaHeartbeat(
             replica=self._number,
             process=self.process,

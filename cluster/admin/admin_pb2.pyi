@@ -477,6 +477,22 @@ Global___ShardStatus: typing_extensions.TypeAlias = ShardStatus
 class ReplicaStatus(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class RemovedFeaturesEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     ADDRESS_FIELD_NUMBER: builtins.int
     READY_FIELD_NUMBER: builtins.int
     EPOCHS_FIELD_NUMBER: builtins.int
@@ -490,6 +506,7 @@ class ReplicaStatus(google.protobuf.message.Message):
     SERVING_PID_FIELD_NUMBER: builtins.int
     WHY_IN_THREADS_FIELD_NUMBER: builtins.int
     LAYERS_AGE_S_FIELD_NUMBER: builtins.int
+    REMOVED_FEATURES_FIELD_NUMBER: builtins.int
     address: builtins.str
     ready: builtins.bool
     rows: builtins.int
@@ -513,6 +530,10 @@ class ReplicaStatus(google.protobuf.message.Message):
 
     @property
     def generations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def removed_features(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """The requests since the replica started that had a feature which the job has removed, by feature."""
+
     def __init__(
         self,
         *,
@@ -529,9 +550,10 @@ class ReplicaStatus(google.protobuf.message.Message):
         serving_pid: builtins.int | None = ...,
         why_in_threads: builtins.str | None = ...,
         layers_age_s: builtins.float | None = ...,
+        removed_features: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "age_s", b"age_s", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "removed_features", b"removed_features", "rows", b"rows", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_age_s", b"_age_s"]) -> typing.Literal["age_s"] | None: ...
     @typing.overload

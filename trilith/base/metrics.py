@@ -63,7 +63,7 @@ def gauge(series: str, description: str, *, default: Any = MISSING, by: str | No
     return field(default_factory=dict, metadata=metadata)
 
 
-@dataclass_transform(frozen_default=True, field_specifiers=(gauge,))
+@dataclass_transform(frozen_default=True, field_specifiers=(gauge, field))
 def status_record(cls: type[_Class]) -> type[_Class]:
     """Turn a class into a frozen dataclass. Type checkers then know that a gauge may have no default."""
     return dataclass(frozen=True, slots=True)(cls)

@@ -6,6 +6,7 @@ import os
 import shlex
 import sys
 import time
+from collections import Counter
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
@@ -87,6 +88,7 @@ def status_panel(status: JobStatus) -> RenderableType:
     if status.replicas:
         parts.append(_replicas_table(status.replicas))
         parts += _serving_notes(status.replicas)
+        parts += _removed_feature_notes(status.replicas)
     if len(status.models) > 1:
         parts.append(_models_table(status.models))
 
@@ -224,6 +226,17 @@ def _serving_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
     if reason:
         return [Text(f"serving: from threads of the training process, because {reason}")]
     return []
+
+
+def _removed_feature_notes(replicas: Sequence[ReplicaStatus]) -> list[Text]:
+    """Return a line that counts the requests with each removed feature, or nothing if there were none."""
+    counts = Counter[str]()
+    for replica in replicas:
+        counts.update(replica.removed_features)
+    if not counts:
+        return []
+    listed = ", ".join(f"{feature} {count:,}" for feature, count in counts.most_common())
+    return [Text(f"requests with removed features, which are ignored: {listed}")]
 
 
 def _models_table(models: Sequence[ServedModel]) -> Table:
