@@ -21,7 +21,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, PsError
 from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
-from trilith.cluster.fleet.ray import ray_fleet, watch
+from trilith.cluster.fleet.ray import slots, watch
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
 from trilith.ps.messages import Push
@@ -306,7 +306,7 @@ class MeasuredCoordinator(CoordinatorActor):
         def find(name: str, *_: object, **__: object) -> _CrowdHandle:
             return _CrowdHandle(crowd, name.partition(".")[2])
 
-        setattr(ray_fleet, "make_member_actor", find)  # noqa: B010
+        setattr(slots, "make_member_actor", find)  # noqa: B010
         setattr(watch, "actor_process", lambda _: None)  # noqa: B010
         super().__init__(*args)
 

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from contextlib import AbstractContextManager
 
+    from trilith.cluster.coordinator.mover import Mover
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.server.port import ShardPort
     from trilith.ps.store.merging.tasks import RunTasks
@@ -41,7 +42,7 @@ class Fleet(Protocol):
     """All processes of a job. An implementation restarts failed processes by itself."""
 
     def instances(self, shard: int) -> Sequence[ShardInstance]:
-        """Return a shard's leader and standby instances, or an empty list if the shard does not exist."""
+        """Return a shard's leader and standby instances and their replacements, or none if the shard does not exist."""
         ...
 
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
@@ -70,6 +71,11 @@ class Fleet(Protocol):
 
         On exit, the processes beyond the committed numbers stop. Raises SpecError, or as resize() does.
         """
+        ...
+
+    @property
+    def mover(self) -> Mover | None:
+        """The interface for moving processes to other machines, or None if all run on one."""
         ...
 
     def stop_restarting(self) -> None:

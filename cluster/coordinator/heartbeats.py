@@ -93,12 +93,19 @@ class HeartbeatHandler:
         job = self._job
         self._check_not_replaced()
         routing_table = job.leaders.routing_table
-        if not job.compatibility.check_process(f"replica {heartbeat.replica}", heartbeat):
+        # While a replica moves, its other process gets instructions too, but must not hide the current one's reports.
+        mover = job.fleet.mover
+        is_spare = mover is not None and mover.is_spare_replica(
+            heartbeat.replica, heartbeat.process
+        )
+        title = f"{'spare ' if is_spare else ''}replica {heartbeat.replica}"
+        if not job.compatibility.check_process(title, heartbeat):
             # Without leaders to follow, the replica never becomes ready.
             empty = RoutingTable(routing_table.version, (None,) * routing_table.shard_count)
             return DesiredReplicaState(empty, stop=self.ending)
 
-        job.members.record_replica(heartbeat)
+        if not is_spare:
+            job.members.record_replica(heartbeat)
         # Withdrawals, models and deletions are sent as None if the replica already has them. A replica that holds
         # only a part of the rows also gets the addresses of all parts, in `rows_at`.
         deletions = job.deletions.current

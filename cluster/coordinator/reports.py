@@ -26,7 +26,7 @@ LEVELS: tuple[Level, ...] = ("bad", "warning")
 # a served model. following: a replica serves but gets no updates. weights: the served weights are stale.
 # quality: the model is worse than the base-rate baseline. loop: a closed loop has collapsed, earns no more
 # than random slates, or trains on candidates that were not shown. expiry: a gap in the stream has
-# expired most embeddings of a feature.
+# expired most embeddings of a feature. drain: a process cannot leave a machine that will end.
 Kind = Literal[
     "job",
     "paused",
@@ -51,6 +51,7 @@ Kind = Literal[
     "loop",
     "memory",
     "expiry",
+    "drain",
 ]
 
 

@@ -28,7 +28,8 @@ _PUBLISHING_PHASES = ("training", "paused", "failing over", "resharding", "finis
 
 
 def process_problems(job: JobSnapshot) -> Iterator[Problem]:
-    """Yield a problem for each process that has exited or hangs."""
+    """Yield a problem for each process that has exited, hangs, or cannot leave a draining machine."""
+    yield from _drain_problems(job)
     absent_workers = [name for name in job.absent if name.startswith("worker-")]
     for name, why in job.absent.items():
         # The names look like events, worker-0, replica-1 and shard-2.0, which is instance 0 of shard 2.
@@ -55,6 +56,15 @@ def process_problems(job: JobSnapshot) -> Iterator[Problem]:
             )
         elif kind == "shard":
             yield _instance_problem(job, name, int(place.partition(".")[0]), why)
+
+
+def _drain_problems(job: JobSnapshot) -> Iterator[Problem]:
+    for departure, why in job.blocked_moves:
+        text = f"{departure.reason}, but {departure.name} cannot move"
+        if departure.deadline_us is not None and departure.deadline_us > job.status.now_us:
+            left_s = (departure.deadline_us - job.status.now_us) / 1e6
+            text += f"; the machine ends in {left_s:,.0f} s"
+        yield Problem("warning", text, why, "drain")
 
 
 def _instance_problem(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:

@@ -11,6 +11,7 @@ from trilith.worker.counters import TrainingCounters
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.cluster.coordinator.operations.draining import BlockedMove
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.ingest.joiner.records import JoinCounts
     from trilith.ingest.joiner.status import JoinStatus
@@ -38,6 +39,7 @@ class JobSnapshot:
     window_positives: The last closed window's number of positive labels if it looks miscalibrated, and otherwise 0.
     tables, leaders, standby_faults: By shard, its tables, its leader's name, and why its standby cannot follow.
     absent: Why each failed process is down, by its name.
+    blocked_moves: The processes that must leave their machines, but cannot.
     joined, joining: The joiner's counts and its status.
     is_replaced: Whether the coordinator is restarted if it dies.
     lately: The counts of the last half minute's requests.
@@ -66,3 +68,4 @@ class JobSnapshot:
     evicts: bool = False
     logged_share: float = 1.0
     is_resumed: bool = False
+    blocked_moves: Sequence[BlockedMove] = ()

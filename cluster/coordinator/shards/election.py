@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from trilith.cluster.coordinator.fleet import ShardInstance
     from trilith.ps.block.block import Cursor
@@ -37,12 +37,14 @@ def elect_leader(
     *,
     may_keep: bool = True,
     avoid: str | None = None,
+    leaving: Collection[str] = (),
 ) -> Election | None:
     """Choose a leader among the responsive processes, or return None if there are none.
 
     saved: The shard's version in the checkpoint store. A candidate with an older version must be restored.
     may_keep: If False, the leader is always restored from the store.
     avoid: The process to replace. It is chosen only if there is no other.
+    leaving: The names of the instances whose machines will end. Among equally usable processes, they come last.
     """
     preferred = [candidate for candidate in candidates if candidate.status.process != avoid]
     up_to_date = [
@@ -51,21 +53,28 @@ def elect_leader(
         if may_keep and _is_up_to_date(candidate, shard, shards, saved)
     ]
     if up_to_date:
-        best = max(up_to_date, key=_candidate_sort_key)
+        best = max(up_to_date, key=lambda candidate: _candidate_sort_key(candidate, leaving))
         return Election("adopt" if best.status.role == "leading" else "promote", best)
 
     # Prefer an empty process, which has nothing to lose and has free memory.
     ranked = sorted(
         preferred or candidates,
-        key=lambda candidate: (candidate.status.role != "empty", candidate.instance.name),
+        key=lambda candidate: (
+            candidate.instance.name in leaving,
+            candidate.status.role != "empty",
+            candidate.instance.name,
+        ),
     )
     return Election("restore", ranked[0]) if ranked else None
 
 
-def _candidate_sort_key(candidate: Candidate) -> tuple[bool, tuple[int, int], str]:
-    """Return a sort key that prefers the current leader, then the newest model version."""
+def _candidate_sort_key(
+    candidate: Candidate, leaving: Collection[str]
+) -> tuple[bool, bool, tuple[int, int], str]:
+    """Return a sort key that prefers the current leader, then an instance that stays, then the newest model version."""
     return (
         candidate.status.role == "leading",
+        candidate.instance.name not in leaving,
         _cursor_sort_key(candidate.status.cursor),
         candidate.instance.name,
     )

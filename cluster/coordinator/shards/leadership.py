@@ -103,6 +103,8 @@ class LeaderElector:
         self.failures: dict[int, TrilithError] = {}
         # Unreadable files that a shard's restore could not avoid.
         self.damaged: set[str] = set()
+        # The names of the processes that must leave their machines. A drain replaces this set.
+        self.leaving: frozenset[str] = frozenset()
 
     def ensure_leader(self, shard: int, *, may_keep: bool = True, avoid: str | None = None) -> None:
         """Start electing a shard's leader in the background, preferably not the process `avoid`.
@@ -391,7 +393,13 @@ class LeaderElector:
         saved = self.saved_cursor(shard)
         candidates = self.candidates(shard, avoid)
         choice = elect_leader(
-            candidates, shard, job.shard_count, saved, may_keep=may_keep, avoid=avoid
+            candidates,
+            shard,
+            job.shard_count,
+            saved,
+            may_keep=may_keep,
+            avoid=avoid,
+            leaving=self.leaving,
         )
         if choice is None:
             for instance in job.fleet.instances(shard):

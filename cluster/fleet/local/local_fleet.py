@@ -196,6 +196,10 @@ class LocalFleet:
             "restart this job, or start it with --cluster"
         )
 
+    @property
+    def mover(self) -> None:
+        return None
+
     def stop_restarting(self) -> None:
         """Do nothing, because a single-process job never restarts its components."""
 

@@ -17,6 +17,7 @@ from ray.exceptions import RayError
 from trilith.base.errors import JobBusyError
 from trilith.cluster.fleet.ray.internals import (
     autoscaler_report,
+    draining_nodes,
     free_resources_by_node,
     is_autoscaler_v2,
 )
@@ -25,9 +26,9 @@ from trilith.cluster.fleet.ray.node_check import is_fixed_size_cluster
 from trilith.cluster.fleet.ray.placement import (
     PlacementRequest,
     free_resources,
-    live_groups,
     merge_requests,
 )
+from trilith.cluster.fleet.ray.reservations import live_groups
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -52,6 +53,7 @@ class Machine:
     total: Mapping[str, float]
     free: Mapping[str, float]
     held: Mapping[str, float] = field(default_factory=dict)
+    node: str = ""  # its ID
 
     def resources_excluding_job(self) -> dict[str, float]:
         """Return the machine's total resources minus those that this job holds."""
@@ -65,33 +67,37 @@ class _Placement(NamedTuple):
     request: PlacementRequest
 
 
-def can_place(requests: Sequence[PlacementRequest], free: Sequence[Mapping[str, float]]) -> bool:
-    """Return whether the placement groups fit into the machines' free resources."""
-    free_by_node = {str(number): machine for number, machine in enumerate(free)}
-    return not unplaceable_groups(requests, beside=[], free=free_by_node)
+def can_place(
+    requests: Sequence[PlacementRequest], free: Mapping[str, Mapping[str, float]]
+) -> bool:
+    """Return whether the placement groups fit into the free resources, which are given by node ID."""
+    return not unplaceable_groups(requests, beside=[], free=free)
 
 
 def placement_wait_reason(
     requests: Sequence[PlacementRequest], machines: Sequence[Machine], *, may_grow: bool
 ) -> str | None:
     """Return "" if the placement groups fit now, None if they never will, or else a reason to wait."""
-    if can_place(requests, [machine.free for machine in machines]):
+    if can_place(requests, {machine.node: machine.free for machine in machines}):
         return ""
     if may_grow:
         return "the cluster's autoscaler may add machines"
-    if can_place(requests, [machine.resources_excluding_job() for machine in machines]):
+    if can_place(
+        requests, {machine.node: machine.resources_excluding_job() for machine in machines}
+    ):
         return "other jobs hold the missing resources and may release them"
     return None
 
 
 def list_machines(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> list[Machine]:
-    """Return the resources of all live machines. `beside` lists the job's usage outside its placement groups."""
+    """Return the resources of all usable machines. `beside` lists the job's usage outside its placement groups."""
     free = free_resources_by_node()
     held = _held_resources(job, [(node_id, needs.to_ray_bundle()) for node_id, needs in beside])
     return [
-        Machine(node["Resources"], free.get(node["NodeID"], {}), held[node["NodeID"]])
-        for node in ray.nodes()
-        if node["Alive"]
+        Machine(
+            node["Resources"], free.get(node["NodeID"], {}), held[node["NodeID"]], node["NodeID"]
+        )
+        for node in _usable_nodes()
     ]
 
 
@@ -105,14 +111,13 @@ def free_resources_after_stop(
     free = free_resources_by_node()
     held = _held_resources(job, beside, but)
     after_stop: dict[str, dict[str, float]] = {}
-    for node in ray.nodes():
-        if node["Alive"]:
-            free_now = free.get(node["NodeID"], {})
-            released = held[node["NodeID"]]
-            after_stop[node["NodeID"]] = {
-                name: min(total, free_now.get(name, 0.0) + released[name])
-                for name, total in node["Resources"].items()
-            }
+    for node in _usable_nodes():
+        free_now = free.get(node["NodeID"], {})
+        released = held[node["NodeID"]]
+        after_stop[node["NodeID"]] = {
+            name: min(total, free_now.get(name, 0.0) + released[name])
+            for name, total in node["Resources"].items()
+        }
     return after_stop
 
 
@@ -130,15 +135,21 @@ def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, floa
 
     free = free_resources_by_node()
     available: dict[str, dict[str, float]] = {}
-    for node_info in ray.nodes():
+    for node_info in _usable_nodes():
         node = node_info["NodeID"]
-        if node_info["Alive"] and node in free:
+        if node in free:
             available[node] = {}
             for name, total in node_info["Resources"].items():
                 left_by_others = total - others[node][name]
                 free_after_release = free[node].get(name, 0.0) + released[node][name]
                 available[node][name] = min(left_by_others, free_after_release)
     return available
+
+
+def _usable_nodes() -> list[dict[str, Any]]:
+    """Return Ray's records of the machines on which it places groups, which are alive and not draining."""
+    draining = draining_nodes()
+    return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] not in draining]
 
 
 def placement_difficulty(request: PlacementRequest) -> tuple[float, ...]:
@@ -175,6 +186,7 @@ def unplaceable_groups(
     missing = []
     for required_node, request in to_place:
         allowed = [node for node in left if required_node is None or node == required_node]
+        allowed = [node for node in allowed if node not in request.avoided_nodes]
         for bundle in request.bundles:
             # The emptiest machine is the one that fits the most such bundles.
             fitting, node = max(
@@ -229,7 +241,7 @@ def check_capacity(
     `beside` lists what the job holds outside its placement groups, with the node IDs.
     """
     machines = list_machines(job, beside)
-    is_short = not can_place(requests, [machine.free for machine in machines])
+    is_short = not can_place(requests, {machine.node: machine.free for machine in machines})
     awaited = placement_wait_reason(requests, machines, may_grow=is_short and can_autoscale())
     if awaited is None:
         raise JobBusyError(

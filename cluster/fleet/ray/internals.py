@@ -25,6 +25,8 @@ logger = logging.getLogger(__name__)
 
 _WITHOUT_SIZE = "a restarted coordinator forgets the numbers that ps-admin scale has set"
 _WITHOUT_HANDOVER = "a deploy fails if its coordinator is restarted before it has taken over"
+_WITHOUT_DRAINS = "the job does not leave a draining machine before it ends"
+_WITHOUT_MOVES = "a restarted coordinator stops a moving process before its replacement is ready"
 _WITHOUT_CAUSE = "the job does not report why a process has exited"
 
 
@@ -74,6 +76,16 @@ def free_resources_by_node() -> Mapping[str, Mapping[str, float]]:
         return {node["NodeID"]: node["Resources"] for node in ray.nodes() if node["Alive"]}
     resources: Mapping[str, Mapping[str, float]] = free()
     return resources
+
+
+def draining_nodes() -> Mapping[str, int | None]:
+    """Return the IDs of the nodes that Ray is draining, each with its deadline in microseconds if it has one."""
+    state = _private_attr("ray._private.state", "state", _WITHOUT_DRAINS)
+    if not hasattr(state, "get_draining_nodes"):
+        _warn_missing("get_draining_nodes", _WITHOUT_DRAINS)
+        return {}
+    deadlines_ms = state.get_draining_nodes()
+    return {node: 1_000 * deadline_ms or None for node, deadline_ms in deadlines_ms.items()}
 
 
 class ActorProcess(NamedTuple):
@@ -218,6 +230,14 @@ def has_recorded_handover() -> bool:
     module = "ray.experimental.internal_kv"
     can_tell = _private_attr(module, "_internal_kv_get", _WITHOUT_HANDOVER) is not None
     return not can_tell or _kv_get("handover", _WITHOUT_HANDOVER) is not None
+def save_unfinished_moves(groups: list[str]) -> None:
+    """Store the placement groups whose actors have not yet taken over, for later processes of the calling actor."""
+    _kv_put("moves", groups, _WITHOUT_MOVES)
+
+
+def load_unfinished_moves() -> list[str]:
+    """Return the groups that this actor last passed to save_unfinished_moves()."""
+    return _kv_get("moves", _WITHOUT_MOVES) or []
 
 
 def swap_recorded_process() -> ActorProcess | None:

@@ -1,8 +1,8 @@
 """Reserve and release the Ray placement groups of a job's processes.
 
 A placement group is a named reservation of *bundles*, and a bundle holds the resources of one process on one machine.
-The coordinator and each worker have their own group, and a shard shares one with its standbys. A group of replicas
-holds consecutive replica numbers, and its name gives the first.
+The coordinator and each other process have their own group. Copies that must be apart first request one group
+together, which pin_requests() then splits.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import groupby
+from itertools import groupby, takewhile
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -27,12 +27,20 @@ from trilith.cluster.fleet.ray.internals import free_resources_by_node, node_pre
 from trilith.cluster.fleet.ray.names import (
     belongs_to_job,
     coordinator_name,
+    instance_name,
     member_name,
     parse_group_first_replica,
+    parse_group_name,
     replica_group_name,
-    shard_group_name,
 )
 from trilith.cluster.fleet.ray.probe import node_name
+from trilith.cluster.fleet.ray.reservations import (
+    STRICT_STRATEGY,
+    are_copies,
+    bundle_member,
+    group_name,
+    live_groups,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -42,7 +50,9 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.job.schema.operator_sections import Apart, ClusterSection, ResourcesSection
 
-_STRATEGY: dict[Apart, str] = {"required": "STRICT_SPREAD", "preferred": "SPREAD"}
+_STRATEGY: dict[Apart, str] = {"required": STRICT_STRATEGY, "preferred": "SPREAD"}
+# Ray gives each machine this label.
+_NODE_LABEL = "ray.io/node-id"
 # Ray rejects an empty bundle.
 _NEXT_TO_NOTHING = {"CPU": 0.001}
 _NOTIFY_AFTER_S = 2.0
@@ -59,6 +69,8 @@ class PlacementRequest:
     needs: The resources of each process.
     apart: Whether separate machines for the processes are "required" or only "preferred".
     preferred_node: The ID of the machine that gets all bundles if it has the capacity. It overrides `apart`.
+    avoided_nodes: The IDs of the machines that must get no bundle, because they have copies of these processes.
+    pinned_node: The ID of the only machine that may get the bundles.
     """
 
     name: str
@@ -67,6 +79,8 @@ class PlacementRequest:
     processes: int
     apart: Apart
     preferred_node: str | None = None
+    avoided_nodes: frozenset[str] = frozenset()
+    pinned_node: str | None = None
 
     @property
     def bundles(self) -> list[dict[str, float]]:
@@ -74,7 +88,8 @@ class PlacementRequest:
 
     def __str__(self) -> str:
         suffix = " each" if self.processes > 1 else ""
-        apart = ", on separate machines" if self.apart == "required" and self.processes > 1 else ""
+        has_copies = self.processes > 1 or self.avoided_nodes
+        apart = ", on separate machines" if self.apart == "required" and has_copies else ""
         return f"{self.what}: {self.processes} × {format_resources(self.needs.to_ray_bundle())}{suffix}{apart}"
 
 
@@ -92,15 +107,12 @@ def coordinator_placement(job: str, plan: ClusterSection) -> PlacementRequest:
     )
 
 
-def shard_placement(job: str, plan: ClusterSection, shard: int) -> PlacementRequest:
-    """Return the placement group request for one shard's leader and standbys."""
-    return PlacementRequest(
-        name=shard_group_name(job, shard),
-        what=f"shard {shard}" + (" and its standby" if plan.standbys else ""),
-        needs=plan.resources.shard,
-        processes=1 + plan.standbys,
-        apart=plan.standby_apart,
-    )
+def shard_placements(job: str, plan: ClusterSection, shard: int) -> list[PlacementRequest]:
+    """Return one request per instance of a shard, or one for all if they must be apart."""
+    names = [group_name(job, instance_name(shard, number)) for number in range(1 + plan.standbys)]
+    what = f"shard {shard}" + (" and its standby" if plan.standbys else "")
+    apart = plan.standby_apart if plan.standbys else "preferred"
+    return _copies_placements(names, what, plan.resources.shard, apart)
 
 
 def job_placements(
@@ -110,7 +122,9 @@ def job_placements(
 
     `plan.replicas` must be set. Replicas in `kept`, the result of replica_groups(), need no new group.
     """
-    requests = [shard_placement(job, plan, shard) for shard in range(plan.shards)]
+    requests = [
+        request for shard in range(plan.shards) for request in shard_placements(job, plan, shard)
+    ]
     return requests + worker_placements(job, plan) + replica_placements(job, plan, kept or {})
 
 
@@ -130,10 +144,84 @@ def replica_placements(
     first = max((numbers.stop for numbers in kept.values()), default=0)
     names = [replica_group_name(job, number) for number in range(first, plan.replicas or 0)]
     what = "more replicas" if first else "replicas"
-    needs = plan.resources.replica
-    if names and plan.replicas_apart == "required":  # Ray guarantees this only within one group
+    requests = _copies_placements(names, what, plan.resources.replica, plan.replicas_apart)
+    if not kept or plan.replicas_apart == "preferred":
+        return requests
+    occupied = frozenset(node for group, _, node in bundle_nodes(job) if group in kept)
+    return [replace(request, avoided_nodes=occupied) for request in requests]
+
+
+def _copies_placements(
+    names: Sequence[str], what: str, needs: ResourcesSection, apart: Apart
+) -> list[PlacementRequest]:
+    if names and apart == "required":  # Ray and its autoscaler guarantee this only within one group
         return [PlacementRequest(names[0], what, needs, processes=len(names), apart="required")]
     return [PlacementRequest(name, what, needs, processes=1, apart="preferred") for name in names]
+
+
+def missing_placements(
+    job: str, requests: Sequence[PlacementRequest], held: Mapping[str, Sequence[str]]
+) -> list[PlacementRequest]:
+    """Reduce requests to the members that have no reservation yet.
+
+    held: The IDs of the machines of each member that has a reservation, with "" for a pending one.
+    """
+    missing = []
+    for request in requests:
+        members = _members(job, request)
+        unreserved = [member for member in members if member not in held]
+        if not unreserved:
+            continue
+        if request.apart == "preferred":
+            missing.append(request)
+            continue
+
+        copies = [member for member in held if are_copies(unreserved[0], member)]
+        occupied = {node for member in copies for node in held[member] if node}
+        # The bundles of a group are for consecutive members. If there is a gap, the fleet reserves those after it.
+        following = members[members.index(unreserved[0]) :]
+        consecutive = list(takewhile(lambda member: member not in held, following))
+        missing.append(
+            replace(
+                request,
+                name=_sibling_group(job, request, consecutive[0]),
+                processes=len(consecutive),
+                avoided_nodes=request.avoided_nodes | occupied,
+            )
+        )
+    return missing
+
+
+def pin_requests(
+    job: str, request: PlacementRequest, nodes: Sequence[str]
+) -> list[PlacementRequest]:
+    """Split a request for copies that must be apart into one per process, each pinned to the machine that it has got.
+
+    A group of its own lets a process move or stop without the others. If such a group lost its machine and were not
+    pinned, Ray could put it beside a copy. The coordinator therefore chooses its next machine.
+    """
+    return [
+        replace(
+            request,
+            name=_sibling_group(job, request, member),
+            processes=1,
+            avoided_nodes=frozenset(),
+            pinned_node=node,
+        )
+        for member, node in zip(_members(job, request), nodes, strict=True)
+    ]
+
+
+def _members(job: str, request: PlacementRequest) -> list[str]:
+    """Return the members that a request's bundles are for. A group of no member stands for itself."""
+    bundles = range(request.processes)
+    return [bundle_member(job, request.name, bundle) or request.name for bundle in bundles]
+
+
+def _sibling_group(job: str, request: PlacementRequest, member: str) -> str:
+    """Return the name of a member's own group, with the move number of `request`."""
+    name = parse_group_name(job, request.name)
+    return group_name(job, member, 0 if name is None else name.move)
 
 
 def merge_requests(requests: Sequence[PlacementRequest]) -> list[PlacementRequest]:
@@ -206,18 +294,32 @@ def reserve_groups(
     try:
         for request in requests:
             if request.name not in existing:
-                group = placement_group(
-                    request.bundles,
-                    name=request.name,
-                    lifetime="detached",
-                    **_strategy_options(request),
-                )
+                group = create_group(request)
                 groups.append((request, group))
         _wait_for_groups(groups, timeout_s, notify, clock, num_cpus, on_wait)
     except BaseException:
         for _, group in groups:
             remove_placement_group(group)
         raise
+
+
+def create_group(request: PlacementRequest) -> PlacementGroup:
+    """Create a placement group without waiting for it."""
+    return placement_group(
+        request.bundles,
+        name=request.name,
+        lifetime="detached",
+        **_strategy_options(request),
+        **_selector_options(request),
+    )
+
+
+def wait_for_node(name: str, timeout_s: float) -> str | None:
+    """Return the ID of the machine of a group with one bundle, or None if it has none within the timeout."""
+    with suppress(ValueError):  # the group does not exist
+        if get_placement_group(name).wait(timeout_s):
+            return group_node_id(name) or None
+    return None
 
 
 def _wait_for_preferred_node(request: PlacementRequest, clock: Clock) -> None:
@@ -244,6 +346,16 @@ def _strategy_options(request: PlacementRequest) -> dict[str, Any]:
     if request.preferred_node is None:
         return {"strategy": _STRATEGY[request.apart]}
     return {"strategy": "STRICT_PACK", **node_preference_options(request.preferred_node)}
+
+
+def _selector_options(request: PlacementRequest) -> dict[str, Any]:
+    if request.pinned_node is not None:
+        selector = request.pinned_node
+    elif request.avoided_nodes:
+        selector = f"!in({','.join(sorted(request.avoided_nodes))})"
+    else:
+        return {}
+    return {"bundle_label_selector": [{_NODE_LABEL: selector}] * request.processes}
 
 
 def _wait_for_groups(
@@ -328,11 +440,6 @@ def format_resources(resources: Mapping[str, float]) -> str:
         else:
             parts.append(f"{amount:g} {name}")
     return ", ".join(parts) or "nothing"
-
-
-def live_groups() -> list[dict[str, Any]]:
-    """Return Ray's records of the placement groups that have not been removed."""
-    return [group for group in placement_group_table().values() if group["state"] != "REMOVED"]
 
 
 def _all_group_names() -> set[str]:

@@ -2,43 +2,36 @@
 
 from __future__ import annotations
 
-import re
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import is_throttled
 from trilith.cluster.errors import ClusterTooSmallError, EventsDownError, ProcessStartError
-from trilith.cluster.fleet.ray.actors import kill_actor, make_member_actor
 from trilith.cluster.fleet.ray.calls import call_actor, submit_call
 from trilith.cluster.fleet.ray.capacity import check_capacity, describe_free, describe_requests
-from trilith.cluster.fleet.ray.ending import remove_surplus_actors
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
 from trilith.cluster.fleet.ray.internals import load_process_counts, save_process_counts
-from trilith.cluster.fleet.ray.names import (
-    instance_name,
-    member_name,
-    replica_group_name,
-    replica_name,
-    shard_group_name,
-)
+from trilith.cluster.fleet.ray.mover import RayMover
+from trilith.cluster.fleet.ray.names import events_name, instance_name, replacement_lock_name
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.placement import (
-    job_groups,
-    release_groups,
+    has_group,
     replica_groups,
     replica_placements,
-    shard_placement,
+    shard_placements,
     worker_placements,
 )
-from trilith.cluster.fleet.ray.ports import ActorPort
+from trilith.cluster.fleet.ray.reservations import all_reservations, member_number
+from trilith.cluster.fleet.ray.services_drain import ServicesDrain
+from trilith.cluster.fleet.ray.slots import Slots
 from trilith.cluster.fleet.ray.store_tasks import RayTasks
+from trilith.cluster.fleet.ray.surplus import remove_members, remove_surplus_actors
 from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
-from trilith.job.schema.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -49,9 +42,10 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
     from trilith.cluster.fleet.ray.placement import PlacementRequest
+    from trilith.cluster.fleet.ray.slots import ActorInstance, Slot
     from trilith.cluster.fleet.ray.spreading import Spreader
     from trilith.ingest.joiner.status import JoinStatus
-    from trilith.job.schema.operator_sections import ClusterSection
+    from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
 # A short deadline for the joiner's status, because the status page polls again soon.
@@ -61,22 +55,6 @@ _ROUND_S = 0.1
 # A job that trains to the end of its stream fails once so many replacements of a process have failed to start.
 _MAX_FAILED_RESTARTS = 3
 _EVENTS_DOWN_S = 3600.0  # as long as a job outlives Ray's head (cluster/ray.env)
-
-
-class ActorInstance:
-    """A cluster.coordinator.fleet.ShardInstance that is backed by a Ray actor."""
-
-    def __init__(self, member: WatchedActor, rows_bytes: Mapping[int, int | None]) -> None:
-        self.member = member
-        self.port = ActorPort(member.name, lambda: member.handle, rows_bytes)
-
-    @property
-    def name(self) -> str:
-        return self.member.name
-
-    @property
-    def process(self) -> str | None:
-        return self.member.process
 
 
 class RayFleet:
@@ -112,10 +90,12 @@ class RayFleet:
         self._lock = threading.Lock()
         self._scale_lock = threading.Lock()
 
-        # The leader and standby instances, indexed by shard.
-        self._instances: list[tuple[ActorInstance, ...]] = []
-        # A shard's default memory limit, by the number of shards. All ActorPorts share this dict.
-        self._rows_bytes: dict[int, int | None] = {}
+        self._slots = Slots(job, plan, crew, self._watch)
+        services = ServicesDrain(job, plan, crew.events, clock)
+        self.mover = RayMover(job, crew.run, self._slots, self._watch, spreader, services, clock)
+
+        # The slots of the leader and the standbys, indexed by shard.
+        self._shards: list[list[Slot]] = []
         workers, replicas = load_process_counts() or (plan.workers, plan.replicas or 0)
         self._workers = self._new_workers(range(workers))
         self._replicas = self._new_replicas(range(replicas))
@@ -149,27 +129,30 @@ class RayFleet:
     def start(self) -> None:
         """Start all actors or find the running ones. Returns before they are up."""
         self._add_shards(max(self._plan.shards, _reserved_shard_count(self._job)))
-        self._watch.add([*self._workers, *self._replicas])
+        self._slots.start([*self._workers, *self._replicas])
         if not self._watch.is_running:
             self._watch.start()
+        self.mover.start()
 
     def close(self) -> None:
         """Stop supervising the actors, which keep running."""
+        self.mover.close()
         self._watch.close()
 
     def stop_restarting(self) -> None:
         """Stop restarting and reporting actors that exit, because the job is ending."""
         self._watch.stop_restarting()
+        self.mover.close()
 
     def wait_for_exit(self, timeout_s: float, *, but_replicas: bool = False) -> bool:
         """Wait for workers and replicas to exit. Return False on timeout."""
         replicas = [] if but_replicas else self._replicas
-        return self._watch.wait_until_down([*self._workers, *replicas], timeout_s)
+        return self._watch.wait_until_down(_current_actors([*self._workers, *replicas]), timeout_s)
 
     @property
     def watched_actors(self) -> list[WatchedActor]:
-        shard_servers = [instance.member for instances in self._instances for instance in instances]
-        return [*self._events, *shard_servers, *self._workers, *self._replicas]
+        shard_slots = [slot for slots in self._shards for slot in slots]
+        return [*self._events, *_current_actors([*shard_slots, *self._workers, *self._replicas])]
 
     def wait_up(self, timeout_s: float) -> list[WatchedActor]:
         """Wait until all actors are up, and return those that are not."""
@@ -177,7 +160,11 @@ class RayFleet:
 
     def adopt_existing_actors(self, timeout_s: float) -> None:
         """Find the actors of the previous coordinator. Those that do not respond in time count as down."""
-        self._watch.mark_failed_if_down(self.wait_up(timeout_s))
+        # A replacement may already lead its shard.
+        replacements = [slot.incoming for slot in self._slots.active if slot.incoming]
+        started = [instance.member for instance in replacements if instance.is_started]
+        self._watch.wait_up([*self.watched_actors, *started], timeout_s)
+        self._watch.mark_failed_if_down(self.watched_actors)
         if load_process_counts():  # the previous coordinator may have died while scaling
             threading.Thread(
                 target=self._remove_surplus_actors, name="surplus", daemon=True
@@ -186,11 +173,12 @@ class RayFleet:
     @property
     def replica_reports(self) -> list[ReplicaHeartbeat]:
         """The latest status that each live replica reported through its hello() method."""
-        return [replica.greeting for replica in self._replicas if replica.process is not None]
+        replicas = _current_actors(self._replicas)
+        return [replica.greeting for replica in replicas if replica.process is not None]
 
     def instances(self, shard: int) -> Sequence[ActorInstance]:
-        instances = self._instances
-        return instances[shard] if shard < len(instances) else ()
+        slots = self._shards[shard : shard + 1]
+        return [instance for of_shard in slots for slot in of_shard for instance in slot.instances]
 
     def describe_capacity(self, shards: int) -> str | None:
         """Describe the capacity for `shards` shards, or return None if no more is needed. Raises JobBusyError."""
@@ -205,13 +193,13 @@ class RayFleet:
     def resize(self, shards: int, deadline_s: float, requested: WaitReporter = NO_REPORTER) -> None:
         """Add instances until there are enough for `shards` shards, and wait for them. Remove them if that fails."""
         with self._lock:
-            new_shards = range(len(self._instances), shards)
+            new_shards = range(len(self._shards), shards)
             self._reserve("shards", self._new_shard_placements(shards), deadline_s, requested)
-            self._rows_bytes[shards] = self._factory.shard_memory_limit_bytes(shards)
+            self._slots.rows_bytes[shards] = self._factory.shard_memory_limit_bytes(shards)
             self._add_shards(shards)
-        members = [instance.member for shard in new_shards for instance in self._instances[shard]]
+        added = [slot for shard in new_shards for slot in self._shards[shard]]
         try:
-            self._wait_until_ready(members, deadline_s, requested)
+            self._wait_until_ready(added, deadline_s, requested)
         except PsError:
             self.retire(new_shards.start)
             raise
@@ -219,13 +207,11 @@ class RayFleet:
     def retire(self, shards: int) -> None:
         """Kill the instances of all shards numbered `shards` and above, and free their resources."""
         with self._lock:
-            gone = range(shards, len(self._instances))
-            members = [instance.member for shard in gone for instance in self._instances[shard]]
-            self._watch.remove(members)
-            for member in members:
-                kill_actor(member.actor)
-            del self._instances[shards:]
-            release_groups(self._job, [shard_group_name(self._job, shard) for shard in gone])
+            gone = [slot for slots in self._shards[shards:] for slot in slots]
+            if gone:
+                self._slots.remove(gone)
+                del self._shards[shards:]
+                remove_members(self._job, self._factory.run, {"shard": shards})
 
     @contextmanager
     def scaling(
@@ -238,22 +224,17 @@ class RayFleet:
         """
         job = self._job
         plan = replace(self._plan, workers=workers, replicas=replicas)
-        if self._factory.run and find_replicas(job, but_run=self._factory.run):
-            raise JobBusyError("the replaced run's replicas still serve; try again when they stop")
-        # Ray cannot release a part of a group. For example, a group of replicas 2 to 4 allows scaling down to 2, but
-        # not to 3 or 4.
-        splits_group = any(replicas in numbers[1:] for numbers in replica_groups(job).values())
-        if replicas != self.replicas and (splits_group or plan.replicas_apart == "required"):
-            raise SpecError(
-                "the replicas share one reservation, which Ray cannot resize; stop the job, and "
-                "start it with cluster.replicas_apart: preferred or with the new number of replicas"
-            )
+        if has_group(replacement_lock_name(job)):
+            raise JobBusyError("a new run is replacing the job; try again when it has started")
+        if replicas != self.replicas:
+            self._check_replicas_can_change(replicas)
 
         with self._scale_lock:
             # A successor cleans up after a crash only if these numbers were saved.
             save_process_counts(self.workers, self.replicas)
             requests = worker_placements(job, plan)[self.workers :]
-            requests += replica_placements(job, plan, replica_groups(job))
+            if replicas > self.replicas:
+                requests += replica_placements(job, plan, replica_groups(job))
             self._reserve("processes", requests, deadline_s, requested)
 
         all_workers = self._workers + self._new_workers(range(self.workers, workers))
@@ -266,17 +247,17 @@ class RayFleet:
             self._replicas = all_replicas[:replicas]
 
         try:
-            self._watch.add(added)
+            self._slots.start(added)
             self._wait_until_ready(added, deadline_s, requested)
             yield commit
         finally:
             # After commit(), these slices hold the surplus processes. Without it, they hold the added ones.
-            self._watch.remove(all_workers[self.workers :] + all_replicas[self.replicas :])
+            self._slots.remove(all_workers[self.workers :] + all_replicas[self.replicas :])
             self._remove_surplus_actors()
 
     def worker_process(self, worker: int) -> str | None:
         workers = self._workers
-        return workers[worker].process if worker < len(workers) else None
+        return workers[worker].current.process if worker < len(workers) else None
 
     @property
     def workers(self) -> int:
@@ -325,13 +306,27 @@ class RayFleet:
         """
         if is_throttled(self.workers):
             return
-        for member in self._workers:
+        for member in _current_actors(self._workers):
             if member.process is not None:
                 with suppress(PsError):
                     submit_call(member.name, member.handle, "nudge")
 
     def wait_for_change(self, timeout_s: float) -> bool:
         return self._watch.wait_for_change(timeout_s)
+
+    def _check_replicas_can_change(self, replicas: int) -> None:
+        """Raise JobBusyError or SpecError if the job cannot change to this number of replicas."""
+        run = self._factory.run
+        if run and find_replicas(self._job, but_run=run):
+            raise JobBusyError("the replaced run's replicas still serve; try again when they stop")
+        # Ray cannot release a part of a group. For example, a group of replicas 2 to 4 allows scaling down to 2, but
+        # not to 3 or 4.
+        splits_group = any(replicas in held[1:] for held in replica_groups(self._job).values())
+        if replicas < self.replicas and splits_group:
+            raise SpecError(
+                "an earlier release has given the replicas one reservation, which Ray cannot shrink; stop "
+                "the job, and start it with the new number of replicas"
+            )
 
     def _reserve(
         self,
@@ -357,20 +352,17 @@ class RayFleet:
             raise JobBusyError(f"cannot add {what}: {error}") from error
 
     def _wait_until_ready(
-        self, members: Sequence[WatchedActor], deadline_s: float, requested: WaitReporter
+        self, slots: Sequence[Slot], deadline_s: float, requested: WaitReporter
     ) -> None:
-        """Wait until the members are up, and the replicas among them serve. Raises JobBusyError.
+        """Wait until the slots' actors are up, and the replicas among them serve. Raises JobBusyError.
 
         The deadline starts over whenever the replicas have loaded more rows.
         """
         until_s = self._clock.monotonic_s() + deadline_s
         most_rows = 0
-        while missing := [member for member in members if not _is_ready(member)]:
-            live_replicas = [
-                member
-                for member in members
-                if member.process and member.name.startswith("replica-")
-            ]
+        while missing := [slot.current.member for slot in slots if not slot.current.is_ready]:
+            replicas = _current_actors([slot for slot in slots if slot.role == "replica"])
+            live_replicas = [replica for replica in replicas if replica.process]
             rows = sum(replica.greeting.status.rows for replica in live_replicas)
             if rows > most_rows:
                 until_s = self._clock.monotonic_s() + deadline_s
@@ -386,15 +378,17 @@ class RayFleet:
 
     def _remove_surplus_actors(self) -> None:
         with self._scale_lock:
-            remove_surplus_actors(self._job, self.workers, self.replicas, self._clock)
+            run = self._factory.run
+            remove_surplus_actors(self._job, run, self.workers, self.replicas, self._clock)
 
     def _new_shard_placements(self, shards: int) -> list[PlacementRequest]:
-        existing = set(job_groups(self._job))
-        requests = [
-            shard_placement(self._job, self._plan, shard)
-            for shard in range(len(self._instances), shards)
+        reserved = all_reservations(self._job)
+        return [
+            request
+            for shard in range(len(self._shards), shards)
+            if instance_name(shard, 0) not in reserved
+            for request in shard_placements(self._job, self._plan, shard)
         ]
-        return [request for request in requests if request.name not in existing]
 
     def _ungrouped_resources(self) -> list[tuple[str, ResourcesSection]]:
         """Return the node ID and the resources of the events service, which runs outside all placement groups."""
@@ -424,96 +418,35 @@ class RayFleet:
             reported = False
             return handle
 
-        return [WatchedActor("events", member_name(self._job, "events"), make_actor)]
+        return [WatchedActor("events", events_name(self._job, self._factory.run), make_actor)]
 
     def _add_shards(self, shards: int) -> None:
         """Start and supervise the instances of new shards, until there are `shards` shards."""
-        for shard in range(len(self._instances), shards):
-            instances = tuple(
-                self._new_instance(shard, number) for number in range(1 + self._plan.standbys)
-            )
-            self._instances.append(instances)
-            self._watch.add([instance.member for instance in instances])
-
-    def _new_instance(self, shard: int, number: int) -> ActorInstance:
-        name = instance_name(shard, number)
-        member = self._watched_actor(
-            name,
-            make_spec=self._factory.shard_actor_spec,
-            spec_argument=name,
-            needs=self._plan.resources.shard,
-            group=shard_group_name(self._job, shard),
-            bundle=number,
-        )
-        return ActorInstance(member, self._rows_bytes)
-
-    def _new_workers(self, numbers: range) -> list[WatchedActor]:
-        return [
-            self._watched_actor(
-                f"worker-{number}",
-                make_spec=self._factory.worker_spec,
-                spec_argument=number,
-                needs=self._plan.resources.worker,
-                group=member_name(self._job, f"worker-{number}"),
-                bundle=0,
-            )
-            for number in numbers
+        copies = 1 + self._plan.standbys
+        members = [
+            instance_name(shard, number)
+            for shard in range(len(self._shards), shards)
+            for number in range(copies)
         ]
+        slots = self._slots.create("shard", members)
+        self._shards += [slots[first : first + copies] for first in range(0, len(slots), copies)]
+        self._slots.start(slots)
 
-    def _new_replicas(self, numbers: range) -> list[WatchedActor]:
-        groups = replica_groups(self._job)
-        return [self._watched_replica(number, groups) for number in numbers]
+    def _new_workers(self, numbers: range) -> list[Slot]:
+        return self._slots.create("worker", [f"worker-{number}" for number in numbers])
 
-    def _watched_replica(self, number: int, groups: Mapping[str, range]) -> WatchedActor:
-        job = self._job
-        run = self._factory.run
-        # Find the bundle that is reserved for this replica. If there is none, assume the group that starts at replica 0.
-        places = (
-            (group, numbers.index(number)) for group, numbers in groups.items() if number in numbers
-        )
-        group, bundle = next(places, (replica_group_name(job, 0), number))
-        # A replacing run's replica starts in the bundle that the old replica still occupies, so it requests nothing.
-        needs = ResourcesSection(num_cpus=0) if run else self._plan.resources.replica
-        return self._watched_actor(
-            f"replica-{number}",
-            make_spec=self._factory.replica_spec,
-            spec_argument=number,
-            needs=needs,
-            group=group,
-            bundle=bundle,
-            actor=replica_name(job, number, run),
-        )
+    def _new_replicas(self, numbers: range) -> list[Slot]:
+        return self._slots.create("replica", [f"replica-{number}" for number in numbers])
 
-    def _watched_actor(
-        self,
-        name: str,
-        *,
-        make_spec: Callable[[Any], tuple[type, tuple[Any, ...]]],
-        spec_argument: Any,
-        needs: ResourcesSection,
-        group: str,
-        bundle: int,
-        actor: str | None = None,
-    ) -> WatchedActor:
-        """Describe an actor to supervise, which runs in one bundle of a placement group.
 
-        `make_spec(spec_argument)` returns its class and constructor arguments, each time that it is created.
-        `actor` is its Ray name, if that is not JOB.NAME.
-        """
-        actor_name = actor or member_name(self._job, name)
-
-        def make_actor() -> ActorHandle:
-            actor_class, arguments = make_spec(spec_argument)
-            return make_member_actor(actor_name, actor_class, arguments, needs, group, bundle)
-
-        return WatchedActor(name, actor_name, make_actor)
+def _current_actors(slots: Sequence[Slot]) -> list[WatchedActor]:
+    return [slot.current.member for slot in slots]
 
 
 def _reserved_shard_count(job: str) -> int:
     """Return the number of shards up to the highest that has a placement group."""
-    pattern = re.compile(re.escape(job) + r"\.shard-(\d+)")
-    matches = (pattern.fullmatch(name) for name in job_groups(job))
-    return max((int(match[1]) + 1 for match in matches if match), default=0)
+    instances = (member for member in all_reservations(job) if member.startswith("shard-"))
+    return max((member_number(member) + 1 for member in instances), default=0)
 
 
 def _describe_unstarted(missing: Sequence[WatchedActor]) -> str:
@@ -521,10 +454,3 @@ def _describe_unstarted(missing: Sequence[WatchedActor]) -> str:
         f"{member.name} did not start" + (f" ({member.fault})" if member.fault else "")
         for member in missing
     )
-
-
-def _is_ready(member: WatchedActor) -> bool:
-    """Return whether an actor is up and, if it is a replica, serves requests."""
-    if member.process is not None and member.name.startswith("replica-"):
-        return bool(member.greeting.status.ready and member.greeting.status.address)
-    return member.process is not None

@@ -25,11 +25,13 @@ from trilith.cluster.fleet.ray.internals import free_resources_by_node
 from trilith.cluster.fleet.ray.names import parse_group_first_replica
 from trilith.cluster.fleet.ray.placement import (
     bundle_nodes,
-    job_groups,
+    missing_placements,
+    pin_requests,
     release_groups,
     reserve_groups,
     wait_until_released,
 )
+from trilith.cluster.fleet.ray.reservations import all_reservations, bundle_member, member_number
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -133,13 +135,18 @@ class Spreader:
         on_wait: Callable[[Sequence[PlacementRequest]], None] = lambda _: None,
         machines_before: float = math.inf,
     ) -> None:
-        """Reserve groups like placement.reserve_groups(), and start over if new machines allow a better layout.
+        """Reserve a group for each process that has none, and start over if new machines allow a better layout.
+
+        See placement.reserve_groups() for the errors and the other arguments.
 
         machines_before: The number of machines when the command began. If there are more now, the cluster is growing,
             so wait for further machines before accepting a layout in which copies share one.
         """
-        held = job_groups(self._job)
-        requests = [request for request in requests if request.name not in held]
+        held = {
+            member: [reservation.node for reservation in reservations]
+            for member, reservations in all_reservations(self._job).items()
+        }
+        requests = missing_placements(self._job, requests, held)
         names = {request.name for request in requests}
 
         # Until `settled_s`, further machines may join, so a layout with colocated copies is not final.
@@ -200,6 +207,7 @@ class Spreader:
                     wanted, timeout_s, notify, clock, num_cpus=num_cpus, on_wait=reconsider_layout
                 )
                 wait_for_more_machines()
+                self._pin(requests, timeout_s, notify, clock)
                 break
             except BaseException as error:
                 release_groups(self._job, [*names])
@@ -208,6 +216,30 @@ class Spreader:
                 wait_until_released([*names], clock)
                 # The next attempt gets the remaining time, but at least _JOIN_S.
                 timeout_s = max(round(until_s - clock.monotonic_s()), _JOIN_S)
+
+    def _pin(
+        self,
+        requests: Sequence[PlacementRequest],
+        timeout_s: float,
+        notify: Callable[[str], None],
+        clock: Clock,
+    ) -> None:
+        """Replace each reserved group of copies that must be apart with one pinned group per process."""
+        strict = [request for request in requests if request.apart == "required"]
+        if not strict:
+            return
+        nodes = {(group, bundle): node for group, bundle, node in bundle_nodes(self._job)}
+        pinned = []
+        for request in strict:
+            places = [(request.name, bundle) for bundle in range(request.processes)]
+            if not all(place in nodes for place in places):
+                raise _BetterLayoutError  # a machine has just been lost
+            pinned += pin_requests(self._job, request, [nodes[place] for place in places])
+
+        names = [request.name for request in strict]
+        release_groups(self._job, names)
+        wait_until_released(names, clock)
+        reserve_groups(pinned, timeout_s, notify, clock)
 
     def _simulate_placement(
         self,
@@ -222,7 +254,7 @@ class Spreader:
 
         chosen = []
         for request in requests:
-            allowed = set(left)
+            allowed = set(left) - request.avoided_nodes
             for index, bundle in enumerate(request.bundles):
                 process = self._placed_process(request.name, index, _NO_NODE)
                 is_replica = process.role == "replica"
@@ -254,12 +286,13 @@ class Spreader:
         return Layout(count_colocated([*copies.elements()]), chosen)
 
     def _placed_process(self, group: str, bundle: int, node: str) -> Placed:
-        """Identify the process of a group's bundle. Groups other than the replicas' are named like JOB.shard-3."""
-        first = parse_group_first_replica(self._job, group)
-        if first is not None:
-            return Placed(node, "replica", str((first + bundle) % self._parts))
-        role, _, number = group.removeprefix(f"{self._job}.").partition("-")
-        return Placed(node, role, number)
+        """Identify the process of a group's bundle."""
+        member = bundle_member(self._job, group, bundle)
+        if member is None:
+            return Placed(node, group.removeprefix(f"{self._job}."), "")
+        role = member.partition("-")[0]
+        number = member_number(member)
+        return Placed(node, role, str(number % self._parts if role == "replica" else number))
 
 
 class _BetterLayoutError(Exception):

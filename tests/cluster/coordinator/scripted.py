@@ -88,6 +88,7 @@ class Job:
             worker_process=self.processes.get,
             instances=self.instances.__getitem__,
             down_reasons=dict,
+            mover=None,
         )
         self.plan = SimpleNamespace(
             shards=(SimpleNamespace(evicts=False),),

@@ -44,7 +44,10 @@ def test_capacity_check_matches_ray_placement(
     cpus: list[float], shards: int, apart: Apart, is_enough: bool
 ) -> None:
     assert (
-        can_place(placement_requests(shards, apart=apart), [{"CPU": cpu} for cpu in cpus])
+        can_place(
+            placement_requests(shards, apart=apart),
+            {f"m{number}": {"CPU": cpu} for number, cpu in enumerate(cpus)},
+        )
         == is_enough
     )
 
@@ -54,11 +57,11 @@ def test_capacity_check_covers_every_resource_type() -> None:
         "s", "shard 2", ResourcesSection(1.0, 100, {"disk": 1.0}), 1, "preferred"
     )
     enough = {"CPU": 1.0, "memory": 100.0, "disk": 1.0}
-    assert can_place([request], [enough])
+    assert can_place([request], {"a": enough})
     for name in enough:
-        assert not can_place([request], [{**enough, name: 0.5}])
+        assert not can_place([request], {"a": {**enough, name: 0.5}})
         assert not can_place(
-            [request], [{key: value for key, value in enough.items() if key != name}]
+            [request], {"a": {key: value for key, value in enough.items() if key != name}}
         )
 
 

@@ -35,7 +35,7 @@ def test_machine_of_the_events_service_has_an_hour_to_return_after_each_outage(m
     monkeypatch.setattr(ray, "get", crash)
     monkeypatch.setattr(ray, "wait", lambda calls, **_: (calls, []))
     clock = ManualClock()
-    factory = SimpleNamespace(events="ml-1", make_events=make_events, worker_spec=None)
+    factory = SimpleNamespace(events="ml-1", make_events=make_events, run=0)
     fleet = ray_fleet.RayFleet("job", ClusterSection(), factory, None, clock, print)
     [events] = fleet.watched_actors
 

@@ -7,7 +7,7 @@ import ray
 from ray.exceptions import GetTimeoutError
 
 from trilith.base.errors import ShardUnavailableError
-from trilith.cluster.fleet.ray import actor_factory, ray_fleet
+from trilith.cluster.fleet.ray import actor_factory, ray_fleet, reservations
 from trilith.cluster.fleet.ray.ports import ActorPort
 from trilith.cluster.fleet.ray.spreading import Placed, Spreader
 from trilith.job.schema.operator_sections import ClusterSection
@@ -23,16 +23,12 @@ def test_a_restore_is_awaited_until_it_makes_no_progress(monkeypatch):
 
 
 def fleet_of(monkeypatch, workers=1):
-    for name, result in {
-        "load_process_counts": None,
-        "replica_groups": {},
-        "job_groups": [],
-    }.items():
-        monkeypatch.setattr(ray_fleet, name, Mock(return_value=result))
+    monkeypatch.setattr(ray_fleet, "load_process_counts", lambda: None)
+    monkeypatch.setattr(reservations, "live_groups", list)
     for name in ("_reserve", "_wait_until_ready"):
         monkeypatch.setattr(ray_fleet.RayFleet, name, Mock())
     monkeypatch.setattr(ray, "get", Mock())
-    factory = Mock(events=None, shard_memory_limit_bytes=lambda shards: 800 // shards)
+    factory = Mock(events=None, run=0, shard_memory_limit_bytes=lambda shards: 800 // shards)
     plan = ClusterSection(shards=4, standbys=0, workers=workers, replicas=0)
     return ray_fleet.RayFleet("job", plan, factory, Mock(), Mock(), print)
 

@@ -12,6 +12,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.errors import ClusterTooSmallError
 from trilith.cluster.fleet.ray import spreading
 from trilith.cluster.fleet.ray.placement import job_placements, replica_placements
+from trilith.cluster.fleet.ray.reservations import Reservation, bundle_member
 from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection, RolesSection
 
@@ -28,7 +29,7 @@ class Ray:
             "reserve_groups": self._reserve,
             "release_groups": lambda _, names: [self.groups.pop(name, None) for name in names],
             "wait_until_released": lambda *_: True,
-            "job_groups": lambda _: [*self.groups],
+            "all_reservations": self._reservations,
             "free_resources_by_node": self._free,
             "free_if_groups_released": self._free,
             "bundle_nodes": lambda _: [
@@ -54,6 +55,14 @@ class Ray:
         names = sorted(name for name in self.groups if name.startswith(f"job.{group}"))
         return [node for name in names for node in self.groups[name][1]]
 
+    def _reservations(self, job):
+        reservations = (
+            Reservation(bundle_member(job, name, bundle), name, bundle, node=node)
+            for name, (_, nodes) in self.groups.items()
+            for bundle, node in enumerate(nodes)
+        )
+        return {reservation.member: [reservation] for reservation in reservations}
+
     def _free(self, but=()):
         used = Counter()
         for name, (cpus, nodes) in self.groups.items():
@@ -69,6 +78,8 @@ class Ray:
         for _ in range(room.processes):
             able = [node for node in free if free[node] >= room.needs.num_cpus]
             able = [node for node in able if room.apart == "preferred" or node not in nodes]
+            able = [node for node in able if node not in room.avoided_nodes]
+            able = [node for node in able if room.pinned_node in (None, node)]
             if not able:
                 return False
             nodes.append(
@@ -78,7 +89,7 @@ class Ray:
         self.groups[room.name] = room.needs.num_cpus, nodes
         return True
 
-    def _reserve(self, requests, timeout_s, _, clock, *, on_wait, **__) -> None:
+    def _reserve(self, requests, timeout_s, _, clock, *, on_wait=lambda _: None, **__) -> None:
         self.reservations += 1
         until_s = self.elapsed_s + timeout_s
         on_wait(requests)
@@ -119,6 +130,34 @@ def test_replicas_and_standbys_are_spread_if_machines_join_one_by_one(
     assert sorted(ray.nodes("replicas")) == ["a", "b"]
     assert len(set(ray.nodes("shard-0"))) == len(set(ray.nodes("shard-1"))) == 1 + standbys
     assert ray.elapsed_s < 14
+
+
+def test_copies_that_must_be_apart_end_up_in_groups_of_their_own(monkeypatch) -> None:
+    ray = Ray(monkeypatch, a=(8, 0), b=(8, 0))
+    ray.start(replace(PLAN, standbys=1, standby_apart="required", replicas_apart="required"))
+    assert [len(nodes) for _, nodes in ray.groups.values()] == [1] * 7
+    for copies in ("shard-0", "shard-1", "replicas"):
+        assert sorted(ray.nodes(copies)) == ["a", "b"]
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_added_replica_that_must_be_apart_waits_for_a_machine_of_its_own(
+    monkeypatch, is_shared
+) -> None:
+    ray = Ray(monkeypatch, a=(16, 0), b=(16, 0), c=(1, 30))
+    plan = replace(PLAN, replicas_apart="required")
+    if is_shared:  # as an earlier release has reserved them
+        ray.groups["job.replicas"] = 1, ["a", "b"]
+    ray.start(plan)
+    ray.start(replace(plan, replicas=3))
+    assert sorted(ray.nodes("replicas")) == ["a", "b", "c"]
+
+
+def test_process_that_has_moved_gets_no_second_reservation(monkeypatch) -> None:
+    ray = Ray(monkeypatch, a=(16, 0))
+    ray.groups["job.worker-0-move2"] = 1, ["a"]
+    ray.start()
+    assert ray.nodes("worker") == ["a"]
 
 
 def test_placement_waits_for_more_machines_if_one_joined_during_startup(monkeypatch) -> None:
