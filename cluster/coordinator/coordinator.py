@@ -32,6 +32,7 @@ from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.cluster.coordinator.operation_tracker import OperationTracker
+from trilith.cluster.coordinator.operations.draining import Evacuation
 from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.partitions.parallelism import Parallelism
 from trilith.cluster.coordinator.partitions.sharing import Sharing
@@ -183,6 +184,7 @@ class Coordinator:
         )
         self.holds = HoldManager(self.job, self.models, self.checkpoints)
         self.operations = OperationTracker(clock, notify)
+        self.evacuation = Evacuation(self)
         # The checkpoint that the latest rollback committed.
         self.rolled_back: Manifest | None = None
         # Whether the starting checkpoint is not the store's newest. It must then be committed, and the shards reloaded.
@@ -336,6 +338,8 @@ class Coordinator:
             threads["milestones"] = partial(self.schedule.milestone_loop, self._milestone)
         if self.history_switch is not None:
             threads["history"] = self.history_switch.run
+        if job.fleet.mover is not None:
+            threads["drain"] = partial(self.evacuation.run, job.fleet.mover)
 
         for name, run in threads.items():
             thread = threading.Thread(target=run, name=name, daemon=True)

@@ -220,13 +220,15 @@ class RunningJob:
         joining = self._joining()
 
         window_positives = self._window_positives(status, worker_state)
+        # A shard has more instances while one of them moves.
+        instances = min(len(job.fleet.instances(shard)) for shard in range(job.shard_count))
 
         return JobSnapshot(
             status=status,
             is_resumed=self._examples_before > 0,
             wanted=DesiredProcesses(
                 shards=job.shard_count,
-                standbys=len(job.fleet.instances(0)) - 1,  # all but the leader
+                standbys=instances - 1,  # all but the leader
                 workers=job.fleet.workers,
                 replicas=job.fleet.replicas,
             ),
@@ -235,6 +237,7 @@ class RunningJob:
             workers=live_worker_heartbeats(job),
             replicas=replica_heartbeats(job),
             absent=absent,
+            blocked_moves=self.coordinator.evacuation.blocked,
             leaders={
                 shard: leader.instance.name for shard, leader in job.leaders.by_shard().items()
             },

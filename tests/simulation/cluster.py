@@ -46,6 +46,7 @@ from trilith.serving.server.request_counts import RequestCounts
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from tests.simulation.drains import Drains
     from tests.simulation.scheduler import Scheduler
     from tests.simulation.settings import Setup
     from trilith.ps.net.routing_table import Leader
@@ -105,6 +106,7 @@ class Cluster:
 
     messages: what coordinators told the user.
     size: the committed numbers of workers and replicas, which outlive a coordinator.
+    drains: the machines that are being drained, or None if processes never move in this run.
     has_room: whether more shards can be added.
     has_bad_data: whether the guard, if there is one, raises an alarm.
     is_ending: whether the coordinator has told the fleet to restart no more processes.
@@ -129,6 +131,7 @@ class Cluster:
         self.messages: list[str] = []
         self.processes: list[Process] = []
         self.servers: dict[str, tuple[Process, ShardServer]] = {}
+        self.drains: Drains | None = None
         self.has_room = True
         self.has_bad_data = False
         self.size = setup.workers, setup.replicas

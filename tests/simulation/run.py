@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from tests.simulation.cluster import simulated_cluster
+from tests.simulation.drains import Drains
 from tests.simulation.faults import Faults
 from tests.simulation.files import FILES, Files
 from tests.simulation.invariants import BARRIER, CONVERGES, COUNTED, FINISHED, PROGRESS, checked
@@ -56,7 +57,9 @@ def run(seed: int) -> Outcome:
         with simulated_cluster(setup, seed) as cluster, checked(cluster) as checker:
             scheduler = cluster.scheduler
             scheduler.log(str(setup))
-            _Run(cluster, checker, counts).finish(has_item_calls=seed % 8 == 7)
+            _Run(cluster, checker, counts).finish(
+                has_item_calls=seed % 8 == 7, has_drains=seed % 3 == 1
+            )
     except InvariantError as error:
         violation = error
     counts.update(
@@ -131,12 +134,15 @@ class _Run:
         self._faults = Faults(cluster, counts)
         self._operator = Operator(cluster, checker, self._faults, counts)
         self._items = ItemCalls(cluster, self._faults, counts)
+        self._drains = Drains(cluster, self._faults, counts)
         self._files = Files(cluster, checker, self._operator, counts)
 
-    def finish(self, *, has_item_calls: bool) -> None:
+    def finish(self, *, has_item_calls: bool, has_drains: bool) -> None:
         scheduler, draw = self._scheduler, self._random
         scheduler.preempt_every = draw.choice([0, 10, 40, 200])
         scheduler.preempt()
+        if has_drains and not self._cluster.setup.is_local:
+            self._drains.schedule(_BUSY_S)
         self._cluster.start()
         for _ in range(draw.choice([0, 1, 2, 2, 3, 4])):
             self._faults.schedule(_BUSY_S)
@@ -249,7 +255,7 @@ class _Run:
         return coordinator.is_finished
 
     def _is_calm(self) -> bool:
-        actors = self._operator, self._files, self._items
+        actors = self._operator, self._files, self._items, self._drains
         return self._faults.is_calm and all(actor.is_idle for actor in actors)
 
     def _is_finished(self) -> bool:

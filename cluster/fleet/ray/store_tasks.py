@@ -24,8 +24,9 @@ from trilith.base.fingerprint import code_fingerprint
 from trilith.base.priority import deprioritize_below_training
 from trilith.base.stopwatch import Stopwatch
 from trilith.cluster.fleet.ray.calls import ray_error_reason, unwrap_task_error
-from trilith.cluster.fleet.ray.names import shard_group_name
+from trilith.cluster.fleet.ray.names import instance_name
 from trilith.cluster.fleet.ray.probe import STORE_ADVICE
+from trilith.cluster.fleet.ray.reservations import current_reservations
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.identity import marker_fault, remove_marker, write_marker
 
@@ -118,8 +119,11 @@ class RayTasks:
         stopwatch = Stopwatch(self._clock)
         attempts: list[_Attempt[R]] = []
         try:
+            reservations = current_reservations(self._job)
             for task in tasks:
-                first_attempt = self._start(task, number=1, expected=expected, now_s=0.0)
+                shard = reservations.get(instance_name(task.shard, 0))
+                group = shard.group if shard is not None and shard.node else None
+                first_attempt = self._start(task, 1, expected, now_s=0.0, group=group)
                 attempts.append(first_attempt)
 
             while not all(attempt.last.is_last for attempt in attempts):
@@ -146,14 +150,18 @@ class RayTasks:
         return [attempt.last.result for attempt in attempts]
 
     def _start(
-        self, task: StoreTask[R], number: int, expected: _Expected, now_s: float
+        self,
+        task: StoreTask[R],
+        number: int,
+        expected: _Expected,
+        now_s: float,
+        group: str | None = None,
     ) -> _Attempt[R]:
-        """Start one attempt at a task. Only the first attempt is placed on the shard's machines."""
+        """Start one attempt at a task, on the machine of the placement group `group` if one is given."""
         strategy: object = "SPREAD"
-        if number == 1:
-            with suppress(ValueError):  # the shard has no placement group
-                group = get_placement_group(shard_group_name(self._job, task.shard))
-                strategy = PlacementGroupSchedulingStrategy(group)
+        if group is not None:
+            with suppress(ValueError):  # the shard has just moved
+                strategy = PlacementGroupSchedulingStrategy(get_placement_group(group))
         remote = _remote_task().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
         return _Attempt(task, number, remote.remote(expected, task), now_s)
 

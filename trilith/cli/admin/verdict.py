@@ -43,6 +43,7 @@ NEXT_STEPS: Mapping[Kind, str | None] = {
     "loop": None,
     "memory": None,
     "expiry": None,
+    "drain": None,
 }
 
 

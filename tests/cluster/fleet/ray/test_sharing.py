@@ -86,6 +86,7 @@ class Machines:
 def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
     machines = Machines(tmp_path)
     monkeypatch.setattr(ray, "nodes", machines.nodes)
+    monkeypatch.setattr(sharing, "draining_nodes", dict)
     monkeypatch.setattr(
         ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "late")
     )
