@@ -141,6 +141,7 @@ class JobStatus(google.protobuf.message.Message):
     PROBLEMS_FIELD_NUMBER: builtins.int
     ACTIVE_WORKERS_FIELD_NUMBER: builtins.int
     IDLE_WORKERS_REASON_FIELD_NUMBER: builtins.int
+    CODE_HASH_FIELD_NUMBER: builtins.int
     job: builtins.str
     model: builtins.str
     version: builtins.str
@@ -158,6 +159,8 @@ class JobStatus(google.protobuf.message.Message):
     active_workers: builtins.int
     """The number of workers that own partitions. If other workers are idle, the reason is not empty."""
     idle_workers_reason: builtins.str
+    code_hash: builtins.str
+    """The hash of the job's own Python files, or empty if it has none."""
     @property
     def paused(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Pausable.ValueType]: ...
     @property
@@ -223,9 +226,10 @@ class JobStatus(google.protobuf.message.Message):
         problems: collections.abc.Iterable[Global___Problem] | None = ...,
         active_workers: builtins.int = ...,
         idle_workers_reason: builtins.str = ...,
+        code_hash: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["guard", b"guard", "store", b"store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["active_workers", b"active_workers", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["active_workers", b"active_workers", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]) -> None: ...
 
 Global___JobStatus: typing_extensions.TypeAlias = JobStatus
 

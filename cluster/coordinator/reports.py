@@ -104,6 +104,7 @@ class JobStatus:
         failed, or catching up with history. An operator command that is still waiting does not affect it.
     paused: The activities that an operator has paused. operations: The operator commands in flight.
     metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
+    code_hash: The hash of the job's own Python files, or "" if it has none.
     `models` lists the live model first. `problems` lists the worst first, and causes before their effects.
     """
 
@@ -140,6 +141,7 @@ class JobStatus:
     operations: Sequence[Operation] = ()
     active_workers: int = gauge("workers_active", "Workers that own partitions.", default=0)
     idle_workers_reason: str = ""
+    code_hash: str = ""
 
     @property
     def phase(self) -> str:

@@ -78,6 +78,7 @@ def job_status(
         operations=coordinator.operations.list_running(),
         active_workers=job.ownership.active.workers,
         idle_workers_reason=job.ownership.active.reason,
+        code_hash=job.plan.code_hash,
     )
 
 

@@ -84,6 +84,16 @@ def test_status_starts_with_a_verdict(server: AdminServer, job: RecordingJob) ->
     assert set(NEXT_STEPS) == set(get_args(Kind))
 
 
+def test_status_shows_the_hash_of_a_job_with_code(server: AdminServer, job: RecordingJob) -> None:
+    assert "\ncode " not in run("status", "-t", server.address).output
+    job.state = replace(STATUS, code_hash="0123456789ab")
+    assert "\ncode 0123456789ab" in run("status", "-t", server.address).output
+    assert (
+        json.loads(run("status", "--json", "-t", server.address).stdout)["code_hash"]
+        == "0123456789ab"
+    )
+
+
 def test_status_lists_each_paused_activity_once(server: AdminServer, job: RecordingJob) -> None:
     job.state = replace(STATUS, state="paused", paused=("training",))
     assert "clicks  paused (training)  model" in run("status", "-t", server.address).output

@@ -70,6 +70,8 @@ def watch_status(job: AdminClient, first: JobStatus, interval_s: float) -> None:
 
 def status_panel(status: JobStatus) -> RenderableType:
     parts: list[RenderableType] = [render_verdict(status), Text(), _render_title(status)]
+    if status.code_hash:
+        parts.append(Text.assemble(("code ", "dim"), (status.code_hash, "bold")))
     parts += [*render_reward_lines(status.metrics), _render_metrics(status)]
     if status.active_workers > 1 or status.idle_workers_reason:
         reason = f" ({status.idle_workers_reason})" if status.idle_workers_reason else ""
