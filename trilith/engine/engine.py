@@ -25,7 +25,7 @@ from trilith.model.recent_examples import RecentExamples
 from trilith.ps.client import RoutingClient
 from trilith.ps.deletions import NO_DELETIONS, Deletions
 from trilith.ps.shard.shard import Shard
-from trilith.ps.status import GAP_ADVICE, TableStats
+from trilith.ps.status import GAP_ADVICE, TableCounter, TableStats
 from trilith.ps.store.description import describe_model
 from trilith.ps.stream import min_positions, parse_stage_partition
 from trilith.ps.withdrawals import ServedWithdrawals
@@ -254,16 +254,16 @@ class Engine:
             return
         from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
 
-        evicted_rows = {
-            table.name: sum(shard.table(table.name).counter().rows_evicted for shard in self.shards)
-            for table in self.spec.shards[0].tables
-        }
+        counters: dict[str, TableCounter] = {}
+        for name in (table.name for table in self.spec.shards[0].tables):
+            parts = (shard.table(name).counter() for shard in self.shards)
+            counters[name] = sum_records(TableCounter, parts)
 
         # Each step gives the names of some tables, and the keys to remove from them, in chunks.
         for table_names, chunks in purge_steps(
             deleted_fids(self.spec.examples.features, pending),
             [shard.list_fids(ITEM_TABLES) for shard in self.shards],
-            evicted_rows,
+            counters,
             lambda table, fids: [shard.table(table).pull(fids) for shard in self.shards],
         ):
             for keys in chunks:

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.features import FeatureSpec
+    from trilith.ps.status import TableCounter
 
 # The keys of PAIR_TABLES are hashes of a user and an item. The other tables list these users and items.
 PAIR_TABLES = SEEN, CLICKED, TRAILS
@@ -107,7 +108,7 @@ def label_count_keys(fids: U64) -> U64:
 def purge_steps(
     fids: U64,
     items: Iterable[U64],
-    tables: Mapping[str, int],
+    tables: Mapping[str, TableCounter],
     read: Callable[[str, U64], list[F32]],
 ) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
     """Yield tables, and chunks of the users' keys in them. Histories come last, because they list the pairs.
@@ -115,7 +116,7 @@ def purge_steps(
     The chunks are computed lazily with `read`, so the caller must consume them before it deletes the histories.
 
     fids: The feature IDs of the deleted users.
-    tables: The number of rows that each of the model's tables has evicted, by its name.
+    tables: The counters of each of the model's tables, summed over the shards, by its name.
     items: The keys of ITEM_TABLES, which are tried only for users whose histories lack some of their items.
     read: Returns each shard's rows of a table, with zeros for missing rows.
     """
@@ -128,7 +129,7 @@ def purge_steps(
 def _pair_row_keys(
     fids: U64,
     items: Iterable[U64],
-    tables: Mapping[str, int],
+    tables: Mapping[str, TableCounter],
     read: Callable[[str, U64], list[F32]],
 ) -> Iterator[U64]:
     """Yield the keys that some users may have in PAIR_TABLES. These keys are hashes, so they must be recomputed."""
@@ -139,8 +140,8 @@ def _pair_row_keys(
     ]
 
     incomplete = [_NONE]  # the users whose histories lack some of their items
-    if any(tables.get(name) for name in USER_TABLES):
-        incomplete.append(fids)  # any history may have been evicted, and started again since
+    if _may_have_lost_histories(tables):
+        incomplete.append(fids)  # even a stored history may have started after such a loss
     for users in np.array_split(fids, len(fids) // _CHUNK_USERS + 1):
         for table in history_tables:
             for rows in read(table, users):
@@ -163,6 +164,12 @@ def _pair_row_keys(
     for first in range(0, len(incomplete_users), users_per_chunk):
         chunk = incomplete_users[first : first + users_per_chunk]
         yield _pair_keys(chunk[:, None], partners).ravel()
+
+
+def _may_have_lost_histories(tables: Mapping[str, TableCounter]) -> bool:
+    """Return whether a full table has ever evicted or refused a user's history, whose pairs may then remain."""
+    counters = (tables[name] for name in USER_TABLES if name in tables)
+    return any(counter.rows_evicted or counter.occurrences_refused for counter in counters)
 
 
 def _trail_keys(guests: U64, events: I64) -> U64:

@@ -7,17 +7,19 @@ rows.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from operator import methodcaller
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
+from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.shards.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.model.deleted_ids import ITEM_TABLES, USER_TABLES, deleted_fids, purge_steps
 from trilith.ps.deletions import is_among
 from trilith.ps.shard.layer_sync import Layers
+from trilith.ps.status import TableCounter
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -71,9 +73,7 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
         pass
 
     items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
-    evicted_rows = Counter[str]()
-    for tables in call_all_leaders(job, "tables", lambda port: port.tables()):
-        evicted_rows.update({table.name: table.rows_evicted for table in tables})
+    counters = _table_counters(job)
     users = deleted_fids(job.plan.examples.features, pending)
 
     def read(table: str, fids: U64) -> list[F32]:
@@ -81,7 +81,7 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
 
     # Each step names some tables, and the keys to remove from them. The last step has USER_TABLES, the histories.
     # They go last, because purge_steps() reads them to find the users' pairs.
-    for step_tables, chunks in purge_steps(users, items, evicted_rows, read):
+    for step_tables, chunks in purge_steps(users, items, counters, read):
         for keys in chunks:
             with checkpoints.block_checkpoints():  # 3
                 call_all_leaders(job, "forget", methodcaller("remove", job.term, step_tables, keys))
@@ -99,3 +99,12 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
             if step_tables == USER_TABLES:  # 4
                 job.sample.save()
                 job.deletions.change(methodcaller("with_ids", pending, purged_at=epoch))
+
+
+def _table_counters(job: CoordinatorContext) -> dict[str, TableCounter]:
+    """Return each table's counters, summed over the shards."""
+    by_name: dict[str, list[TableCounter]] = defaultdict(list)
+    for tables in call_all_leaders(job, "tables", lambda port: port.tables()):
+        for table in tables:
+            by_name[table.name].append(table)
+    return {name: sum_records(TableCounter, parts) for name, parts in by_name.items()}

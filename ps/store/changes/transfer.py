@@ -253,6 +253,7 @@ class TransferFilter(ResetFilter):
         )
         self._model = specs[0].model
         self._resumes = resumes
+        self._resumed_tables = manifest.description.state_tables if resumes else frozenset[str]()
         # State tables belong to the old stream, except for those with the original strings of IDs.
         stream_tables = frozenset[str]() if resumes else manifest.description.state_tables
         self._excluded_tables = stream_tables.difference(filter_name_tables(stream_tables))
@@ -307,6 +308,10 @@ class TransferFilter(ResetFilter):
             name: self._reset_optimizer_state(name, value) for name, value in block.dense.items()
         }
         kept = self._reset_filter.filter_block(replace(block, dense=dense, tables={}))
+        # A deletion needs to know whether the copied histories are complete (model.deleted_ids).
+        counters = {
+            name: old for name, old in kept.counters.items() if name in self._resumed_tables
+        }
         return replace(
             kept,
             model=self._model,
@@ -314,7 +319,7 @@ class TransferFilter(ResetFilter):
             event_ts_us=kept.event_ts_us if self._resumes else 0,
             ingest_us=None,
             filters=kept.filters if self._resumes else {},
-            counters={},
+            counters=counters,
             owners={},
             positions={},
             examples=0,

@@ -25,6 +25,7 @@ from trilith.model.fids import STRANGER_SALT, make_fid
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.formats.rows import ALL_BUCKETS
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
+from trilith.ps.store.reading.restore import restore_shards
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.table.eviction import Evictor
 from trilith.serving.client import PredictClient
@@ -217,18 +218,43 @@ def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monk
     assert pairs_without("b") == (300, 0)  # the login has emptied this history
 
 
-def test_a_purge_finds_the_items_of_a_user_whose_history_was_evicted(tmp_path):
+@pytest.mark.parametrize("loss", ["evicted", "refused"])
+def test_a_purge_finds_the_items_of_a_user_whose_history_is_lost(tmp_path, loss):
     model = trilith.Model("recommender", user="user", item="item")
-    model.partial_fit([{"user": "bob", "item": n} for n in range(5)])
+    model.partial_fit([{"user": "ada", "item": 0}])
     [shard] = model._fitted.engine.shards
-    Evictor(shard.table("@users"), max_rows=0).after_push()
-    assert (len(shard.table("@users")), len(shard.table("@seen"))) == (0, 5)
+    histories = shard.table("@users")
+    histories.rows.is_closed = loss == "refused"
+    model.partial_fit([{"user": "bob", "item": n} for n in range(5)])
+    if loss == "evicted":
+        Evictor(histories, max_rows=0).after_push()
+    assert (len(histories), len(shard.table("@seen"))) == (int(loss == "refused"), 6)
     model.save(tmp_path)
 
     ps_admin("forget", "user", "bob", "--yes", "-t", str(tmp_path / "store"))
 
     [shard] = deepcopy(trilith.load(tmp_path))._fitted.engine.shards
-    assert len(shard.table("@seen")) == 0
+    assert len(shard.table("@seen")) == 1
+
+
+def test_a_job_that_resumes_another_store_knows_that_histories_were_evicted(tmp_path):
+    def evicted_histories(job):
+        checkpoint = train(job)
+        shards = restore_shards(
+            checkpoint.location, checkpoint.manifest, checkpoint.spec.shards, shards=2
+        )
+        return sum(shard.table("@users").counter().rows_evicted for shard in shards)
+
+    job = write_job(tmp_path, "recommender", [f"user {n}" for n in range(100)])
+    keys = yaml.safe_load(job.read_text())
+    job.write_text(
+        yaml.safe_dump(keys | {"train": {"shards": 2, "memory": "2KiB", "batch_size": 16}})
+    )
+    evicted = evicted_histories(job)
+
+    keys |= {"store": {"url": "next"}, "init_from": {"store": "store", "resume": True}}
+    job.write_text(yaml.safe_dump(keys))
+    assert evicted_histories(job) == evicted > 0
 
 
 def test_serving_processes_ignore_the_pair_counts_of_a_deleted_user_during_a_pause(tmp_path):
