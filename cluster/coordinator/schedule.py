@@ -47,7 +47,7 @@ LONG_SYNC_INTERVAL_S = 5.0
 _MILESTONE_POLL_S = 0.5
 # Unsaved changes may fill this share of store.compact_after.memory, because their buffers need room to grow.
 _UNSAVED_SHARE = 0.75
-# A job that does not serve ends if its training has waited this long for a store that fails.
+# A job that does not serve ends if its training has waited this long for a save that keeps failing.
 _LONGEST_PAUSE_S = 600.0
 # The least time between two early saves, which keeps a shard that cannot save from causing a busy loop.
 _EARLY_SAVE_PAUSE_S = 0.1
@@ -232,15 +232,20 @@ class Schedule:
         self._run_periodically(_EARLY_SAVE_PAUSE_S, save_when_due)
 
     def _check_pause(self, paused_s: float) -> None:
-        """End a job that has waited too long for a failing store. One with replicas keeps waiting, because it serves."""
+        """End a job whose saves have failed for too long. One with replicas keeps waiting, because it serves."""
         job = self._job
         if paused_s < _LONGEST_PAUSE_S or job.fleet.replicas:
             return
+
+        waited = f"training has waited {paused_s:.0f} s for a checkpoint"
         status = job.store.status()
         if status is not None and status.state == "failing":
             self.state_error = StoreUnavailableError(
-                f"training has waited {paused_s:.0f} s for a checkpoint, but the store keeps failing "
-                f"({status.last_error}); repair it, and start the job again"
+                f"{waited}, but the store keeps failing ({status.last_error}); repair it, and start the job again"
+            )
+        elif error := self._checkpoints.shard_error:
+            self.state_error = StoreError(
+                f"{waited}, but a shard cannot be saved ({error}); fix that, and start the job again"
             )
 
     def purge_loop(self) -> None:

@@ -114,7 +114,7 @@ class Checkpoints:
         # can commit its own. A checkpoint takes `_seal_lock` after it, which keeps other seals out of its cut.
         self._commit_lock = threading.RLock()
         self._seal_lock = threading.Lock()
-        # By shard: the row count of each table at the last save, and the signature of the last fault.
+        # By shard: the row count of each table at the last save, and the last error since that save.
         self._rows: dict[int, Mapping[str, int]] = {}
         self._last_errors: dict[int, str] = {}
         # The signature of the error with which seals are failing, or None.
@@ -504,10 +504,18 @@ class Checkpoints:
 
     def _log_fault_once(self, shard: int, error: PsError) -> None:
         """Log a fault once, however many shards and checkpoints it affects."""
-        fault = error_signature(str(error))
-        if fault not in tuple(self._last_errors.values()):
+        logged = {error_signature(text) for text in self._last_errors.copy().values()}
+        if error_signature(str(error)) not in logged:
             self._job.notify(f"shard {shard} was not saved: {error}")
-        self._last_errors[shard] = fault
+        self._last_errors[shard] = str(error)
+
+    @property
+    def shard_error(self) -> str | None:
+        """The error of a shard that has not been saved since, or None."""
+        for shard in range(self._job.shard_count):
+            if error := self._last_errors.get(shard):
+                return f"shard {shard}: {error}"
+        return None
 
     def _awaited_offsets(self, heads: Mapping[int, Block]) -> dict[str, int]:
         """Return the saved offsets that the workers' metrics must reach, by partition."""

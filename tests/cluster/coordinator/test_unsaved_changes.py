@@ -9,9 +9,10 @@ import pytest
 from tests.cluster.coordinator.scripted import Job
 from tests.simulation.served import served_counts
 from trilith.base.clock import ManualClock
-from trilith.base.errors import StoreError
+from trilith.base.errors import PsError, StoreError, StoreUnavailableError
 from trilith.cluster.coordinator import schedule
 from trilith.cluster.coordinator.checkpointing.unsaved_changes import UnsavedChanges
+from trilith.ps.server.shard_server import ShardServer
 
 MIB = 1 << 20
 LENGTHS = {"p": 1_000}
@@ -155,3 +156,34 @@ def test_only_a_job_that_serves_waits_forever_for_its_store(make_world, monkeypa
     world.scheduler.sleep(60.0)
 
     assert isinstance(world.coordinator.failure, StoreError) == (replicas == 0)
+
+
+@pytest.mark.parametrize("error", [PsError("no memory"), StoreUnavailableError("no space")])
+def test_a_job_that_does_not_serve_ends_if_one_shard_cannot_save(make_world, monkeypatch, error):
+    monkeypatch.setattr(schedule, "_LONGEST_PAUSE_S", 30.0)
+    save = ShardServer.save
+
+    def fail_on_first_shard(server, *args):
+        if server.hello().shard == 0:
+            raise error
+        return save(server, *args)
+
+    world = make_world(
+        lengths=LENGTHS,
+        shards=2,
+        replicas=0,
+        memory_rows=MEMORY_ROWS // 2,
+        saves_early=True,
+        sync_interval_s=3_600.0,
+        checkpoint_every_s=3_600.0,
+    )
+    world.stream.limit = 0
+    world.start()
+    world.scheduler.sleep(3.0)
+    monkeypatch.setattr(ShardServer, "save", fail_on_first_shard)
+    world.stream.limit = None
+    world.until(lambda: any("training is paused" in text for text in world.messages), "it warns")
+
+    world.scheduler.sleep(30.0)
+
+    assert str(error) in str(world.coordinator.failure)
