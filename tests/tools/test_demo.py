@@ -17,6 +17,7 @@ from tests.browser import LEAST_INK, Look, browser, chart_coverage, open_page, t
 from tests.e2e.slates import check_self_contained
 from trilith.base.clock import ManualClock
 from trilith.cli.app import app
+from trilith.demo.audit import count_item_errors
 from trilith.demo.comparison import Comparison
 from trilith.demo.earnings import RANKINGS, Earnings, compute_earnings
 from trilith.demo.findings import GAIN_BAR, exactly_once_tile, finding_tiles, headline
@@ -152,6 +153,16 @@ def test_any_difference_from_the_log_fails_the_exactly_once_check(
 
 
 @pytest.mark.system
+@pytest.mark.parametrize(
+    ("counts", "errors"),
+    [([2, 3, 1], 0), ([2, 1, 0], 0), ([1, 3, 1], 1), ([3, 0, 1], 2), ([2, 3, 4], 3)],
+)
+def test_the_audit_finds_the_lost_and_repeated_views_of_items(counts, errors) -> None:
+    """Item 0 has only recent views, and item 2 only one that may have expired."""
+    views = np.array([1, 2, 1, 0, 1, 0])
+    assert count_item_errors(counts.__getitem__, views, np.arange(6) >= 3) == errors
+
+
 @pytest.mark.more
 def test_the_demo_fails_if_the_shard_loses_an_update(tmp_path, monkeypatch) -> None:
     """From a planted bug: the shard advances its offsets, but drops the counters of every other push."""

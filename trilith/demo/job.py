@@ -39,7 +39,7 @@ features:
   - {name: user, kind: categorical, table: users, admission: {after: 2}, ttl: 6d}
   - {name: segment, kind: categorical}
   - {name: device, kind: categorical}
-  - {name: item, kind: categorical, ttl: 2h}
+  - {name: item, kind: categorical, ttl: 6d}     # its views expire with it, and the audit reads them
   - {name: category, kind: categorical}
   - {name: price, kind: numeric}
   - {name: segment_x_category, kind: cross, of: [segment, category]}
