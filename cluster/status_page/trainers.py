@@ -15,14 +15,17 @@ if TYPE_CHECKING:
 
 
 def trainer_problems(job: JobSnapshot) -> Iterator[Problem]:
-    """Yield health problems of the served models that other jobs train, if they receive traffic."""
+    """Yield health problems of the served models that other jobs train."""
     for model in job.status.models:
-        receives_traffic = model.label == "live" or model.share
-        if model.name == job.status.job or not receives_traffic:
+        if model.name == job.status.job:
             continue
         yield from _serving_problems(job.status, model)
-        if model.trainer is not None and not _is_trained_by(model, job.status.job):
-            yield from _trainer_problems(job.status, model, model.trainer)
+
+        # A model without traffic may have been stopped on purpose, so only its errors are a problem.
+        receives_traffic = model.label == "live" or model.share
+        trainer = model.trainer
+        if receives_traffic and trainer is not None and not _is_trained_by(model, job.status.job):
+            yield from _trainer_problems(job.status, model, trainer)
 
 
 def is_own_model_live(status: JobStatus) -> bool:

@@ -114,7 +114,7 @@ class Replication:
                 self._disconnect()
                 if self._ended.is_set():
                     return
-                self.last_error = str(error)
+                self.last_error = str(error) or type(error).__name__  # a MemoryError has no text
                 if isinstance(error, PsError):
                     logger.warning(
                         "the standby cannot replicate its leader and will retry: %s", error
