@@ -23,6 +23,7 @@ from trilith.cluster.coordinator.status import (
     unusable_processes,
 )
 from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_metrics
+from trilith.cluster.fleet.catalog_watch import CatalogWatch
 from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
 from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
@@ -109,6 +110,7 @@ class RunningJob:
         # The latest gap in the stream that a shard has reported, and the time from which another may be logged.
         self._expiry_gap = ""
         self._gap_warning_due_s = float("-inf")
+        self._catalog_watch = CatalogWatch(plan.shards[0], coordinator.job.notify)
 
         state = coordinator.job.members.merged_state()
         self._examples_before = 0 if state is None else state.examples
@@ -203,10 +205,11 @@ class RunningJob:
             for shard in range(self.coordinator.job.shard_count)
         }
 
-    def _count_state_rows(self) -> int:
+    def _latest_state_tables(self) -> list[TableStatus]:
+        """Return the latest status of the state tables of all shards."""
         shards = range(self.coordinator.job.shard_count)
         tables = chain.from_iterable(self._tables.get(shard, ()) for shard in shards)
-        return sum(table.rows for table in tables if table.name in self._state_tables)
+        return [table for table in tables if table.name in self._state_tables]
 
     def _problems(self, status: JobStatus) -> Sequence[Problem]:
         return find_problems(self._take_snapshot(status))
@@ -397,7 +400,10 @@ class RunningJob:
         progress.rows = tables.rows
         progress.rows_admitted = tables.rows_admitted
         progress.rows_expired = tables.rows_expired
-        progress.state_rows = self._count_state_rows()
+
+        state_tables = self._latest_state_tables()
+        progress.state_rows = sum(table.rows for table in state_tables)
+        self._catalog_watch.observe(shards, state_tables, self.coordinator.job.clock.monotonic_s())
 
     def _add_store(self, progress: RunProgress) -> None:
         store = self.coordinator.job.store.status()

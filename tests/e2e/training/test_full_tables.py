@@ -167,6 +167,50 @@ def test_a_full_table_keeps_the_items_that_only_a_catalog_update_can_add(limit):
     assert {item.state for item in model.get_items([*range(100)])} == {"available"}
 
 
+def test_the_attributes_of_users_do_not_evict_those_of_a_catalog():
+    features = [
+        {"name": "price", "kind": "numeric", "attribute_of": "item"},
+        {"name": "age", "kind": "categorical", "attribute_of": "user"},
+    ]
+    feed = {"user": "user", "item": "item", "catalog_only": True}
+    model = trilith.Model(
+        "logistic", label="click", candidates=feed, features=features, batch_size=64, memory="1MiB"
+    )
+    nothing = [None] * 100
+    catalog = {"item": range(100), "price": [9.0] * 100}
+    model.fit(catalog | {"user": nothing, "age": nothing, "click": nothing})
+
+    events = pq.read_table("log.parquet").append_column("age", pa.array(np.arange(RECORDS) % 3))
+    model.partial_fit(events.append_column("price", pa.nulls(RECORDS, pa.float64())))
+
+    [shard] = model._fitted.engine.shards
+    assert shard.table("@attributes").counter().rows_evicted > 1_000
+    assert {item.attributes.get("price") for item in model.get_items([*range(100)])} == {9.0}
+
+
+@pytest.mark.parametrize("items", [10, RECORDS])
+def test_a_job_warns_if_its_catalog_loses_attributes(items):
+    numbers = np.arange(RECORDS)
+    is_event = numbers % 2 == 1
+    log = {
+        "user": pa.array(numbers, mask=~is_event),
+        "item": numbers // 2 % items,
+        "price": numbers,
+    }
+    pq.write_table(pa.table(log), "log.parquet")
+
+    output = train(
+        RECORDS,
+        label=None,
+        event_time={"records_per_s": 1},
+        model={"kind": "recommender", "user": "user", "item": "item", "catalog_only": True},
+        features=[*FEATURES, {"name": "price", "kind": "numeric", "attribute_of": "item"}],
+        train={"memory": "200KiB", "batch_size": 64},
+    )
+
+    assert ("attributes of the catalog's items" in output) == (items == RECORDS)
+
+
 def test_a_full_shard_keeps_the_attributes_that_training_only_reads():
     records = 20_000
     numbers = np.arange(records)

@@ -9,6 +9,7 @@ from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST, SCORE
 from trilith.job.schema.columns import used_columns
 from trilith.job.tasks import task_of
 from trilith.model.features import ENRICHERS
+from trilith.model.features.attributes import AttributeEnricher
 from trilith.model.features.pair_counts import ID_PAIR_SLOTS, PairCounts
 from trilith.ps.merge_rules import Overwrite
 from trilith.ps.state.names import filter_name_tables
@@ -100,7 +101,10 @@ def with_state_tables(
             if stored_table is not None:
                 width = max(width, stored_table.width)
                 slot_ttls = {**dict.fromkeys(stored_table.slots, _UNUSED_TTL_S), **slot_ttls}
-            tables.append(state_table_spec(enricher.table, width, enricher.rule, slot_ttls))
+            spec = state_table_spec(enricher.table, width, enricher.rule, slot_ttls)
+            if isinstance(enricher, AttributeEnricher):
+                spec = replace(spec, catalog_slot=_catalog_slot(shards[0]))
+            tables.append(spec)
 
     # Keep each stored table that the job no longer uses, so that its rows expire.
     for name, stored_table in stored.items():
@@ -110,6 +114,12 @@ def with_state_tables(
             unused = state_table_spec(name, stored_table.width, rule, slot_ttls)
             tables.append(replace(unused, is_served=False))
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
+
+
+def _catalog_slot(shard: ShardSpec) -> int | None:
+    """Return the slot of the items whose embeddings are evicted last, if any. Their attributes have the same slot."""
+    slots = (table.catalog_slot for table in shard.tables)
+    return next((slot for slot in slots if slot is not None), None)
 
 
 def _slot_ttls(tables: Iterable[TableSpec]) -> dict[int, int | None]:
