@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,8 @@ if TYPE_CHECKING:
     from trilith.ps.store.reading.restore import RowFilter
 
 _REPORT_EVERY_S = 2.0
+# One core converts this much in a fraction of the time that the processes of a cluster's tasks need to start.
+_SMALL_CHECKPOINT_BYTES = 16 << 20
 
 
 class ThrottledProgress:
@@ -87,6 +90,7 @@ class Restorer:
     """A loader that restores shards from a checkpoint store, avoiding corrupt files. Not thread-safe.
 
     `notify` receives progress and error messages. Resharding runs in `run_tasks`, within `memory_bytes`.
+    A job that resumes from a small checkpoint converts it in this process, because training waits for it.
     """
 
     def __init__(
@@ -268,7 +272,10 @@ class Restorer:
     ) -> Manifest:
         """Convert a checkpoint into new base snapshots that match these shard specs."""
         reset_filter = build_reset_filter(manifest, specs, reset, resumes=True)
-        chains = self.reshard(manifest, len(specs), at, reset_filter)
+        restorer = self
+        if _is_small(manifest):
+            restorer = Restorer(self._location, self._catalog, self._notify, self._memory_bytes)
+        chains = restorer.reshard(manifest, len(specs), at, reset_filter)
         return replace(manifest, shards=chains, description=describe_model(specs))
 
     def reshard(
@@ -301,3 +308,11 @@ class Restorer:
             run_tasks=self._run_tasks,
         )
         return chains
+
+
+def _is_small(manifest: Manifest) -> bool:
+    """Return whether a checkpoint is known to be small. Those of earlier releases have no row counts."""
+    variables = manifest.description.dense.values()
+    dense_floats = sum(math.prod(variable.shape) + variable.state_size for variable in variables)
+    size_bytes = manifest.rows_bytes + 4 * dense_floats
+    return bool(manifest.rows) and size_bytes <= _SMALL_CHECKPOINT_BYTES
