@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Generic
 
 from trilith.base import phrases
-from trilith.base.errors import IncompatibleModelError
+from trilith.base.errors import IncompatibleModelError, TrilithError
+from trilith.base.module_calls import keeping_module_process, runs_module
 from trilith.base.units import RoutineMessage
 from trilith.job.changes.review import Review, Use, review_change
-from trilith.job.model_spec import TrainedModel
+from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.job.plan import AnyConfig
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -20,12 +22,12 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
     from trilith.base.clock import Clock
     from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.engine.warm_start import WarmStart
-    from trilith.job.plan import Plan
+    from trilith.job.plan import JobConfig, Plan
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest, ShardChain
 
@@ -135,9 +137,38 @@ def check_plan(
             messages += review.messages
         fitted = replace(fitted, changes=tuple(messages))
 
-    if make_recommender := fitted.plan.parts().make_recommender:
-        make_recommender()  # checks a module's towers
+    if fitted.plan.parts().make_recommender:
+        has_module = bool(fitted.plan.shards[0].trace)
+        check = _check_towers if has_module else _check_recommender
+        check(ModelSpec.of(fitted.plan))
     return fitted
+
+
+def _check_recommender(spec: ModelSpec) -> None:
+    if make_recommender := spec.parts().make_recommender:
+        make_recommender()
+
+
+@runs_module
+def _check_towers(spec: ModelSpec) -> None:
+    _check_recommender(spec)
+
+
+@contextmanager
+def prepared_recovery(config: JobConfig, wanted: ResumeSpec) -> Iterator[None]:
+    """Load everything that plan_recovery() needs for a changed model, while another run still uses the store.
+
+    Call plan_recovery() within the block, in which a child process that runs the module stays ready. Nothing is written.
+    """
+    with keeping_module_process():
+        # The other run may still commit a checkpoint, so only the check in plan_recovery() decides.
+        with suppress(TrilithError):
+            fitted = check_plan(config, wanted)
+            if fitted.changes:
+                from trilith.job.warmup import warm_up_store
+
+                warm_up_store(fitted.plan.shards[0])
+        yield
 
 
 def plan_recovery(

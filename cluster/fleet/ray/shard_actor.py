@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 import ray
 
+from trilith.base.collector import skip_needless_collections
 from trilith.base.log_format import configure_logging
+from trilith.base.module_calls import delegate_module_calls
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.ps.actor import ShardActor
 from trilith.ps.server.warmup import warm_up
@@ -24,6 +26,7 @@ class JobShardActor(ShardActor):
     def __init__(self, spec: ShardActorSpec, holds: ShardSpec, paths: SharedPaths) -> None:
         """Check the store, compile the kernels that `holds` needs, and start. Raises NotSharedError."""
         set_up_process(self)
+        delegate_module_calls()  # a rollback compares the checkpoint's module with the job's
         paths.guard_stores()
         paths.require("store", spec.store)
         warm_up(holds)
@@ -31,8 +34,9 @@ class JobShardActor(ShardActor):
 
 
 def set_up_process(actor: object) -> None:
-    """Set up an actor's process: its name, thread switch interval and logging."""
+    """Set up an actor's process: its name, thread switch interval, garbage collection and logging."""
     # Ray names a process after its actor class. Make ps show ray::clicks.shard-0.1, not ray::JobShardActor.
     type(actor).__name__ = ray.get_runtime_context().get_actor_name() or type(actor).__name__
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    skip_needless_collections()
     configure_logging()

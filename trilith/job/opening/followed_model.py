@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError
+from trilith.base.module_calls import runs_module
 from trilith.base.redaction import redact_url
 from trilith.job.errors import JobFileError
 from trilith.job.opening.base import read_base_model_source
@@ -152,11 +153,23 @@ def _check_no_module_conflicts(job: LoadedJob, *, is_being_added: bool) -> None:
     An edit of the host's files does not get a challenger rejected once it has been added.
     """
     for name in job.settings.model.dependencies:
-        if other := conflicting_source_path(name, job.document.folder, sees_edits=is_being_added):
+        other = _find_conflict(
+            name, job.code_folder, job.document.folder, sees_edits=is_being_added
+        )
+        if other:
             raise SpecError(
                 f"module {name} of {job.name} differs from {other} as the servers have loaded it; "
                 "give the changed module another name, or restart the serving job with it"
             )
+
+
+@runs_module
+def _find_conflict(name: str, code_folder: Path, folder: Path, *, sees_edits: bool) -> Path | None:
+    """Import a module's class as the servers do, and return its file if that differs from the one in `folder`."""
+    from trilith.model.models.pytorch.module import import_class
+
+    import_class(name, code_folder)
+    return conflicting_source_path(name, folder, sees_edits=sees_edits)
 
 
 def _check_fits_host(job: LoadedJob, spec: ModelSpec, host: LoadedJob) -> None:

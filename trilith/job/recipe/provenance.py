@@ -14,6 +14,7 @@ from trilith.job.recipe.definition import imported_names, model_definition
 if TYPE_CHECKING:
     from trilith.job.model_recipe import ModelRecipe
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.model.models.pytorch.module import ModuleSpec
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +36,15 @@ class Provenance:
     container_digests: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def of(cls, job: LoadedJob, recipe: ModelRecipe) -> Self:
-        """Describe a job whose code has been imported."""
+    def of(cls, job: LoadedJob, recipe: ModelRecipe, module: ModuleSpec | None = None) -> Self:
+        """Describe a job whose functions have been imported.
+
+        module: The job's PyTorch module, if it has one. Another process may have imported it, and found its digests.
+        """
         keys = model_definition(job, recipe)
-        names = imported_names(keys)
-        digests = {name: digest for name in names if (digest := code_digest(name))}
-        containers = {name: digest for name in names if (digest := container_digest(name))}
+        pairs = {name: _find_digests(name, module) for name in imported_names(keys)}
+        digests = {name: digest for name, (digest, _) in pairs.items() if digest}
+        containers = {name: digest for name, (_, digest) in pairs.items() if digest}
         base_paths = _base_paths(job.document.root)
         return cls(keys, digests, sys.implementation.cache_tag, base_paths, containers)
 
@@ -66,6 +70,14 @@ class Provenance:
         """Return whether both have the same base model or none, even if a job's folder has moved."""
         is_spelled_alike = self.base_paths == other.base_paths
         return is_spelled_alike or _base_paths(self.keys) == _base_paths(other.keys)
+
+
+def _find_digests(name: str, module: ModuleSpec | None) -> tuple[str | None, ...]:
+    """Return the digests of the code and of the containers of MODULE:NAME."""
+    is_imported = name.partition(":")[0] in sys.modules
+    if module is not None and name == module.path and not is_imported:
+        return module.code
+    return code_digest(name), container_digest(name)
 
 
 def _differing(digests: dict[str, str], others: dict[str, str]) -> frozenset[str]:

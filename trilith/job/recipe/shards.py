@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
+    from trilith.model.models.pytorch.variables import ModuleVariables
     from trilith.ps.admission import Admission as AdmissionPolicy
     from trilith.ps.features import Features
 
@@ -87,6 +88,9 @@ def build_shard_specs(
         dense = _dense_specs(defaults, features, model, tables)
     _check_sizes(job, initial_batch_size(job, defaults.recipe), features, tables, dense)
 
+    variables: ModuleVariables | None = getattr(find_module_core(model), "variables", None)
+    module = None if variables is None else variables.spec
+
     labels = predicted_labels(job)
     fingerprint = f"{job.name}@{_model_fingerprint(defaults, features, tables, dense)}"
     with job.located_at("tables"):
@@ -99,12 +103,12 @@ def build_shard_specs(
             memory_bytes=job.settings.train.memory_bytes,
             evicts=_evicts_at_memory_limit(defaults),
             recipe=msgspec.json.encode(defaults.recipe).decode(),
-            definition=Provenance.of(job, defaults.recipe).encode(),
+            definition=Provenance.of(job, defaults.recipe, module).encode(),
             labels=tuple(labels) or None,
             label_targets=tuple(labels.values()),
         )
 
-    if variables := getattr(find_module_core(model), "variables", None):
+    if variables is not None:
         with job.located_at("model"):
             whole = variables.attach_to(whole, learned.description if learned else None)
     with job.located_at("train", "shards"):

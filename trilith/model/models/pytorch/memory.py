@@ -6,6 +6,7 @@ import math
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.module_calls import describes_module
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.pytorch.loss import synthetic_loss, warn_once
 from trilith.model.models.pytorch.module import import_torch, intercept_calls, seeded_rng
@@ -32,6 +33,7 @@ def estimate_activation_bytes(spec: ModuleSpec, examples: int) -> float:
     return per_example * examples + per_pair * examples**2
 
 
+@describes_module
 @cache
 def _measure_growth(spec: ModuleSpec) -> tuple[float, float]:
     """Return the saved bytes for each example, and for each pair of examples, as with in-batch negatives."""

@@ -60,20 +60,12 @@ if TYPE_CHECKING:
     from trilith.model.features.candidates import Candidates
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.models.pytorch.checked_runtime import CheckedRuntime
-    from trilith.model.models.pytorch.module import Arrays
+    from trilith.model.models.pytorch.module import Arrays, RunOptions
 
 # The work (examples * parameters) that justifies one more thread. With less, threads mostly wait.
 _WORK_OF_A_THREAD = 1 << 25
 # With a count this large, a running mean becomes exactly the pushed value.
 _REPLACES = np.float32(2.0**30)
-
-
-class RunOptions(NamedTuple):
-    """The job-file keys that say how a module runs."""
-
-    device: str | None
-    threads: int | None
-    served_by: str
 
 
 class _Trace(NamedTuple):

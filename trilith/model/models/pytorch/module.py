@@ -12,13 +12,14 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from trilith.base.code_digest import code_digest, container_digest
 from trilith.base.collector import exclude_imports_from_collections
+from trilith.base.module_calls import describes_module
 from trilith.model.columns.computed import conflicting_source_path, import_function
 from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
@@ -92,6 +93,14 @@ def _interceptor_class() -> Any:
             return self.call(func, args, kwargs or {})
 
     return Interceptor
+
+
+class RunOptions(NamedTuple):
+    """The job-file keys that say how a module runs."""
+
+    device: str | None
+    threads: int | None
+    served_by: str
 
 
 @dataclass(frozen=True)
@@ -187,6 +196,7 @@ class ModuleSpec:
         shapes.dims = dims
         return shapes
 
+    @describes_module
     def with_code_digest(self) -> ModuleSpec:
         """Import the module's class, and return a spec for its current code. Raises as create_module() does."""
         with seeded_rng(self.seed), self.translate_errors("cannot be created"):

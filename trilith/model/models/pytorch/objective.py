@@ -5,6 +5,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from trilith.base.module_calls import describes_module
 from trilith.model.models.pytorch.loss import ModuleLoss, Targets
 from trilith.model.models.pytorch.module import ModuleSpec, import_torch, seeded_rng
 
@@ -19,6 +20,7 @@ _LEAST_SHARE = 0.01
 _CERTAIN_LOGIT = 10.0
 
 
+@describes_module
 @cache
 def find_objective(
     spec: ModuleSpec, label: int, *, of_numbers: bool

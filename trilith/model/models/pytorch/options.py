@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
+from trilith.base.module_calls import describes_module, only_describes_modules
 from trilith.base.section import key, section
 from trilith.model.models.options import ModelOptions, dim_option, kind_option
 
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
 
     from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
+    from trilith.model.models.pytorch.described import DescribedModule
+    from trilith.model.models.pytorch.model import ModuleModel
     from trilith.model.models.pytorch.module import ModuleSpec
 
 
@@ -85,8 +88,7 @@ class PyTorchModel(ModelOptions):
         return replace(self, folder=str(folder), seed=seed)
 
     def has_raw_logits(self, folder: Path, *, stored: bool | None) -> bool:
-        from trilith.model.models.pytorch.loss import loss_arguments, warn_once
-        from trilith.model.models.pytorch.module import import_class
+        from trilith.model.models.pytorch.loss import warn_once
 
         # An explicit setting wins. Otherwise a stored model keeps its setting, `stored`. For a new model, that is None,
         # and the logits are raw if the class has its own loss.
@@ -95,14 +97,12 @@ class PyTorchModel(ModelOptions):
         if stored:
             return True
 
-        with suppress(Exception):  # building the model reports why the class cannot be imported
-            has_loss = loss_arguments(import_class(self.module, folder)) is not None
-            is_new_model = stored is None
-            if has_loss and not is_new_model:
-                advice = "Set model.raw_logits: false to confirm this, or rename the method"
-                warn_once(f"{self.module} now trains the stored model with its loss(). {advice}")
-            return has_loss and is_new_model
-        return False
+        has_loss = _has_loss_method(self.module, folder)
+        is_new_model = stored is None
+        if has_loss and not is_new_model:
+            advice = "Set model.raw_logits: false to confirm this, or rename the method"
+            warn_once(f"{self.module} now trains the stored model with its loss(). {advice}")
+        return has_loss and is_new_model
 
     def identity_settings(self) -> dict[str, Any]:
         return {name: getattr(self, name) for name in ("kind", "module", "dim", "arguments")}
@@ -117,11 +117,12 @@ class PyTorchModel(ModelOptions):
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         from trilith.model.models.pytorch.loss import warn_once
-        from trilith.model.models.pytorch.model import ModuleModel, RunOptions
+        from trilith.model.models.pytorch.module import RunOptions
 
         spec = self.module_spec(layout, heads).with_code_digest()
         options = RunOptions(self.device, self.threads, self.served_by)
-        model = ModuleModel(spec, options, has_heads=bool(heads))
+        model = _model_class()(spec, options, has_heads=bool(heads))
+
         # has_raw_logits() inspects only a class, so it misses the loss of a module that a function creates.
         is_undecided = model.has_own_loss and self.raw_logits is None
         if is_undecided and not self.has_raw_logits(Path(self.folder), stored=None):
@@ -130,3 +131,24 @@ class PyTorchModel(ModelOptions):
                 "or false to add the base rate to its logits"
             )
         return model
+
+
+def _model_class() -> type[ModuleModel | DescribedModule]:
+    if only_describes_modules():
+        from trilith.model.models.pytorch.described import DescribedModule
+
+        return DescribedModule
+
+    from trilith.model.models.pytorch.model import ModuleModel
+
+    return ModuleModel
+
+
+@describes_module
+def _has_loss_method(path: str, folder: Path) -> bool:
+    from trilith.model.models.pytorch.loss import loss_arguments
+    from trilith.model.models.pytorch.module import import_class
+
+    with suppress(Exception):  # building the model reports why the class cannot be imported
+        return loss_arguments(import_class(path, folder)) is not None
+    return False

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.module_calls import describes_module
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.pytorch.checks import unseeded_generator_states
 from trilith.model.models.pytorch.loss import synthetic_loss
@@ -88,6 +89,7 @@ class _Usage:
         return result
 
 
+@describes_module
 @cache
 def describe_untrainable(spec: ModuleSpec) -> tuple[str, ...]:
     """Return a warning for each reason that some of a module's weights can never train."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.module_calls import runs_module
 from trilith.model.models.pytorch.changes.examples import example_inputs
 from trilith.model.models.pytorch.changes.interpreter import run_trace
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.changes.trace import Trace
 
 
+@runs_module
 def bias_shifts(
     trace: Trace,
     silent: Collection[str],

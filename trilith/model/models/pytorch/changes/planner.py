@@ -16,6 +16,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
+from trilith.base.module_calls import describes_module
 from trilith.model.model import BUFFER
 from trilith.model.models.pytorch.changes.buffer_rules import (
     follows_job,
@@ -44,6 +45,7 @@ _FIXED_LABELS = (
 )
 
 
+@describes_module
 @lru_cache(maxsize=4)
 def plan_change(
     stored: bytes,

@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING
 
+from trilith.base.module_calls import describes_module
 from trilith.model.model import BUFFER
 from trilith.model.models.pytorch.changes.buffer_origins import (
     describe_buffers,
@@ -62,6 +63,7 @@ _MOST_INDEXES = 1 << 17
 _READING_METHODS = ("tolist", "numpy", "__array__", "__dlpack__")
 
 
+@describes_module
 @cache
 def record_trace(spec: ModuleSpec) -> bytes:
     """Return a module's encoded Trace. Raises ModelOptionsError."""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.base.errors import OperationalError
+from trilith.base.module_calls import runs_module
 from trilith.model.model import BUFFER, DenseShape
 from trilith.model.models.pytorch.arrays import InputArrays
 from trilith.model.models.pytorch.buffers import BYTES, buffer_shape, decode_buffer, has_values
@@ -81,6 +82,7 @@ class TracedModel:
                 shapes[name + BYTES] = buffer_shape(size * np.dtype(buffer.dtype).itemsize)
         return shapes
 
+    @runs_module
     def forward(self, inputs: Inputs) -> F32:
         """Return the logits that the module gave in eval() mode. Raises ReplayError."""
         logits = np.empty((0, self._spec.labels), np.float32)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.base.module_calls import describes_module
 from trilith.model.errors import ModelOptionsError
 from trilith.model.features import FidField
 from trilith.model.model import BUFFER
@@ -194,6 +195,7 @@ def _initial_buffers(spec: ModuleSpec, trace: Trace) -> dict[str, NDArray[Any]]:
     return {name: _create_buffers(spec)[name] for name in _own_buffers(trace.buffers)}
 
 
+@describes_module
 @lru_cache(maxsize=1)
 def _create_buffers(spec: ModuleSpec) -> dict[str, NDArray[Any]]:
     return buffer_arrays(spec.create_module())
