@@ -94,6 +94,15 @@ def test_explicit_process_counts_override_the_section() -> None:
     assert plan.serve.replica_configs == ()
 
 
+def test_a_range_of_workers_starts_at_its_minimum() -> None:
+    section = {"workers": 2, "max_workers": 8}
+    plan = plan_of(ProcessCounts(workers=3), store=STORE, cluster=section)
+    assert (plan.cluster.workers, plan.cluster.most_workers) == (3, 8)
+    assert "3 to 8 worker(s)" in describe_cluster(plan)
+    with pytest.raises(JobFileError, match="starts with 9 workers; raise it, or lower --workers"):
+        plan_of(ProcessCounts(workers=9), store=STORE, cluster=section)
+
+
 def test_cluster_section_has_no_effect_in_a_single_process() -> None:
     section = {"shards": 2, "replicas": 3}
     plan = plan_of(train={"grain": "example"}, cluster=section)
@@ -120,6 +129,10 @@ def test_cluster_section_has_no_effect_in_a_single_process() -> None:
             "cluster.start_timeout: the timeout must be above 0",
         ),
         ({"cluster": {"hang_timeout": 4}}, "it should be at least 5s"),
+        (
+            {"cluster": {"workers": 4, "max_workers": 2}},
+            "cluster.max_workers: found 2, but the job starts with 4 workers; .* cluster.workers",
+        ),
         ({"cluster": {"shards": 0}}, "cluster.shards: found 0"),
         ({"cluster": {"standby_apart": "never"}}, "'required' or 'preferred'"),
         ({"cluster": {"worker": 1}}, "unknown key, did you mean workers?"),

@@ -223,10 +223,11 @@ def describe_cluster(plan: JobConfig) -> str:
     cluster = plan.cluster
     serve = plan.serve
     held = f", each with 1/{serve.parts} of the rows" if serve.parts > 1 else ""
+    up_to = f" to {cluster.most_workers}" if cluster.most_workers > cluster.workers else ""
     parts = [
         f"{cluster.shards} shard(s)",
         f"{cluster.standbys} standby(s) each",
-        f"{cluster.workers} worker(s)",
+        f"{cluster.workers}{up_to} worker(s)",
         f"{serve.replicas if cluster.replicas is None else cluster.replicas} replica(s){held}",
         f"staleness {0 if plan.train.grain == 'example' else cluster.staleness}",
     ]

@@ -194,7 +194,7 @@ def open_join(
             "into a new stream"
         )
 
-    workers = workers or max(settings.train.workers, settings.cluster.workers)
+    workers = workers or max(settings.train.workers, settings.cluster.most_workers)
     partitions = section.partitions or min(workers, MOST_PARTITIONS)
     saved = read_saved_state(state_folder)
     part_settings = _JoinerPartSettings(part, parts, follow, partitions, state_folder, saved)

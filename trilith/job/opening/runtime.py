@@ -376,12 +376,20 @@ def resolve_cluster_section(job: LoadedJob, spread: ProcessCounts | None = None)
         job.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
     _check_resources(job, section)
 
+    workers = _first_not_none(wanted.workers, section.workers)
+    if section.max_workers is not None and section.max_workers < workers:
+        job.reject(
+            ("cluster", "max_workers"),
+            f"found {section.max_workers}, but the job starts with {workers} workers; raise it, or lower "
+            + ("cluster.workers" if wanted.workers is None else "--workers"),
+        )
+
     copies = section.replicas if wanted.replicas is None else wanted.replicas
     return replace(
         section,
         shards=_first_not_none(wanted.shards, section.shards, train.shards),
         standbys=_first_not_none(wanted.standbys, section.standbys, train.standbys),
-        workers=_first_not_none(wanted.workers, section.workers),
+        workers=workers,
         replicas=None if copies is None else copies * job.settings.serve.parts,
     )
 

@@ -104,7 +104,7 @@ class JoinSection(PydanticSection):
     )
     partitions: int | None = key(
         "Number of partitions of the examples stream, which limits how many workers can train. It can "
-        "grow between runs, but never shrink. If null, there is one per worker.",
+        "grow between runs, but never shrink. If null, there is one per worker, up to `cluster.max_workers`.",
         8,
         ge=1,
         le=MOST_PARTITIONS,

@@ -149,7 +149,8 @@ class ClusterSection:
         default=None,
     )
     workers: int = key(
-        "Number of training processes. In a live stream, each needs its own partition.",
+        "Number of training processes, or their minimum if `max_workers` is set. In a live stream, each needs "
+        "its own partition.",
         4,
         ge=1,
         le=MAX_WORKERS,
@@ -208,3 +209,16 @@ class ClusterSection:
         True,
         default=None,
     )
+    max_workers: int | None = key(
+        "Maximum number of training processes. The job adds workers while it has a backlog and they make it "
+        "faster, and releases them afterward. null: the job keeps `workers`.",
+        16,
+        ge=1,
+        le=MAX_WORKERS,
+        default=None,
+    )
+
+    @property
+    def most_workers(self) -> int:
+        """The largest number of workers that the job runs without an operator's command."""
+        return max(self.workers, self.max_workers or 0)
