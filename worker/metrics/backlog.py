@@ -28,6 +28,10 @@ class Backlog:
         self.is_live = True
         self._idle_s = now_s
 
+    def behind_s(self, now_s: float) -> float:
+        """Return the time since the reading thread last found no more records, which is infinite if it never has."""
+        return now_s - self._idle_s
+
     def record_wait(self, since_s: float) -> None:
         """Record that training has waited for a batch. It has caught up if the stream was idle meanwhile."""
         if self._idle_s >= since_s:

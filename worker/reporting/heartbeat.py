@@ -85,6 +85,7 @@ class WorkerHeartbeat:
     stalled_at: The stage at which training has stalled.
     routing_version: The version of the routing table under which `phase` was reached.
     recent_examples: The assignment's latest examples (model.recent_examples), encoded. Empty if there are none yet.
+    behind_s: The time since the worker last reached the end of a live stream, or infinity if it never has.
     """
 
     worker: int
@@ -121,6 +122,7 @@ class WorkerHeartbeat:
         default=0.0,
     )
     recent_examples: bytes = field(default=b"", repr=False)
+    behind_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -328,5 +328,6 @@ def build_heartbeat(
         stalled_s=stages.stalled_s if is_learning else 0.0,
         stalled_at=stages.at,
         backlog_s=stages.backlog.seconds if is_learning else 0.0,
+        behind_s=stages.backlog.behind_s(stages.clock.monotonic_s()),
         unread=unread,
     )
