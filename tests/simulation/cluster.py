@@ -107,7 +107,7 @@ class Cluster:
     messages: what coordinators told the user.
     size: the committed numbers of workers and replicas, which outlive a coordinator.
     drains: the machines that are being drained, or None if processes never move in this run.
-    has_room: whether more shards can be added.
+    has_room: whether more shards and workers can be added.
     has_bad_data: whether the guard, if there is one, raises an alarm.
     is_ending: whether the coordinator has told the fleet to restart no more processes.
     """
@@ -118,6 +118,7 @@ class Cluster:
         self.network = Network(scheduler, setup.push_s)
         self.store = MemoryStore(scheduler)
         self.stream = Stream(scheduler, setup.lengths, setup.pace_s)
+        self.stream.has_backlog = setup.max_workers is not None
         store = StoreSection(
             URL,
             setup.checkpoint_every_s,

@@ -79,6 +79,9 @@ class Fleet:
             if self._is_current:
                 cluster.end_surplus()
 
+        while workers > self.workers and not cluster.has_room:
+            requested.report_waiting("room", "free: nothing")
+            cluster.scheduler.sleep(_POLL_S)
         added = cluster.add_members(workers, replicas) if self._is_current else []
         cluster.changed.wait_for(lambda: all(instance.process for instance in added), _START_S)
         try:

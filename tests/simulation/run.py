@@ -7,6 +7,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from tests.simulation.autoscaling import checked_autoscaling, draw_autoscaling
 from tests.simulation.cluster import simulated_cluster
 from tests.simulation.drains import Drains
 from tests.simulation.faults import Faults
@@ -23,6 +24,7 @@ from trilith.cluster.coordinator.status import job_status
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from tests.simulation.autoscaling import Autoscaling
     from tests.simulation.cluster import Cluster
     from tests.simulation.invariants import Checker
     from trilith.cluster.coordinator.coordinator import Coordinator
@@ -53,11 +55,16 @@ def run(seed: int) -> Outcome:
     """Run a job until it has finished, restarting it whenever it stops early."""
     counts: Counter[str] = Counter()
     setup, violation = _setup(random.Random(seed)), None  # noqa: S311
+    setup = draw_autoscaling(setup, seed)
     try:
-        with simulated_cluster(setup, seed) as cluster, checked(cluster) as checker:
+        with (
+            simulated_cluster(setup, seed) as cluster,
+            checked(cluster) as checker,
+            checked_autoscaling(cluster, counts) as autoscaling,
+        ):
             scheduler = cluster.scheduler
             scheduler.log(str(setup))
-            _Run(cluster, checker, counts).finish(
+            _Run(cluster, checker, autoscaling, counts).finish(
                 has_item_calls=seed % 8 == 7, has_drains=seed % 3 == 1
             )
     except InvariantError as error:
@@ -125,7 +132,10 @@ def _status(coordinator: Coordinator) -> JobStatus:
 
 
 class _Run:
-    def __init__(self, cluster: Cluster, checker: Checker, counts: Counter[str]) -> None:
+    def __init__(
+        self, cluster: Cluster, checker: Checker, autoscaling: Autoscaling, counts: Counter[str]
+    ) -> None:
+        self._autoscaling = autoscaling
         self._cluster = cluster
         self._checker = checker
         self._counts = counts
@@ -143,6 +153,7 @@ class _Run:
         scheduler.preempt()
         if has_drains and not self._cluster.setup.is_local:
             self._drains.schedule(_BUSY_S)
+        self._autoscaling.schedule()
         self._cluster.start()
         for _ in range(draw.choice([0, 1, 2, 2, 3, 4])):
             self._faults.schedule(_BUSY_S)
@@ -222,6 +233,7 @@ class _Run:
             self._scheduler.fail(CONVERGES, "a replica does not serve the whole stream")
         if not self._scheduler.until(self._is_count_true, _CONVERGENCE_S, 1.0):
             self._scheduler.fail(COUNTED, "the status keeps a wrong count")
+        self._autoscaling.check_released()
 
     def _is_count_true(self) -> bool:
         if (coordinator := self._cluster.coordinator) is None:
@@ -255,7 +267,7 @@ class _Run:
         return coordinator.is_finished
 
     def _is_calm(self) -> bool:
-        actors = self._operator, self._files, self._items, self._drains
+        actors = self._operator, self._files, self._items, self._drains, self._autoscaling
         return self._faults.is_calm and all(actor.is_idle for actor in actors)
 
     def _is_finished(self) -> bool:

@@ -14,6 +14,7 @@ class Setup:
     """The size and settings of a simulated job. The limits are low, so that short runs reach them.
 
     is_local: whether it behaves like the fleet in one process, whose workers are nudged and stop at checkpoints.
+    max_workers: if set, the job scales automatically between `workers` and this number.
     active_limits: the limits on active workers, for two seconds each. The last one stays.
     rolls_back: whether the guard rolls back after an alarm. has_challenger: whether another job can be served.
     has_files: whether files come and go. memory_rows, evicts: each shard's limit, and its effect.
@@ -25,6 +26,7 @@ class Setup:
     shards: int = 2
     standbys: int = 0
     workers: int = 1
+    max_workers: int | None = None
     replicas: int = 0
     lengths: Mapping[str, int] = field(default_factory=lambda: {"p": 40, "q": 40})
     batch_size: int = 10

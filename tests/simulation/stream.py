@@ -16,6 +16,7 @@ from trilith.ingest.stream.events import EventChunk
 from trilith.ingest.stream.source import Source
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
+from trilith.job.schema.operator_sections import ClusterSection
 from trilith.model.assembly.assemble import ExampleSpec
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.model.features import Categorical, FeatureSpec, describe_features
@@ -63,6 +64,7 @@ class Stream(Source):
     lengths: the number of records in each partition.
     pace_s: the longest time that a worker needs to read a batch.
     limit: workers wait before the record at this offset; None: they do not.
+    has_backlog: whether workers count as having caught up only at `limit`, and not after each batch.
     unlisted: the deleted files. They stay readable, like those of a table until it is vacuumed.
     ever_unlisted: these and the files that have returned. compacted: those whose rows another file has.
     """
@@ -72,6 +74,7 @@ class Stream(Source):
         self.lengths = dict(lengths)
         self.pace_s = pace_s
         self.limit: int | None = None
+        self.has_backlog = False
         self.unlisted: set[str] = set()
         self.ever_unlisted: set[str] = set()
         self.compacted: set[str] = set()
@@ -134,9 +137,12 @@ class Stream(Source):
         for prepared in (part for whole in batches for part in self._split_at_limit(whole)):
             scheduler.sleep(self.pace_s * scheduler.timing.random())
             end = max(span.end for span in prepared.batch.spans)
-            while self.limit is not None and end > self.limit and not is_over():
+            # A call of is_over() also tells the worker that the stream is idle.
+            while self.limit is not None and end > self.limit:
+                if is_over():
+                    return
                 scheduler.sleep(_POLL_S)
-            if is_over():
+            if not self.has_backlog and is_over():
                 return
             yield prepared
 
@@ -188,6 +194,7 @@ def plan_for(stream: Stream, setup: Setup, store: StoreSection) -> Plan:
             layer_sync_interval_s=setup.layer_sync_interval_s,
         ),
         store=store,
+        cluster=ClusterSection(workers=setup.workers, max_workers=setup.max_workers),
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S
 from trilith.cluster.coordinator.reports import ScaleReport
@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 
 # Machines may have to start, and another operation may have to end.
 _WAIT_S = 600.0
+# The first word in the name of an automatic change, and how often an operator's scaling checks whether one has ended.
+AUTOSCALE = "autoscale"
+_POLL_S = 0.1
 
 
 def scale(
@@ -24,14 +27,14 @@ def scale(
 ) -> ScaleReport:
     """Run `workers` workers, and `copies` replicas of each part of the model. None keeps a number.
 
-    New processes start before the commit, and surplus ones stop after it, so an error changes nothing.
-    Raises SpecError, JobBusyError, StoreError, OperationCancelledError.
+    An error changes nothing. Raises SpecError, JobBusyError, StoreError, OperationCancelledError.
     """
     job = coordinator.job
     fleet = coordinator.job.fleet
     parts = coordinator.plan.serve.parts
     _check_count("workers", workers, MAX_WORKERS)
     _check_count("replicas", copies, MAX_REPLICAS)
+    _wait_for_autoscaler(coordinator, operation)
 
     workers = workers or fleet.workers
     replicas = copies * parts if copies else fleet.replicas
@@ -43,6 +46,20 @@ def scale(
             "cannot add replicas while publishing is paused without a checkpoint for them to load; "
             "resume publishing first"
         )
+
+    change_size(coordinator, workers, replicas, operation)
+    return ScaleReport(workers, replicas // parts, len(job.ownership.partition_owners()))
+
+
+def change_size(
+    coordinator: Coordinator, workers: int, replicas: int, operation: RunningOperation
+) -> None:
+    """Run these numbers of worker and replica processes. Only one call may be in flight. Raises as scale() does.
+
+    New processes start before the commit, and surplus ones stop after it, so an error changes nothing.
+    """
+    job = coordinator.job
+    fleet = job.fleet
 
     # Workers are paused only if some are removed. They then have no batch in flight, and have reported all their metrics.
     pause = paused_workers(job, "scaling", PAUSE_WORKERS_S, operation)
@@ -58,7 +75,16 @@ def scale(
         commit()
         job.members.resize(workers, replicas)
         job.lifecycle.woken.set()
-    return ScaleReport(workers, replicas // parts, len(job.ownership.partition_owners()))
+
+
+def _wait_for_autoscaler(coordinator: Coordinator, operation: RunningOperation) -> None:
+    """Wait until no automatic change is in flight. The autoscaler withdraws it once it sees `operation`."""
+    job = coordinator.job
+    deadline_s = job.clock.monotonic_s() + _WAIT_S
+    while any(other.name.startswith(AUTOSCALE) for other in coordinator.operations.list_running()):
+        operation.report_waiting("automatic scaling to end")
+        if job.lifecycle.stopped.wait(_POLL_S) or job.clock.monotonic_s() >= deadline_s:
+            raise JobBusyError("automatic scaling has not ended; check the job's status")
 
 
 def _check_count(name: str, count: int | None, most: int) -> None:

@@ -263,6 +263,11 @@ class PartitionOwnership:
             worker for worker, owner in self._owners.items() if owner.assignment.members > 1
         )
 
+    def usable_workers(self, workers: int) -> WorkerLimit:
+        """Return how many workers could train at once if the job had this many."""
+        limit, _ = self._sharing.choose(self._known_partitions, self._parallelism, workers)
+        return limit
+
     @property
     def is_in_history(self) -> bool:
         return self._partitions.stage == "history"
