@@ -10,6 +10,7 @@ import pytest
 from tests.e2e.jobs import job_text
 from trilith.job import parse_job
 from trilith.job.model_spec import TrainedModel
+from trilith.job.recipe.removed_inputs import accepted_inputs, with_earlier_inputs
 from trilith.job.spec_builder import build_spec
 from trilith.ps.store.description import describe_model
 
@@ -57,6 +58,14 @@ def test_removed_columns_outlast_restarts_and_deploys_until_they_return():
     assert (restarted.shards, removed(restarted)) == (second.shards, ("device",))
     assert removed(third) == ("cents", "device")
     assert removed(spec_of(USER, ITEM, DEVICE, after=third)) == ("cents",)
+
+
+def test_a_new_model_keeps_accepting_the_inputs_of_the_model_that_it_replaces():
+    old = spec_of(USER, ITEM, PRICE, after=spec_of(USER, ITEM, PRICE, DEVICE))
+    fresh = spec_of(USER, ITEM)
+    new = with_earlier_inputs(fresh, accepted_inputs(old))
+    assert removed(new) == removed(spec_of(USER, ITEM, after=new)) == ("cents", "device")
+    assert (new.shards[0].model, new.mode) == (fresh.shards[0].model, fresh.mode)
 
 
 def test_the_old_name_of_a_renamed_column_is_remembered():

@@ -8,17 +8,22 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from msgspec import structs
+from msgspec import json, structs
 
 from trilith.job.errors import JobFileError
+from trilith.job.model_spec import TrainedModel
 from trilith.job.recipe.provenance import Provenance
 from trilith.job.schema.document import Document
 from trilith.job.schema.job_file import validate_job
 from trilith.model.errors import ModelError
 from trilith.model.features.history import History
+from trilith.ps.store.description import describe_model
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from trilith.job.model_recipe import ModelRecipe, RecipeInputs
+    from trilith.job.model_spec import AnySpec, ModelSpec
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.ps.features import Features
@@ -36,14 +41,33 @@ def with_removed_inputs(
         return recipe, features
 
     earlier = {*inputs.stored.removed_inputs, *_stored_inputs(stored, inputs.job, features)}
-    histories = (feature.name for feature in features.features if isinstance(feature, History))
-    current = {*features.columns, *features.counted_feature_names, *histories}
-    removed = tuple(sorted(earlier - current))
+    removed = tuple(sorted(earlier - _current_inputs(features)))
     if not removed:
         return recipe, features
     return structs.replace(recipe, removed_inputs=removed), replace(
         features, removed_inputs=removed
     )
+
+
+def accepted_inputs(spec: ModelSpec) -> list[str]:
+    """Return all names that a request to this model may have, for with_earlier_inputs()."""
+    features = spec.examples.features
+    return sorted(_current_inputs(features).union(features.removed_inputs))
+
+
+def with_earlier_inputs(spec: AnySpec, names: Collection[str]) -> AnySpec:
+    """Return the spec of a new model that also accepts the inputs of the model whose clients it takes over."""
+    missing = set(names).difference(accepted_inputs(spec))
+    if not missing:
+        return spec
+    recipe = structs.replace(spec.recipe, removed_inputs=(*spec.recipe.removed_inputs, *missing))
+    description = replace(describe_model(spec.shards), recipe=json.encode(recipe).decode())
+    return spec.with_stored_model(TrainedModel(description))
+
+
+def _current_inputs(features: FeatureSpec) -> set[str]:
+    histories = (feature.name for feature in features.features if isinstance(feature, History))
+    return {*features.columns, *features.counted_feature_names, *histories}
 
 
 def _stored_inputs(stored: ModelDescription, job: LoadedJob, features: FeatureSpec) -> set[str]:
