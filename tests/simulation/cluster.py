@@ -40,6 +40,7 @@ from trilith.ps.store.records.lease import LEASE_S
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 from trilith.ps.table import memory
 from trilith.serving import replica_process
+from trilith.serving.config import ServingConfig
 from trilith.serving.server import model_set
 from trilith.serving.server.request_counts import RequestCounts
 
@@ -351,7 +352,8 @@ class Cluster:
 class _NoServer:
     """Takes the place of a replica's gRPC server. Checks read the replica's weights directly."""
 
-    port, http_port, config = 1, None, None
+    port, http_port = 1, None
+    config = ServingConfig()
     metrics = SimpleNamespace(predictions_by_model=dict)
 
     def __init__(self, predictor: Predictor, *_: object) -> None:
