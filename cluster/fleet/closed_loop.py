@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from contextlib import ExitStack
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
@@ -32,6 +33,13 @@ _QUIET_S = 600.0
 _BEYOND_IDLE_S = 15.0
 # Opening streams takes milliseconds.
 _OPEN_S = 5.0
+# start() imports these modules, so that a job without an events service does not.
+_LAZY_MODULES = (
+    "trilith.ingest.events_service.catalog",
+    "trilith.ingest.events_service.relay",
+    "trilith.ingest.events_service.server",
+    "trilith.ingest.joiner.process",
+)
 
 
 class ClosedLoop:
@@ -70,6 +78,15 @@ class ClosedLoop:
     def address(self) -> str | None:
         """The events service's host:port, or None if the job has none."""
         return None if self._server is None else self._server.address
+
+    def warm_up(self) -> None:
+        """Load the code and the kernels that start() needs, without opening a stream or a port."""
+        for module in _LAZY_MODULES:
+            import_module(module)
+        if self._open_join is not None:
+            from trilith.job.warmup import warm_up_joiner
+
+            warm_up_joiner()
 
     def start(self) -> None:
         """Start the joiner and the events service. If this raises EventsStartError, call close().

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -15,16 +15,17 @@ import ray
 
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.tracing import start_tracing
+from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.cluster.fleet.ray.actors import make_events_actor
-from trilith.cluster.fleet.ray.coordination import ActorCoordination
+from trilith.cluster.fleet.ray.coordination import ActorCoordination, wait_for_model
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
 from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job.opening.events import events_address
 from trilith.job.replica_memory import shared_rows_budget
-from trilith.job.warmup import warm_up
+from trilith.job.warmup import warm_up, warm_up_reading
 from trilith.ps.actor import ShardActorSpec
 from trilith.ps.net.remote import RemoteShard
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -43,7 +44,8 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.sharing import SharedPaths
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.job.model_spec import TrainedModel
-    from trilith.job.plan import JobConfig
+    from trilith.job.plan import JobConfig, Plan
+    from trilith.job.warmup import ProcessRole
     from trilith.ps.net.access import DataAccess
     from trilith.ps.net.routing_table import Leader
     from trilith.serving.config import ServingConfig
@@ -64,8 +66,9 @@ class JobActorFactory:
     access: The job's internal credentials.
     paths: The paths that the machines share, including the store's URL.
     events: Where the events service runs.
-    run: The run number, which distinguishes new replicas from those they replace.
-    learned: The resumed model, which fixes the feature slots. Set it before creating workers or replicas.
+    run: The run number, which distinguishes new processes from those they replace.
+    learned: The resumed model, which fixes the feature slots. Workers and replicas that are created before it is set
+        load their code, and then wait for it.
     """
 
     job: JobText
@@ -74,14 +77,18 @@ class JobActorFactory:
     events: EventsPlace | None = None
     run: int = 0
     learned: TrainedModel | None = None
+    plan: JobConfig = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        self.plan = self.job.config()
 
     def shard_memory_limit_bytes(self, shards: int) -> int | None:
         """Return the default memory limit of each of `shards` shards, whose resources must be reserved."""
-        plan = self.job.config()
+        plan = self.plan
         return shared_rows_budget(plan, shards, _machine_memory_and_roles(plan, shards))
 
     def shard_actor_spec(self, instance: str) -> tuple[type, tuple[Any, ...]]:
-        plan = self.job.config()
+        plan = self.plan
         # A job that does not serve cannot get replicas later.
         has_readers = bool(plan.cluster.replicas or plan.cluster.standbys)
         spec = ShardActorSpec(
@@ -96,28 +103,21 @@ class JobActorFactory:
         return JobShardActor, (spec, plan.shards[0], self.paths)
 
     def worker_spec(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        model = self._require_model()
-        return WorkingWorker, (self.job, self.paths, model, self.access, self.events, number)
+        return WorkingWorker, self._member_arguments(number)
 
     def replica_spec(self, number: int) -> tuple[type, tuple[Any, ...]]:
-        model = self._require_model()
-        arguments = (self.job, self.paths, model, self.access, self.events, number, self.run)
-        return ServingReplica, arguments
+        return ServingReplica, self._member_arguments(number)
 
     def make_events(self, place: EventsPlace) -> ActorHandle:
         """Get or create the Ray actor that runs the events service. Raises MachineGoneError."""
-        needs = self.job.config().cluster.resources.events
+        needs = self.plan.cluster.resources.events
         is_first = False  # the command that launched the run has created the first events actor
-        arguments = (self.job, place.token, is_first)
-        return make_events_actor(self.job.name, EventsActor, arguments, needs, place.node_id())
+        arguments = (self.job, place.token, is_first, self.run)
+        node_id = place.node_id()
+        return make_events_actor(self.job.name, EventsActor, arguments, needs, node_id, self.run)
 
-    def _require_model(self) -> TrainedModel:
-        if self.learned is None:
-            raise RuntimeError(
-                "cannot create a worker or replica actor before the coordinator has chosen the model "
-                "to resume from"
-            )
-        return self.learned
+    def _member_arguments(self, number: int) -> tuple[Any, ...]:
+        return self.job, self.paths, self.learned, self.access, self.events, number, self.run
 
 
 class WorkingWorker(WorkerActor):
@@ -127,10 +127,11 @@ class WorkingWorker(WorkerActor):
         self,
         job: JobText,
         paths: SharedPaths,
-        learned: TrainedModel,
+        learned: TrainedModel | None,
         access: DataAccess,
         events: EventsPlace | None,
         number: int,
+        run: int,
     ) -> None:
         """Create the worker and start training. Raises job-file errors, SourceError or NotSharedError."""
         set_up_process(self)
@@ -138,7 +139,12 @@ class WorkingWorker(WorkerActor):
         events_at = reachable_events_address(events)
         for kind, path in job.local_inputs(events_at):
             paths.require(kind, path)
-        super().__init__(partial(_make_worker, job, learned, access, events_at, number))
+        model = _load(job.config(), "worker", number, run, learned)
+
+        # Open the source only now, because the events service that serves it may have started in the meantime.
+        plan = job.plan(events_at).with_stored_model(model)
+        warm_up_reading(plan)
+        super().__init__(partial(_make_worker, plan, access, number, run))
         self.run()
 
 
@@ -149,7 +155,7 @@ class ServingReplica(ReplicaActor):
         self,
         job: JobText,
         paths: SharedPaths,
-        learned: TrainedModel,
+        learned: TrainedModel | None,
         access: DataAccess,
         events: EventsPlace | None,
         number: int,
@@ -159,11 +165,10 @@ class ServingReplica(ReplicaActor):
         set_up_process(self)
         paths.guard_stores()
         events_at = reachable_events_address(events)
-        plan = job.config().with_stored_model(learned)
+        plan = job.config()
+        plan = plan.with_stored_model(_load(plan, "replica", number, run, learned))
         self._plan = plan
         self._claims = ExitStack()
-        start_tracing(plan.tracing, plan.name)
-        warm_up(plan, duty="replica")
 
         context = ray.get_runtime_context()
         config = replace(plan.serve.for_replica(number), hang_timeout_s=plan.cluster.hang_timeout_s)
@@ -188,6 +193,7 @@ class ServingReplica(ReplicaActor):
             "stop_s": process.max_stop_s,
             "parts": serve.parts,
             "processes": serve.processes or 1,
+            "store": self._plan.store_url,
         }
 
     def stay_behind(self) -> None:
@@ -227,20 +233,25 @@ def _machine_memory_and_roles(plan: JobConfig, shards: int) -> list[tuple[int, l
     return machines
 
 
-def _make_worker(
-    job: JobText, learned: TrainedModel, access: DataAccess, events_at: str | None, number: int
-) -> WorkerLoop:
-    plan = job.plan(events_at).with_stored_model(learned)
-    clock = SystemClock()
+def _load(
+    plan: JobConfig, role: ProcessRole, number: int, run: int, learned: TrainedModel | None
+) -> TrainedModel:
+    """Load the code and the kernels of a role. Return `learned`, or else wait for the coordinator's choice."""
     start_tracing(plan.tracing, plan.name)
-    warm_up(plan, duty="worker")
+    warm_up(plan, duty=role)
+    poll_s = heartbeat_interval_s(plan.cluster.workers)
+    return learned or wait_for_model(plan.name, run, f"{role}-{number}", poll_s)
+
+
+def _make_worker(plan: Plan, access: DataAccess, number: int, run: int) -> WorkerLoop:
+    clock = SystemClock()
     return make_worker(
         plan,
         number,
         workers=max(plan.cluster.workers, number + 1),  # scaling adds workers beyond the plan
         staleness=plan.cluster.staleness,
         connect=partial(_connect_to_shard, access, clock),
-        coordination=ActorCoordination(job.name, clock, plan.cluster.hang_timeout_s),
+        coordination=ActorCoordination(plan.name, clock, plan.cluster.hang_timeout_s, run),
         clock=clock,
         node=node_name_and_address()[0],
         reserved_gpus=plan.cluster.resources.worker.num_gpus,

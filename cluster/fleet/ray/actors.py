@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -22,14 +23,17 @@ from trilith.cluster.fleet.ray.names import (
     coordinator_name,
     events_name,
     member_name,
+    parse_actor_name,
 )
 from trilith.cluster.fleet.ray.placement import group_node_id
-from trilith.job.schema.operator_sections import ResourcesSection
+from trilith.job.schema.operator_sections import ResourcesSection, WorkerResourcesSection
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from ray.actor import ActorHandle
+
+    from trilith.cluster.fleet.ray.names import ActorName
 
 # Threads per actor. One is taken by the actor's stay() call, which blocks until the actor stops. The others keep slow
 # commands from blocking fast ones.
@@ -41,6 +45,9 @@ _COORDINATOR_THREADS = 64
 _FAIL_FAST_ENVIRONMENT = {"RAY_timeout_ms_task_wait_for_death_info": "20"}
 # A minimal resource request, because Ray ignores the preferred machine of an actor that requests no resources.
 _NEXT_TO_NOTHING = ResourcesSection(num_cpus=0, memory_bytes=1 << 20)
+_NOTHING = ResourcesSection(num_cpus=0)
+# Ray shows a GPU only to an actor that requests some of it. With this share, the workers of two runs fit into a bundle.
+_SHARE_OF_GPU = WorkerResourcesSection(num_cpus=0, num_gpus=0.0002)
 
 
 def make_member_actor(
@@ -51,42 +58,99 @@ def make_member_actor(
     room: str,
     bundle: int,
 ) -> ActorHandle:
-    """Get or create a named actor in a bundle of the placement group `room`. Raises ValueError if that is missing."""
+    """Get or create a named actor in a bundle of the placement group `room`. Raises ValueError if that is missing.
+
+    The bundle reserves `needs`. The actor leaves them free, so that its successor can load in the same bundle.
+    """
     strategy = PlacementGroupSchedulingStrategy(
         placement_group=get_placement_group(room), placement_group_bundle_index=bundle
     )
-    return _create_actor(actor, args, needs, name, _THREADS, strategy)
+    requested = _SHARE_OF_GPU if "GPU" in needs.to_ray_bundle() else _NOTHING
+    return _create_actor(
+        actor, args, requested, name, _THREADS, strategy, _thread_environment(needs)
+    )
+
+
+def make_pinned_actor(
+    name: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection, node_id: str
+) -> ActorHandle:
+    """Get or create a named actor on the machine where its `needs` will be reserved. It gets no GPU.
+
+    Ray gives up on the actor if that machine is lost. The fleet then recreates it in its placement group.
+    """
+    strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
+    return _create_actor(
+        actor, args, _NOTHING, name, _THREADS, strategy, _thread_environment(needs)
+    )
 
 
 def make_coordinator(
-    job: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection
+    job: str,
+    actor: type,
+    args: tuple[Any, ...],
+    needs: ResourcesSection,
+    *,
+    run: int = 0,
+    node_id: str | None = None,
 ) -> ActorHandle:
     """Start the coordinator's actor on its placement group's machine. Raises ValueError if the group is missing.
 
     If the coordinator needs only CPUs, the group just keeps them free, and the actor runs outside the group without
     requesting CPUs. Ray can then restart the actor at once, even on a full cluster. This matters because failed shards
     are replaced only while a coordinator runs.
+
+    node_id: The machine to use instead, if the group will be reserved later.
     """
-    name = coordinator_name(job)
+    group = coordinator_name(job)
     strategy: object
-    if needs.memory_bytes or needs.custom:
+    if node_id is None and (needs.memory_bytes or needs.custom):
+        requested = _NOTHING
         strategy = PlacementGroupSchedulingStrategy(
-            get_placement_group(name), placement_group_bundle_index=0
+            get_placement_group(group), placement_group_bundle_index=0
         )
     else:
-        needs = _NEXT_TO_NOTHING
-        strategy = NodeAffinitySchedulingStrategy(group_node_id(name), soft=True)
+        requested = _NEXT_TO_NOTHING
+        strategy = NodeAffinitySchedulingStrategy(node_id or group_node_id(group), soft=True)
+    name = coordinator_name(job, run)
     return _create_actor(
-        actor, args, needs, name, _COORDINATOR_THREADS, strategy, _FAIL_FAST_ENVIRONMENT
+        actor, args, requested, name, _COORDINATOR_THREADS, strategy, _FAIL_FAST_ENVIRONMENT
     )
 
 
 def make_events_actor(
-    job: str, actor: type, args: tuple[Any, ...], needs: ResourcesSection, node_id: str
+    job: str,
+    actor: type,
+    args: tuple[Any, ...],
+    needs: ResourcesSection,
+    node_id: str,
+    run: int = 0,
 ) -> ActorHandle:
-    """Get or create the events service's actor, pinned to one machine."""
+    """Get or create the events service's actor, pinned to one machine.
+
+    The actor of a replacing run starts while its predecessor holds `needs`, so it reserves them itself later.
+    """
     strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    return _create_actor(actor, args, needs, events_name(job), _THREADS, strategy)
+    requested = _NOTHING if run else needs
+    return _create_actor(actor, args, requested, events_name(job, run), _THREADS, strategy)
+
+
+def hold_resources(needs: ResourcesSection) -> object:
+    """Reserve `needs` on this machine, as soon as they are free, until this process exits. Keep the result."""
+
+    # A nested function is pickled by value, which saves the other process from importing this module.
+    def hold() -> None:
+        threading.Event().wait()
+
+    if not needs.to_ray_bundle():
+        return None
+    here = ray.get_runtime_context().get_node_id()
+    task = ray.remote(max_retries=-1)(hold).options(
+        num_cpus=needs.num_cpus,
+        memory=needs.memory_bytes,
+        resources=dict(needs.custom) or None,
+        scheduling_strategy=NodeAffinitySchedulingStrategy(here, soft=False),
+    )
+    return task.remote()
 
 
 def make_path_checker(job: str, actor: type, node_id: str) -> ActorHandle:
@@ -99,8 +163,28 @@ def make_path_checker(job: str, actor: type, node_id: str) -> ActorHandle:
     return _create_actor(actor, (), ResourcesSection(num_cpus=0), name, _THREADS, strategy)
 
 
-def find_coordinator(job: str) -> ActorHandle | None:
-    return find_actor(coordinator_name(job))
+def find_coordinator(job: str, run: int | None = None) -> ActorHandle | None:
+    """Return the coordinator of a run, or by default the one that controls the job.
+
+    That is the oldest one, because a replacing run kills it when it takes over.
+    """
+    for number in coordinator_runs(job) if run is None else [run]:
+        handle = find_actor(coordinator_name(job, number))
+        if handle is not None:
+            return handle
+    return None
+
+
+def coordinator_runs(job: str) -> list[int]:
+    """Return the numbers of the job's runs that have a coordinator, the oldest first."""
+    members = member_actors(job).values()
+    return sorted(actor.run for actor in members if actor.member == "coordinator")
+
+
+def member_actors(job: str) -> dict[str, ActorName]:
+    """Return the parsed name of each actor of the job's runs, by its name in Ray. Coordinators come first."""
+    parsed = {name: parse_actor_name(job, name) for name in actor_names(job)}
+    return {name: actor for name, actor in parsed.items() if actor is not None}
 
 
 def find_actor(name: str) -> ActorHandle | None:
@@ -146,6 +230,12 @@ def _kill_task() -> Any:
         os.kill(pid, signal.SIGKILL)
 
     return ray.remote(num_cpus=0, max_retries=0)(kill)
+
+
+def _thread_environment(needs: ResourcesSection) -> dict[str, str] | None:
+    """Return the thread count that Ray would set if the actor requested `needs`. Ray's default is one thread."""
+    threads = int(needs.num_cpus)
+    return {"OMP_NUM_THREADS": str(threads)} if threads > 1 else None
 
 
 def _create_actor(

@@ -6,12 +6,15 @@ If the coordinator hangs, this client kills it so that Ray restarts it.
 from __future__ import annotations
 
 import logging
+import threading
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ray.exceptions import GetTimeoutError, RayError
 
 from trilith.base.errors import JobBusyError, ShardUnavailableError
+from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.ray.actors import find_coordinator, kill_hung_actor
 from trilith.cluster.fleet.ray.calls import call_actor, ray_error_reason
 from trilith.cluster.fleet.ray.internals import live_actors
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.internals import ActorProcess
+    from trilith.job.model_spec import TrainedModel
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
     from trilith.worker.reporting.heartbeat import DesiredWorkerState, WorkerHeartbeat
 
@@ -33,13 +37,38 @@ logger = logging.getLogger(__name__)
 _HEARTBEAT_DEADLINE_S = 2.5
 
 
+def wait_for_model(job: str, run: int, member: str, poll_s: float) -> TrainedModel:
+    """Report that a member has loaded, and wait until the coordinator has chosen the model to resume from.
+
+    The coordinator's deadlines for a start bound the wait. Raises RunError if the run has no coordinator any more.
+    """
+    pause = threading.Event()
+    handle = None
+    while True:
+        with suppress(RayError):  # the head is unreachable
+            handle = handle or find_coordinator(job, run)
+            if handle is None:
+                raise RunError(f"the run of {job} that {member} belongs to has ended")
+        try:
+            model: TrainedModel | None = call_actor(
+                "the coordinator", handle, "chosen_model", _HEARTBEAT_DEADLINE_S, member
+            )
+        except ShardUnavailableError:
+            handle = None  # it may be gone
+        else:
+            if model is not None:
+                return model
+        pause.wait(poll_s)
+
+
 class ActorCoordination:
     """A connection from a worker or replica to the coordinator's actor. Not thread-safe."""
 
     def __init__(self, job: str, clock: Clock, hang_s: float, run: int = 0) -> None:
-        """Create the client. `hang_s` is cluster.hang_timeout. Replica heartbeats carry the number `run`."""
+        """Create the client. `hang_s` is cluster.hang_timeout. It calls only the coordinator of `run`."""
         self._job = job
         self._run = run
+        self._name = coordinator_name(job, run)
         self._hang_s = hang_s
         self._clock = clock
         self._handle: ActorHandle | None = None
@@ -66,7 +95,7 @@ class ActorCoordination:
 
     def _call_coordinator(self, method: str, *report: object) -> Any:
         if self._handle is None:
-            self._handle = find_coordinator(self._job)
+            self._handle = find_coordinator(self._job, self._run)
         try:
             response = call_actor(
                 "the coordinator", self._handle, method, _HEARTBEAT_DEADLINE_S, *report
@@ -88,7 +117,7 @@ class ActorCoordination:
             self._process = self._current_process()
 
     def _current_process(self) -> ActorProcess | None:
-        return live_actors().get(coordinator_name(self._job))
+        return live_actors().get(self._name)
 
     def _handle_heartbeat_timeout(self, error: ShardUnavailableError) -> None:
         """Handle a failed heartbeat. If it timed out, ping the coordinator, and kill it if the ping also times out.
@@ -110,6 +139,6 @@ class ActorCoordination:
             # Kill only the suspected process, because another client may have had it restarted meanwhile.
             if has_timed_out and self._current_process() == suspect:
                 logger.warning("the coordinator of %s is hung; restarting it", self._job)
-                kill_hung_actor(self._handle, coordinator_name(self._job))
+                kill_hung_actor(self._handle, self._name)
         else:
             self._process = suspect

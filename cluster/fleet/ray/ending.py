@@ -7,10 +7,19 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.errors import RunError
-from trilith.cluster.fleet.ray.actors import actor_names, find_actor, kill_actor
+from trilith.cluster.fleet.ray.actors import (
+    actor_names,
+    coordinator_runs,
+    find_actor,
+    find_coordinator,
+    kill_actor,
+    member_actors,
+)
 from trilith.cluster.fleet.ray.calls import call_actor
-from trilith.cluster.fleet.ray.names import events_name, member_name
-from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
+from trilith.cluster.fleet.ray.names import coordinator_name, parse_replica_name
+from trilith.cluster.fleet.ray.old_replicas import (
+    find_serving_replicas,
+)
 from trilith.cluster.fleet.ray.placement import (
     job_groups,
     release_groups,
@@ -19,28 +28,36 @@ from trilith.cluster.fleet.ray.placement import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
 
     from trilith.base.clock import Clock
-    from trilith.cluster.fleet.ray.old_replicas import FoundReplica
 
-_POLL_S = 0.25
+_POLL_S = 0.05
 _CALL_TIMEOUT_S = 10.0
 _GONE_S = 20.0
 
 
-def kill_job_actors(
-    job: str, clock: Clock, *, but: Sequence[FoundReplica] = (), keeps_events: bool = False
-) -> None:
-    """Kill a job's actors, except the replicas in `but`, and free their resources. Raises RunError."""
-    kept = {replica.name for replica in but}
-    if keeps_events:
-        kept.add(events_name(job))
+def kill_job_actors(job: str, clock: Clock, *, but: Collection[str] = ()) -> None:
+    """Kill a job's actors, except those named in `but`, and free their resources. Raises RunError."""
+    # A coordinator may create an actor just before it dies.
+    while names := set(actor_names(job)) - set(but):
+        kill_actors(job, names, clock)
 
+    # Keep the groups of all replica numbers up to the highest that is spared. With -1, no group is kept.
+    spared_replicas = filter(None, (parse_replica_name(job, name) for name in but))
+    highest_spared = max((number for number, _ in spared_replicas), default=-1)
+    needed = {
+        name for name, numbers in replica_groups(job).items() if numbers.start <= highest_spared
+    }
+    release_and_wait(job, [name for name in job_groups(job) if name not in needed], clock)
+
+
+def kill_actors(job: str, chosen: Collection[str], clock: Clock) -> None:
+    """Kill those of a job's actors that are named in `chosen`, and wait until they are gone. Raises RunError."""
     until_s = clock.monotonic_s() + _GONE_S
     pause = threading.Event()
-    while names := [name for name in actor_names(job) if name not in kept]:
-        # The coordinator sorts first, which keeps it from recreating the others.
+    while names := [name for name in actor_names(job) if name in chosen]:
+        # The coordinators sort first, which keeps them from recreating the others.
         for name in names:
             kill_actor(name)
         if clock.monotonic_s() >= until_s:
@@ -49,28 +66,35 @@ def kill_job_actors(
             )
         pause.wait(_POLL_S)
 
-    # Keep the groups of all replica numbers up to the highest that is spared. With -1, no group is kept.
-    highest_spared = max((replica.number for replica in but), default=-1)
-    needed = {
-        name for name, numbers in replica_groups(job).items() if numbers.start <= highest_spared
-    }
-    groups = [name for name in job_groups(job) if name not in needed]
+
+def release_and_wait(job: str, groups: Sequence[str], clock: Clock) -> None:
+    """Release some of a job's placement groups, and wait until they are gone. Raises RunError."""
     release_groups(job, groups)
     if not wait_until_released(groups, clock):
         raise RunError(f"resources of {job} are still reserved; inspect them with: ray status")
 
 
 def kill_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
-    """Kill one run of a job, sparing older replicas and their events service. Raises RunError."""
-    # Run 0 has replaced no earlier run, so it has no older replicas.
-    old = []
-    if run:
-        old = [replica for replica in find_replicas(job, but_run=run) if replica.may_be_serving]
-    keeps_events = bool(old) and _is_accepting_events(job)
-    kill_job_actors(job, clock, but=old, keeps_events=keeps_events)
+    """Kill one run of a job. Raises RunError.
 
+    An earlier run continues if it has not been told to stop. Otherwise its replicas and an events service are spared.
+    """
+    # Run 0 has replaced no earlier run.
+    if not run:
+        kill_job_actors(job, clock)
+        return
+
+    kill_actors(job, [coordinator_name(job, run)], clock)  # it may be about to stop the earlier run
+    if is_earlier_run_in_charge(job, run):
+        discard_run(job, run, clock)
+        notify(f"no process of {job} was stopped")
+        return
+
+    old = find_serving_replicas(job, before_run=run)
+    open_events = _open_events_services(job) if old else []
+    kill_job_actors(job, clock, but=[*(replica.name for replica in old), *open_events])
     if old:
-        events = ", and events are still accepted" if keeps_events else ""
+        events = ", and events are still accepted" if open_events else ""
         notify(
             f"{len(old)} old replica(s) of {job} keep serving their current weights{events}, but "
             "training has stopped; replace them with trilith serve --replace, or stop them with "
@@ -78,29 +102,35 @@ def kill_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) ->
         )
 
 
-def remove_surplus_actors(job: str, workers: int, replicas: int, clock: Clock) -> None:
-    """Drain the replicas and kill the workers beyond these numbers, and free their resources."""
-    retire_replicas([replica for replica in find_replicas(job) if replica.number >= replicas])
-
-    prefix = member_name(job, "worker-")
-    # A worker and its group have the same name, and either may exist without the other.
-    worker_names = {name for name in job_groups(job) + actor_names(job) if name.startswith(prefix)}
-    surplus_workers = [name for name in worker_names if int(name.removeprefix(prefix)) >= workers]
-    for name in surplus_workers:
-        kill_actor(name)
-
-    surplus_replica_groups = [
-        name for name, numbers in replica_groups(job).items() if numbers.start >= replicas
-    ]
-    groups = surplus_workers + surplus_replica_groups
-    release_groups(job, groups)
-    wait_until_released(groups, clock)
+def discard_run(job: str, run: int, clock: Clock) -> None:
+    """Kill the actors of a run that has not taken the job over. The groups stay with the earlier run."""
+    while names := [name for name, actor in member_actors(job).items() if actor.run == run]:
+        kill_actors(job, names, clock)
 
 
-def _is_accepting_events(job: str) -> bool:
+def is_earlier_run_in_charge(job: str, run: int) -> bool:
+    """Return whether a run before `run` has a coordinator that has not been told to stop."""
+    earlier = [number for number in coordinator_runs(job) if number < run]
+    if not earlier:
+        return False
+    handle = find_coordinator(job, earlier[0])
+    try:
+        phase = call_actor("the coordinator", handle, "phase", _CALL_TIMEOUT_S)
+    except ShardUnavailableError:
+        return handle is not None  # Ray may be restarting it
+    return phase not in ("ended", "handed over")
+
+
+def _open_events_services(job: str) -> list[str]:
+    """Return the names of the job's events actors that accept events."""
+    names = [name for name, actor in member_actors(job).items() if actor.member == "events"]
+    return [name for name in names if _is_accepting_events(name)]
+
+
+def _is_accepting_events(name: str) -> bool:
     try:
         is_open: bool = call_actor(
-            "the events service", find_actor(events_name(job)), "is_open", _CALL_TIMEOUT_S
+            "the events service", find_actor(name), "is_open", _CALL_TIMEOUT_S
         )
     except ShardUnavailableError:
         return False

@@ -1,7 +1,7 @@
 """Start, attach to, replace or stop a job on a Ray cluster.
 
-A *run* is one launch of a job. Its number is 0, unless it replaces a run whose replicas keep serving. It then has a
-higher number than those replicas, which keeps the names of its own replicas distinct.
+A *run* is one launch of a job. Its number is 0, unless it replaces another run. It then has a higher number than all of
+the job's actors, so that its own actors can start beside them under other names.
 
 Modules that import Ray are imported inside the functions, because Ray may be missing, and a private cluster must set
 its environment variables first.
@@ -19,12 +19,10 @@ from trilith.cluster.errors import (
     JobNotRunningError,
     JobRunningError,
     NotReplacedError,
-    ProcessStartError,
     RunError,
 )
-from trilith.cluster.fleet.ray.connect import LOCAL, connect_to_cluster, start_if_local, uses_tls
+from trilith.cluster.fleet.ray.connect import LOCAL, connect_to_cluster, start_if_local
 from trilith.cluster.fleet.ray.head import monitor_head_node
-from trilith.ps.net.access import DataAccess
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -32,9 +30,8 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.cluster_run import ClusterRun
-    from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.report import JobResult
-    from trilith.cluster.fleet.ray.sharing import SharedPaths
+    from trilith.cluster.fleet.ray.run_start import RunStarter
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.job.plan import JobConfig
     from trilith.ps.store.resume import ResumeSpec
@@ -192,15 +189,13 @@ class _JobLauncher:
 
         if place is not None and place.has_moved(plan):
             self.notify(f"the streams have moved from {place.machine}, so {name} restarts")
-            kill_actor(coordinator_name(name))  # it may be waiting for that machine
-            kill_actor(events_name(name))
+            kill_actor(coordinator_name(name, run))  # it may be waiting for that machine
+            kill_actor(events_name(name, run))
             with suppress(NotReplacedError):  # then the replicas must restart too
                 return self.replace()
             return None
 
-        self.notify(
-            f"{name} is already running on this cluster; attached to it. Ctrl-C stops the job"
-        )
+        self.notify(f"{name} is already running on this cluster; attached to it")
         return self._make_run_handle(handle, run, attached=True)
 
     def start(self) -> ClusterRun:
@@ -212,46 +207,48 @@ class _JobLauncher:
         """
         plan = self.job.config()
         _clean_up_job(plan.name, self.notify, self.clock)  # 1
-        nodes, events = self._inspect_cluster(plan)  # 2
-        return self._start_run(plan, nodes, events, run=0)  # 3
+        with self._inspect_cluster(plan).announced(is_deploy=False) as starter:  # 2
+            coordinator = starter.start_first_run()  # 3
+        return self._make_run_handle(coordinator, 0, attached=False)
 
     def replace(self) -> ClusterRun:
         """Replace a job with zero serving downtime.
 
         1. Check every machine, and that the job is compatible with its source, its store and the cluster.
-        2. Stop the old run gracefully, except for its replicas.
-        3. Start the new run, whose coordinator stops the old replicas once its own replicas serve.
+        2. Start the new run. Its coordinator stops the old run once the new processes have loaded, and the old replicas
+           once its own replicas serve.
 
-        If this process is killed at any step, the old replicas keep serving, and the command can be repeated.
+        If this process is killed at any step, the job keeps serving, and the command can be repeated.
         """
-        from trilith.cluster.fleet.ray.ending import kill_job_actors
+        from trilith.cluster.fleet.ray.actors import member_actors
         from trilith.cluster.fleet.ray.replacing import (
             check_replaceable,
             replacement_lock,
-            stop_keeping_replicas,
+            settle_earlier_deploy,
         )
 
         plan = self.job.config()
         with ExitStack() as stack:
             try:
                 stack.enter_context(replacement_lock(plan.name))
-                nodes, events = self._inspect_cluster(plan)  # 1
+                settle_earlier_deploy(plan, self.step, self.clock)
+                starter = self._inspect_cluster(plan)  # 1
                 self.step("checking the job against its source, its store and the cluster")
-                check_replaceable(self.job, plan, self.wanted, events, self.notify)
+                check = check_replaceable(self.job, plan, self.wanted, starter.events, self.notify)
             except BaseException:
                 self.notify(f"no process of {plan.name} was stopped")
                 raise
 
-            self.step("stopping the old run, except for its replicas")
-            old_replicas = stop_keeping_replicas(plan.name, self.notify)  # 2
-            kill_job_actors(plan.name, self.clock, but=old_replicas)
-            run = max((replica.run + 1 for replica in old_replicas), default=0)
-            return self._start_run(plan, nodes, events, run=run)  # 3
+            run = 1 + max((actor.run for actor in member_actors(plan.name).values()), default=0)
+            starter = stack.enter_context(starter.announced(is_deploy=True))
+            coordinator = starter.start_replacing_run(run, check)  # 2
+            return self._make_run_handle(coordinator, run, attached=False)
 
-    def _inspect_cluster(self, plan: JobConfig) -> tuple[list[str], EventsPlace | None]:
-        """Check the cluster's machines, and return their IDs and the location of the events service."""
+    def _inspect_cluster(self, plan: JobConfig) -> RunStarter:
+        """Check the cluster's machines, and choose the location of the events service."""
         from trilith.cluster.fleet.ray.events_place import choose_events_location
         from trilith.cluster.fleet.ray.probe import check_nodes
+        from trilith.cluster.fleet.ray.run_start import RunStarter
 
         if plan.store is None:
             raise RunError(
@@ -260,80 +257,13 @@ class _JobLauncher:
 
         self.step("checking the code, Python version and store access of every machine")
         nodes = check_nodes(plan.store.url, self.clock, plan.cluster.start_timeout_s)
-        if not plan.needs_ingest_process:
-            return nodes, None
-        self.step("looking for the machine that has the streams")
-        return nodes, choose_events_location(plan, plan.cluster.start_timeout_s)
-
-    def _start_run(
-        self, plan: JobConfig, nodes: list[str], events: EventsPlace | None, *, run: int
-    ) -> ClusterRun:
-        """Start the processes of a run, and leave none running on failure.
-
-        1. Start the events service, if the job has one, on the machine that holds its streams.
-        2. Reserve resources for the coordinator before the other processes, which could fill this machine.
-        3. Start the coordinator, which starts and supervises the rest.
-        """
-        from trilith.cluster.fleet.ray.actors import make_coordinator
-        from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
-        from trilith.cluster.fleet.ray.ending import kill_run
-        from trilith.cluster.fleet.ray.placement import (
-            coordinator_placement,
-            job_placements,
-            replica_groups,
-            reserve_groups,
+        events = None
+        if plan.needs_ingest_process:
+            self.step("looking for the machine that has the streams")
+            events = choose_events_location(plan, plan.cluster.start_timeout_s)
+        return RunStarter(
+            self.job, plan, self.wanted, nodes, events, self.notify, self.step, self.clock
         )
-        from trilith.cluster.fleet.ray.spreading import Spreader
-
-        name = plan.name
-        cluster = plan.cluster
-        clock = self.clock
-        # The job's total appears in the error if the cluster is too small.
-        num_cpus = cluster.resources.coordinator.num_cpus + sum(
-            request.needs.num_cpus * request.processes for request in job_placements(name, cluster)
-        )
-
-        try:
-            if events is not None:
-                self._start_events(plan, events)  # 1
-                num_cpus += cluster.resources.events.num_cpus
-
-            self.step(f"reserving resources on {len(nodes)} machine(s)")
-            others = job_placements(name, cluster, kept=replica_groups(name))
-            timeout_s = cluster.start_timeout_s
-            coordinator = coordinator_placement(name, cluster)
-            reserve_groups([coordinator], timeout_s, self.notify, clock, num_cpus=num_cpus)  # 2
-            Spreader(name, plan.serve.parts).reserve(
-                others, timeout_s, self.notify, clock, num_cpus=num_cpus, machines_before=len(nodes)
-            )
-
-            self.step("starting the coordinator")
-            encrypt = uses_tls() if cluster.encrypt is None else cluster.encrypt
-            paths = _shared_paths(plan, nodes, events)
-            access = DataAccess.generate(clock, encrypt=encrypt)
-            arguments = (self.job, paths, access, self.wanted, events, run)
-            needs = cluster.resources.coordinator
-            handle = make_coordinator(name, CoordinatorActor, arguments, needs)  # 3
-        except BaseException:
-            self.step("stopping the job's processes")
-            kill_run(name, run, self.notify, clock)
-            raise
-        return self._make_run_handle(handle, run, attached=False)
-
-    def _start_events(self, plan: JobConfig, place: EventsPlace) -> None:
-        from trilith.cluster.fleet.ray.actors import make_events_actor
-        from trilith.cluster.fleet.ray.calls import call_actor
-        from trilith.cluster.fleet.ray.events_actor import EventsActor
-
-        self.step(f"starting the events service on {place.machine}")
-        needs = plan.cluster.resources.events
-        is_first = True
-        arguments = (self.job, place.token, is_first)
-        handle = make_events_actor(plan.name, EventsActor, arguments, needs, place.node_id())
-        try:
-            call_actor("the events service", handle, "hello", plan.cluster.start_timeout_s)
-        except ShardUnavailableError as error:
-            raise ProcessStartError(f"the events service on {place.machine}", error.why) from error
 
     def _make_run_handle(self, coordinator: Any, run: int, *, attached: bool) -> ClusterRun:
         from trilith.cluster.fleet.ray.cluster_run import ClusterRun
@@ -349,29 +279,19 @@ class _JobLauncher:
         )
 
 
-def _shared_paths(plan: JobConfig, nodes: list[str], events: EventsPlace | None) -> SharedPaths:
-    """Describe which machines must see the job's files. The coordinator must already be placed."""
-    from trilith.cluster.fleet.ray.names import coordinator_name
-    from trilith.cluster.fleet.ray.placement import group_node_id
-    from trilith.cluster.fleet.ray.sharing import SharedPaths
-
-    # Other machines compare their files with those of the first live machine, so the coordinator's sorts first.
-    coordinator_node = group_node_id(coordinator_name(plan.name))
-    machines = tuple(sorted(nodes, key=lambda node: node != coordinator_node))
-    # A joiner without an events service writes the job's source, so inputs are compared with those on its machine.
-    readers = (events.node_id(),) if events and events.address is None else ()
-    return SharedPaths(plan.name, plan.store_url or "", machines, readers)
-
-
 def _clean_up_job(job: str, notify: Callable[[str], None], clock: Clock) -> None:
     """Remove everything left of a job, stopping serving replicas gracefully. Raises RunError if any remains."""
-    from trilith.cluster.fleet.ray.actors import kill_actor
-    from trilith.cluster.fleet.ray.ending import kill_job_actors
+    from trilith.cluster.fleet.ray.actors import coordinator_runs, kill_actor
+    from trilith.cluster.fleet.ray.ending import discard_run, kill_job_actors
     from trilith.cluster.fleet.ray.names import coordinator_name
-    from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
+    from trilith.cluster.fleet.ray.old_replicas import find_serving_replicas, retire_replicas
 
-    kill_actor(coordinator_name(job))  # it would recreate the replicas
-    serving = [replica for replica in find_replicas(job) if replica.may_be_serving]
+    runs = coordinator_runs(job)
+    for run in runs[1:]:  # these are still loading
+        discard_run(job, run, clock)
+    if runs:
+        kill_actor(coordinator_name(job, runs[0]))  # it would recreate the replicas
+    serving = find_serving_replicas(job)
     if serving:
         notify(
             f"stopping {len(serving)} old replica(s); with --replace they would keep serving until "

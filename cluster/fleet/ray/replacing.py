@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from trilith.base.errors import PsError, ShardUnavailableError
+from trilith.base import phrases
+from trilith.base.errors import ShardUnavailableError
+from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.checkpointing.recovery import check_plan
 from trilith.cluster.errors import NotReplacedError
-from trilith.cluster.fleet.ray.actors import find_actor, find_coordinator
+from trilith.cluster.fleet.ray.actors import (
+    coordinator_runs,
+    find_actor,
+    find_coordinator,
+    member_actors,
+)
 from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result
 from trilith.cluster.fleet.ray.capacity import (
     can_autoscale,
@@ -20,8 +28,10 @@ from trilith.cluster.fleet.ray.capacity import (
     free_resources_after_stop,
     unplaceable_groups,
 )
-from trilith.cluster.fleet.ray.names import coordinator_name, events_name, replacement_lock_name
-from trilith.cluster.fleet.ray.old_replicas import detach_replicas, find_replicas
+from trilith.cluster.fleet.ray.ending import discard_run
+from trilith.cluster.fleet.ray.internals import draining_nodes
+from trilith.cluster.fleet.ray.names import replacement_lock_name
+from trilith.cluster.fleet.ray.old_replicas import find_serving_replicas
 from trilith.cluster.fleet.ray.placement import (
     format_resources,
     has_group,
@@ -30,10 +40,15 @@ from trilith.cluster.fleet.ray.placement import (
     replica_groups,
     replica_placements,
 )
+from trilith.cluster.fleet.ray.reservations import current_reservations
+from trilith.ps.block.block import Cursor
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.events_place import EventsPlace
     from trilith.cluster.fleet.ray.old_replicas import FoundReplica
     from trilith.cluster.fleet.ray.shipping import JobText
@@ -44,14 +59,26 @@ if TYPE_CHECKING:
 _CALL_TIMEOUT_S = 10.0
 # Opening a source may list a bucket, or wait for a broker.
 _CHECK_STORE_S = 300.0
-# Time for the workers to pause and for the last checkpoint.
-_HAND_OVER_S = 600.0
+# A deploy may take this much longer than cluster.start_timeout, if its machines must compile kernels.
+_EARLIER_DEPLOY_S = 240.0
+_POLL_S = 0.25
 _RESTART_ADVICE = "stop it (trilith stop) and start it again, which interrupts serving"
 # Why a job cannot be replaced, by the phase of its coordinator.
-_BLOCKING_PHASES = {
+BLOCKING_PHASES = {
     "starting": "it is still starting; try again once it is training, or abort that start with Ctrl-C",
     "ended": "it is being stopped; try again, or run trilith stop to remove what is left of it",
 }
+
+
+class ReplacementCheck(NamedTuple):
+    """The findings of check_replaceable().
+
+    needs_machines: Whether the new run fits only after the cluster's autoscaler has added machines.
+    awaits_catch_up: Whether the old replicas must serve until the new model has caught up with its stream.
+    """
+
+    needs_machines: bool
+    awaits_catch_up: bool = False
 
 
 @contextmanager
@@ -63,7 +90,7 @@ def replacement_lock(job: str) -> Iterator[None]:
     try:
         group = placement_group([{"memory": 1}], name=replacement_lock_name(job))
     except ray.exceptions.RayError as error:
-        if not is_being_replaced(job):
+        if not is_lock_held(job):
             raise
         raise NotReplacedError(
             job, "another command is replacing the job; wait for that command to finish"
@@ -75,8 +102,32 @@ def replacement_lock(job: str) -> Iterator[None]:
 
 
 def is_being_replaced(job: str) -> bool:
-    """Return whether a command holds the lock for replacing the job."""
+    """Return whether a command holds the lock for replacing the job, or has left a new run that is loading."""
+    return is_lock_held(job) or len(coordinator_runs(job)) > 1
+
+
+def is_lock_held(job: str) -> bool:
     return has_group(replacement_lock_name(job))
+
+
+def settle_earlier_deploy(plan: JobConfig, step: Callable[[str], None], clock: Clock) -> None:
+    """Wait for a deploy that a killed command has begun, and remove its run if that could not load."""
+    job = plan.name
+    runs = coordinator_runs(job)
+    if not runs or not runs[-1]:  # run 0 is no deploy
+        return
+
+    until_s = clock.monotonic_s() + plan.cluster.start_timeout_s + _EARLIER_DEPLOY_S
+    phase = _phase_of_run(job, runs[-1])
+    if phase == "starting":
+        step("waiting for the deploy that an earlier command has begun")
+    pause = threading.Event()
+    while phase == "starting" and clock.monotonic_s() < until_s:
+        pause.wait(_POLL_S)
+        phase = _phase_of_run(job, runs[-1])
+
+    if phase == "failed" and len(coordinator_runs(job)) > 1:
+        discard_run(job, runs[-1], clock)
 
 
 def check_replaceable(
@@ -85,14 +136,15 @@ def check_replaceable(
     wanted: ResumeSpec,
     events: EventsPlace | None,
     notify: Callable[[str], None],
-) -> None:
+) -> ReplacementCheck:
     """Check, without changing anything, that a new run with this configuration can replace the job.
 
     Raises NotReplacedError, or the startup error for an incompatible source or store.
     """
     call_s = max(_CALL_TIMEOUT_S, plan.cluster.hang_timeout_s)
-    _check_coordinator(job.name, call_s)
-    old_replicas = [replica for replica in find_replicas(job.name) if replica.may_be_serving]
+    for run in coordinator_runs(job.name):
+        _check_coordinator(job.name, run, call_s)
+    old_replicas = find_serving_replicas(job.name)
     why = _takeover_blocker(plan, old_replicas) if old_replicas else None
     if why is not None:
         raise NotReplacedError(job.name, why)
@@ -110,10 +162,34 @@ def check_replaceable(
     )
 
     kept_groups = replica_groups(plan.name) if old_replicas else {}
-    _check_free_capacity(plan, events, kept_groups, notify)
+    needs_machines = _check_free_capacity(plan, events, kept_groups, notify)
     if not old_replicas:
-        return
+        return ReplacementCheck(needs_machines)
 
+    _warn_of_kept_replica_resources(plan, notify)
+    store_change = _describe_store_change(plan.store_url or "", old_replicas)
+    if store_change is not None:
+        notify(
+            f"{phrases.WARNING_PREFIX} {store_change}. The old replicas serve until that model has caught up "
+            "with its stream. If you did not intend this, restore store.url and replace the job again"
+        )
+    return ReplacementCheck(needs_machines, awaits_catch_up=store_change is not None)
+
+
+def _describe_store_change(url: str, old_replicas: Sequence[FoundReplica]) -> str | None:
+    """Describe the new run's store if the old replicas do not serve its model, or else return None."""
+    # The lease of a running job gives its store a generation, even before the first checkpoint.
+    if CheckpointCatalog(open_location(url)).newest_cursor() == Cursor(0, 0):
+        return f"the store {redact_url(url)} is empty, so the job starts a new model"
+
+    # The replicas of earlier releases do not report their store.
+    served_urls = {replica.state.get("store", url) for replica in old_replicas if replica.state}
+    if served_urls - {url}:
+        return f"the job moves to the model in another store, {redact_url(url)}"
+    return None
+
+
+def _warn_of_kept_replica_resources(plan: JobConfig, notify: Callable[[str], None]) -> None:
     # The new run has replicas, or _takeover_blocker() would have rejected it.
     first_request = replica_placements(plan.name, plan.cluster, kept={})[0]
     if not matches_existing_group(first_request):
@@ -123,38 +199,21 @@ def check_replaceable(
         )
 
 
-def stop_keeping_replicas(job: str, notify: Callable[[str], None]) -> list[FoundReplica]:
-    """Stop a job's training gracefully, and return its replicas, which keep serving.
-
-    The caller must kill the job's other actors. Raises NotReplacedError.
-    """
-    handle = find_coordinator(job)
-    if handle is not None:
-        try:
-            outcome = call_actor("the coordinator", handle, "hand_over", _HAND_OVER_S)
-        except PsError as error:
-            outcome = {"unsaved": str(error)}
-
-        # The outcome is None if the whole job was already being stopped, and {} if it had failed to start. Otherwise
-        # "unsaved" is the error of the last save, or None.
-        if outcome is None:
-            raise NotReplacedError(job, _BLOCKING_PHASES["ended"])
-        if outcome.get("unsaved") is not None:
-            notify(
-                "the new run resumes from the newest checkpoint and retrains on later records: "
-                f"{outcome['unsaved']}"
-            )
-        elif outcome:
-            notify(f"the old run has ended after {outcome['examples']:,} examples, all saved")
-
-    old_replicas = [replica for replica in find_replicas(job) if replica.may_be_serving]
-    detach_replicas(old_replicas)
-    return old_replicas
+def _phase_of_run(job: str, run: int) -> str | None:
+    """Return the phase of a run's coordinator, or None if it has none. A silent one counts as starting."""
+    handle = find_coordinator(job, run)
+    if handle is None:
+        return None
+    try:
+        phase: str = call_actor("the coordinator", handle, "phase", _CALL_TIMEOUT_S)
+    except ShardUnavailableError:
+        return "starting"
+    return phase
 
 
-def _check_coordinator(job: str, call_s: float) -> None:
-    """Raise NotReplacedError if the job has a coordinator that cannot hand over now."""
-    handle = find_coordinator(job)
+def _check_coordinator(job: str, run: int, call_s: float) -> None:
+    """Raise NotReplacedError if a run has a coordinator that cannot hand over now."""
+    handle = find_coordinator(job, run)
     if handle is None:
         return
     if not hasattr(handle, "hand_over"):
@@ -166,8 +225,8 @@ def _check_coordinator(job: str, call_s: float) -> None:
         phase = call_actor("the coordinator", handle, "phase", call_s)
     except ShardUnavailableError as error:
         raise NotReplacedError(job, f"{error}; try again, or {_RESTART_ADVICE}") from error
-    if phase in _BLOCKING_PHASES:
-        raise NotReplacedError(job, _BLOCKING_PHASES[phase])
+    if phase in BLOCKING_PHASES:
+        raise NotReplacedError(job, BLOCKING_PHASES[phase])
 
 
 def _takeover_blocker(plan: JobConfig, old_replicas: Sequence[FoundReplica]) -> str | None:
@@ -178,21 +237,19 @@ def _takeover_blocker(plan: JobConfig, old_replicas: Sequence[FoundReplica]) -> 
             f"the old run has replicas but the new run has none; add replicas, or {_RESTART_ADVICE}"
         )
 
-    old_states = [replica.state for replica in old_replicas if replica.state is not None]
-    new_settings = {"parts": plan.serve.parts, "processes": plan.serve.processes or 1}
-    for key, new_value in new_settings.items():
-        old_values = [state[key] for state in old_states]
-        if max([new_value, *old_values]) > 1:
-            return f"replicas cannot be replaced if either run sets serve.{key} above 1; {_RESTART_ADVICE}"
+    # A new replica starts in its predecessor's bundle, and Ray starts nothing on a draining machine.
+    draining = draining_nodes()
+    for member, reservation in current_reservations(plan.name).items():
+        if member.startswith("replica-") and reservation.node in draining:
+            return f"{member} is on a draining machine; try again when it has moved (see ps-admin status)"
 
-    reserved_replicas = max(
-        (numbers.stop for numbers in replica_groups(plan.name).values()), default=0
-    )
-    if plan.cluster.replicas_apart == "required" and replicas > reserved_replicas:
-        return (
-            "added replicas cannot be guaranteed separate machines; set cluster.replicas_apart to "
-            f"preferred, or {_RESTART_ADVICE}"
-        )
+    # Earlier releases cannot share the ports of several parts or processes.
+    for state in (replica.state for replica in old_replicas):
+        if state is None or state.get("can_be_replaced"):
+            continue
+        for key in ("parts", "processes"):
+            if state[key] > 1:
+                return f"the running job sets serve.{key} above 1, and its release cannot hand those ports over; {_RESTART_ADVICE}"
     return None
 
 
@@ -205,10 +262,10 @@ def _check_free_capacity(
     events: EventsPlace | None,
     kept: Mapping[str, range],
     notify: Callable[[str], None],
-) -> None:
-    """Check that the new run fits once the old one has freed everything but the replica groups in `kept`.
+) -> bool:
+    """Return whether the new run needs more machines, even if the old one frees all but the replica groups in `kept`.
 
-    If it does not, warn if the cluster can grow, and raise NotReplacedError otherwise.
+    Raises NotReplacedError if it does, and the cluster cannot grow.
     """
     job = plan.name
     resources = plan.cluster.resources
@@ -222,7 +279,7 @@ def _check_free_capacity(
     ungrouped.append((None, "the coordinator", resources.coordinator))
     missing = unplaceable_groups(job_placements(job, plan.cluster, kept), ungrouped, free)
     if not missing:
-        return
+        return False
 
     free_text = "; ".join(format_resources(amounts) for amounts in free.values())
     why = (
@@ -234,12 +291,17 @@ def _check_free_capacity(
             job,
             f"{why}; add machines, or lower cluster.resources or the numbers of shards, standbys, workers and replicas",
         )
-    notify(f"{why}; training pauses until the cluster's autoscaler has added machines")
+    notify(f"{why}; waiting for the cluster's autoscaler to add machines")
+    return True
 
 
 def _ungrouped_resources(job: str, call_s: float) -> list[Any]:
     """Return the node and resources of each of the job's actors that runs outside a placement group."""
-    actors = [(name, find_actor(name)) for name in (coordinator_name(job), events_name(job))]
+    actors = [
+        (name, find_actor(name))
+        for name, actor in member_actors(job).items()
+        if actor.member in ("coordinator", "events")
+    ]
     return [
         call_actor(name, handle, "held", call_s)
         for name, handle in actors

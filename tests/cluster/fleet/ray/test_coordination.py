@@ -26,7 +26,7 @@ class Coordinator:
         self.waits: list[tuple[str, float]] = []
         self.ended: list[str] = []
         monkeypatch.setattr(coordination, "call_actor", self._call)
-        monkeypatch.setattr(coordination, "find_coordinator", lambda _: self)
+        monkeypatch.setattr(coordination, "find_coordinator", lambda *_: self)
         monkeypatch.setattr(
             coordination, "live_actors", lambda: {coordinator_name("job"): self.process}
         )

@@ -1,5 +1,6 @@
 """A restarted coordinator waits for an outage to end, and gives up on other errors."""
 
+from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +12,7 @@ from trilith.base.errors import (
     NoCheckpointError,
     StoreUnavailableError,
 )
-from trilith.cluster.fleet.ray import coordinator
+from trilith.cluster.fleet.ray import startup
 from trilith.ingest.errors import SourceError
 
 HOUR_S = 3_600
@@ -32,23 +33,25 @@ HOUR_S = 3_600
 def test_a_successor_retries_its_start_until_the_deadline(
     monkeypatch, tmp_path, error, ends_after_s
 ):
-    monkeypatch.setattr(coordinator, "swap_recorded_process", lambda: None)
-    monkeypatch.setattr(coordinator, "logger", Mock())
+    monkeypatch.setattr(startup, "swap_recorded_process", lambda: None)
+    monkeypatch.setattr(startup, "logger", Mock())
     clock = ManualClock()
     began_s = clock.monotonic_s()
-    actor = object.__new__(coordinator.CoordinatorActor)
-    vars(actor).update(
+    run = object.__new__(startup.RunStartup)
+    vars(run).update(
+        failure=None,
+        is_in_charge=True,
         _clock=clock,
         _is_successor=True,
-        _failure=None,
-        _paths=Mock(store=str(tmp_path)),
+        _during_start=ExitStack(),
+        _factory=Mock(paths=Mock(store=str(tmp_path))),
         _notify=Mock(),
-        _start=Mock(side_effect=error),
+        _start_once=Mock(side_effect=error),
         _ended=Mock(
             wait=lambda _: clock.advance_s(100),
             is_set=lambda: clock.monotonic_s() - began_s >= HOUR_S,
         ),
     )
-    actor._start_with_retries()
+    run.start()
     assert clock.monotonic_s() - began_s == ends_after_s
-    assert actor._failure is (None if ends_after_s == HOUR_S else error)
+    assert run.failure is (None if ends_after_s == HOUR_S else error)
