@@ -172,8 +172,7 @@ class ServingReplica(ReplicaActor):
 
         context = ray.get_runtime_context()
         config = replace(plan.serve.for_replica(number), hang_timeout_s=plan.cluster.hang_timeout_s)
-        if config.parts == 1 and not config.is_multiprocess:
-            config = reserve_ports(f"{plan.name} at {context.gcs_address}", config, self._claims)
+        config = reserve_ports(f"{plan.name} at {context.gcs_address}", config, self._claims)
         super().__init__(partial(_make_replica, plan, config, access, events_at, number, run))
 
         replaces_old_run = run > 0
@@ -193,6 +192,7 @@ class ServingReplica(ReplicaActor):
             "stop_s": process.max_stop_s,
             "parts": serve.parts,
             "processes": serve.processes or 1,
+            "can_be_replaced": True,
             "store": self._plan.store_url,
         }
 

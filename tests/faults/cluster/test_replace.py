@@ -17,7 +17,7 @@ from itertools import pairwise
 
 import pytest
 
-from tests.cluster.fleet.counting import ITEM_SLOT, counts, newest, write_job
+from tests.cluster.fleet.counting import ITEM_SLOT, Occurrences, counts, newest, write_job
 from tests.conditions import until
 from tests.e2e import processes
 from tests.e2e.closed_loop.test_http_loop import records_of
@@ -26,8 +26,10 @@ from tests.faults import test_rolling_deploy
 from tests.faults.cluster.machines import kill
 from tests.faults.test_rolling_deploy import CONTEXT, SHOWN, Callers
 from tests.ports import free_port
+from tests.ray_cluster import add_machine
 from tests.web import DEADLINE_S, Web
 from trilith.cluster.admin.client import AdminClient, from_admin
+from trilith.cluster.fleet.ray.actors import member_actors
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.cluster.fleet.ray.internals import live_actors
 from trilith.job import load_job
@@ -118,6 +120,10 @@ def replicas() -> dict[str, str]:
     """The machine of each, by the name of its actor."""
     found = live_actors().items()
     return {name: process.node_id for name, process in found if ".replica-" in name}
+
+
+def runs() -> set[int]:
+    return {actor.run for actor in member_actors("counts").values()}
 
 
 def assert_nothing_is_left() -> None:
@@ -239,6 +245,74 @@ def test_closed_loop_with_sharded_serving_scales_and_reshards(tmp_path, serve, p
 
 
 @pytest.fixture
+def typed_machines(cluster):
+    """Add machines like the node types of cluster/config.yaml: two for shards, and four for workers and replicas."""
+    types = [{"shard": 1}] * 2 + [{"compute": 2}] * 4
+    nodes = [
+        add_machine(cluster, 1, node_name=f"typed-{number}", resources=resources)
+        for number, resources in enumerate(types)
+    ]
+    yield
+    for node in nodes:
+        cluster.remove_node(node, allow_graceful=False)
+
+
+@pytest.mark.parametrize("sharing", [{"parts": 2}, {"processes": 2}], ids=str)
+def test_a_job_like_the_example_of_the_cluster_config_is_replaced_and_gains_a_replica(
+    typed_machines, tmp_path, serve, ports, sharing
+) -> None:
+    def write(replicas: int):
+        on_compute = {"num_cpus": 0.5, "memory": "64MiB", "custom": {"compute": 1}}
+        return write_job(
+            tmp_path,
+            rest_s=0.05,
+            train={"batch_size": 64},
+            serve={"listen": ports["grpc"], "http": ports["http"], **sharing, **SYNC},
+            store=STORE,
+            admin={"listen": ports["admin"]},
+            cluster={
+                "shards": 1,
+                "standbys": 1,
+                "workers": 1,
+                "replicas": replicas,
+                "standby_apart": "required",
+                "replicas_apart": "required",
+                "start_timeout": "10m",
+                "hang_timeout": "2m",
+                "resources": {
+                    "shard": {"num_cpus": 1, "memory": "2GiB", "custom": {"shard": 1}},
+                    "worker": on_compute,
+                    "replica": on_compute,
+                },
+            },
+        )
+
+    parts = sharing.get("parts", 1)
+    write(replicas=1)
+    assert serve("--detach").end()[0] == 0
+    with Finders(ports, gives_feedback=False) as callers:
+        callers.wait_for_training()
+        job = write(replicas=2)
+        code, _, stderr = serve("--replace", "--detach").end()
+        assert (code, TAKEN_OVER in stderr, "cannot load" in stderr) == (0, True, False), stderr
+        callers.wait_for_training()
+    assert callers.failures == []
+
+    assert runs() == {1}
+    machines = list(replicas().values())
+    assert len(set(machines)) == len(machines) == 2 * parts
+    shard_machines = [actor.node_id for name, actor in live_actors().items() if ".shard-" in name]
+    assert len(set(shard_machines)) == len(shard_machines) == 2
+
+    attached = serve()
+    attached.wait_for("serving counts on")
+    assert attached.end(signal.SIGTERM)[0] == 0
+    assert_nothing_is_left()
+    plan, manifest = resolve_plan(load_job(job)), newest(tmp_path)
+    assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)
+
+
+@pytest.fixture
 def write(tmp_path, ports):
     """Writes the file of a job that takes no events. sections: in place of its own."""
     own = {
@@ -287,8 +361,6 @@ def test_invalid_replacement_is_rejected_before_anything_is_stopped(serve, write
     rejected(2, "--reset", "--replace")
     write(cluster={"replicas": 4, "resources": NEEDS})
     rejected(1, "there are no resources for more replicas: 1 × 2.1 CPU", "--replace")
-    write(serve={"listen": ports["grpc"], "processes": 2})
-    rejected(1, "either run sets serve.processes", "--replace")
     write()
     rejected(1, "the new run has none", "--replace", "--replicas", "0")
     with replacement_lock("counts"):
@@ -301,7 +373,6 @@ def test_invalid_replacement_is_rejected_before_anything_is_stopped(serve, write
 def test_old_replicas_keep_serving_through_failed_runs_and_killed_drivers(
     serve, write, ports
 ) -> None:
-    from trilith.cluster.fleet.ray.old_replicas import find_replicas
     from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
     write()
@@ -324,10 +395,7 @@ def test_old_replicas_keep_serving_through_failed_runs_and_killed_drivers(
             driver.end(signal.SIGKILL)
             until(lambda: not is_being_replaced("counts"), "Ray knows that the driver is gone")
             callers.wait_for_responses()
-        until(
-            lambda: {replica.run for replica in find_replicas("counts")} == {1},
-            "they have taken over",
-        )
+        until(lambda: len(runs()) == 1, "the deploy has completed without its command")
         callers.wait_for_training()
         with AdminClient(ports["admin"]) as admin:
             assert [replica.ready for replica in admin.status().replicas] == [True, True]
@@ -335,6 +403,28 @@ def test_old_replicas_keep_serving_through_failed_runs_and_killed_drivers(
     attached = serve()
     attached.wait_for("serving counts on")
     assert attached.end(signal.SIGTERM)[0] == 0
+    assert_nothing_is_left()
+
+
+def test_a_command_that_is_killed_at_any_step_can_be_repeated_at_once(serve, write, ports) -> None:
+    from trilith.cluster.fleet.ray.replacing import is_lock_held
+
+    write()
+    wait_until_started(serve(), ports)
+    with Finders(ports, gives_feedback=False) as callers:
+        for moment in ("starting the coordinator", "starting processes beside", "stopping the old"):
+            driver = serve("--replace")
+            driver.wait_for(f"{moment}|the old run has ended")
+            driver.end(signal.SIGKILL)
+            until(lambda: not is_lock_held("counts"), "Ray knows that the driver is gone")
+            callers.wait_for_responses()
+
+        last = serve("--replace")
+        last.wait_for(TAKEN_OVER)
+        callers.wait_for_training()
+        assert len(runs()) == 1
+    assert callers.failures == []
+    assert last.end(signal.SIGTERM)[0] == 0
     assert_nothing_is_left()
 
 

@@ -86,7 +86,7 @@ def test_busy_starting_or_replaced_coordinator_is_not_killed(
 def test_coordinator_lookup_timeout_does_not_fail_the_worker(
     coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def time_out(_: str) -> None:
+    def time_out(*_: object) -> None:
         raise GetTimeoutError
 
     reports = ActorCoordination("job", ManualClock(), 5.0)
