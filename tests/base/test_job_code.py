@@ -23,6 +23,7 @@ from trilith.base.job_code.pinning import (
     pin_entries,
     pinned_code,
     read_source,
+    unload_edited,
 )
 
 __all__ = ["own_modules"]
@@ -210,3 +211,29 @@ def test_reload_reads_the_edited_file(tmp_path, monkeypatch):
 
     assert import_entry(entry).VERSION == 22
     assert pinned_code().by_module["team_cell"].source == b"VERSION = 22"
+
+
+def test_module_that_reloads_its_helper_still_gets_the_received_copy(tmp_path):
+    source = "import importlib, team_helper\nVERSION = importlib.reload(team_helper).VERSION"
+    write_files(tmp_path, {"team_cell.py": source, "team_helper.py": "VERSION = 1"})
+    entry = Entry("team_cell", str(tmp_path))
+    pin_code(collect_code(entry))
+
+    write_files(tmp_path, {"team_helper.py": "VERSION = 22"})
+
+    assert import_entry(entry).VERSION == 1
+
+
+def test_package_without_an_init_file_is_imported_without_its_folder(tmp_path):
+    files = {"team/ranker.py": "from team.layers import DEPTH", "team/layers.py": "DEPTH = 1"}
+    write_files(tmp_path / "job", files)
+    entry = Entry("team.ranker", str(tmp_path / "job"))
+    import_entry(entry)
+    code = pin_entries([entry])
+
+    shutil.rmtree(tmp_path / "job")
+    unload_edited([entry])
+    assert "team.ranker" not in sys.modules
+    pin_code(code)
+
+    assert import_entry(entry).DEPTH == 1

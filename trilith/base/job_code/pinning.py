@@ -3,7 +3,8 @@
 A process that imports a job's module from the disk *pins* a copy of it and of the files that it needs. It passes
 pinned_code() to its children, which call pin_code(). Python has one set of modules per process, so the pins are global.
 
-A pin ends if one of its modules is reloaded or removed from sys.modules, as in a notebook.
+A pin ends if one of its modules is removed from sys.modules. A pin of this machine's files also ends at a reload, so
+that a notebook sees its edits.
 """
 
 from __future__ import annotations
@@ -176,6 +177,6 @@ class _PinFinder:
 
         is_reload = target is not None
         if is_reload:
-            _release(lambda pin: name in pin.code.by_module, unloads=False)
+            _release(lambda pin: name in pin.code.by_module and not pin.is_received, unloads=False)
         file = pinned_code().by_module.get(name)
         return None if file is None else module_spec(file, path)
