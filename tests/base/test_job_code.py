@@ -237,3 +237,13 @@ def test_package_without_an_init_file_is_imported_without_its_folder(tmp_path):
     pin_code(code)
 
     assert import_entry(entry).DEPTH == 1
+
+
+def test_copy_omits_the_modules_that_the_program_had_imported_for_itself(tmp_path, monkeypatch):
+    entry = team_entry(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    importlib.import_module("team.unused")
+
+    import_entry(entry)
+
+    assert "team.unused" not in pin_entries([entry]).by_module

@@ -220,7 +220,7 @@ def test_challenger_cannot_load_new_code_into_running_servers(tmp_path) -> None:
     candidate = source_of(theirs, "next", model={"kind": "torch", "module": "brought:DeepFm"})
     for named, says in (
         ([], r"name it in serve\.modules"),
-        (["brought:DeepFm"], "differs from .*, which the servers have"),
+        (["brought:DeepFm"], "differs from .* as the servers have loaded it"),
     ):
         own = plan_of(source_of(tmp_path, "own", serve={**SERVE, "modules": named}), tmp_path)
         with pytest.raises(SpecError, match=says):

@@ -26,7 +26,6 @@ def collect_code(entry: Entry, also: Iterable[str] = ()) -> JobCode:
     """Copy an entry's module, the modules in `also`, and the local files that these import."""
     collector = _Collector(Path(entry.folder))
     collector.add([entry.module, *also])
-    collector.add(collector.loaded_submodules())
     return JobCode((entry,), tuple(collector.files()))
 
 
@@ -51,15 +50,6 @@ class _Collector:
                     self._visit_members(name.removesuffix(ANY_MODULE))
                 else:
                     self._visit(name)
-
-    def loaded_submodules(self) -> list[str]:
-        """Return the imported modules of the packages next to the job file. Their names may have been computed."""
-        packages = {
-            file.module
-            for file in self.files()
-            if file.directory == str(self._folder / file.module)
-        }
-        return [name for name in list(sys.modules) if name.partition(".")[0] in packages]
 
     def _visit_members(self, package: str) -> None:
         file = self._visit(package)

@@ -14,6 +14,7 @@ import sys
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from importlib import import_module
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base.job_code.collecting import collect_code
@@ -23,7 +24,6 @@ from trilith.base.job_code.loading import module_spec
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
     from importlib.machinery import ModuleSpec
-    from pathlib import Path
     from types import ModuleType
 
     from trilith.base.job_code.files import Entry
@@ -35,10 +35,12 @@ class _Pin:
 
     is_received: Whether the copy came from pin_code(), instead of this machine's files.
     loaded: The copy's modules that were imported when record_loaded() was last called.
+    known_submodules: The result of _loaded_submodules() when the copy was taken.
     """
 
     code: JobCode
     is_received: bool
+    known_submodules: set[str]
     loaded: dict[str, ModuleType] = field(default_factory=dict)
 
     def record_loaded(self) -> None:
@@ -84,9 +86,12 @@ def pin_entries(entries: Collection[Entry]) -> JobCode:
         pin = _current_pins().get(entry)
         if pin is None or entry.module not in pin.loaded:
             _add_pin(entry, collect_code(entry), is_received=False)
-        elif not pin.code.is_edited():
-            # The module may have imported more files since it was pinned, by names that it has computed.
-            code = collect_code(entry, also=pin.code.by_module)
+            continue
+
+        # The module may have imported more files since it was pinned, by names that it has computed.
+        new_submodules = _loaded_submodules(entry, pin.code) - pin.known_submodules
+        if new_submodules and not pin.code.is_edited():
+            code = collect_code(entry, also=[*pin.code.by_module, *new_submodules])
             _add_pin(entry, code, is_received=False)
     return _merge_pins(entries)
 
@@ -134,11 +139,20 @@ def read_source(path: Path) -> bytes:
 
 
 def _add_pin(entry: Entry, code: JobCode, *, is_received: bool) -> None:
-    pin = _Pin(code, is_received)
+    pin = _Pin(code, is_received, _loaded_submodules(entry, code))
     pin.record_loaded()
     _pins[entry] = pin
     if code.files and _PinFinder not in sys.meta_path:
         sys.meta_path.insert(0, _PinFinder)
+
+
+def _loaded_submodules(entry: Entry, code: JobCode) -> set[str]:
+    """Return the imported modules of the copy's packages that are next to the job file."""
+    folder = Path(entry.folder).absolute()
+    packages = {file.module for file in code.files if file.directory == str(folder / file.module)}
+    if not packages:
+        return set()
+    return {name for name in sys.modules.copy() if name.partition(".")[0] in packages}
 
 
 def _current_pins() -> dict[Entry, _Pin]:
