@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.job_code.pinning import pin_code, pin_entries, unload_edited
 from trilith.base.local_path import resolve_local_path
+from trilith.cluster.fleet.ray.module_results import resolve_and_record
 from trilith.job import parse_job
 from trilith.job.opening.access import token_env_variables
 from trilith.job.opening.base import read_base_model_source
@@ -50,6 +51,7 @@ class JobText:
     keep_going: Allow any number of invalid records.
     base: The job that trains the base model.
     code: The copy of the user's code, from which every process imports. Earlier releases sent none.
+    module_results: The description of the PyTorch module, for the processes that do not run it (base.module_calls).
 
     A running job returns this object to the commands of later releases. So add fields only at the end, with a default.
     """
@@ -67,6 +69,7 @@ class JobText:
     keep_going: bool = False
     base: ModelSource | None = None
     code: JobCode | None = field(default=None, repr=False)
+    module_results: bytes = field(default=b"", repr=False, compare=False)
 
     def __getstate__(self) -> list[object]:
         return [getattr(self, declared.name) for declared in fields(self)]
@@ -117,13 +120,14 @@ class JobText:
 
         entries = code_entries(job)
         unload_edited(entries)
-        config = shipped.config()  # raise any error here, before the job is sent
+        # This raises any error here, before the job is sent.
+        config, module_results = resolve_and_record(shipped.config)
         check_outside_upload(job, config)
 
         # The module has now run, so the copy also gets the files that it imports by computed names.
         code = pin_entries(entries)
         _check_code_size(job, code)
-        return replace(shipped, code=code)
+        return replace(shipped, code=code, module_results=module_results)
 
     def config(self) -> JobConfig:
         """Resolve the job without opening its source. The result is the same on every machine."""
