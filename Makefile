@@ -13,6 +13,7 @@ INSTALLED_TEST := $(VENV)/.installed-test
 INSTALLED_DEV := $(VENV)/.installed-dev
 PANDAS := $(VENV)/pandas
 CLOUDS := $(VENV)/clouds
+DASHBOARD := $(VENV)/dashboard
 NODE := $(VENV)/node
 MUTATION := $(VENV)/mutation
 INSTALLED_TORCH := $(VENV)/.installed-torch
@@ -71,6 +72,13 @@ $(INSTALLED_DEV): $(INSTALLED)
 $(PANDAS): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --no-compile --upgrade --constraint constraints.txt --target $@ \
 		pandas scipy scikit-learn river lightgbm joblib narwhals threadpoolctl
+	touch $@
+
+# Installed separately for the test of `ray job submit`, because Ray would otherwise run more agents in every test.
+$(DASHBOARD): $(INSTALLED_DEV)
+	rm -rf $@
+	$(BIN)/python -m uv pip install --quiet --python $(BIN)/python --constraint constraints.txt --target $@ 'ray[default]' || \
+		$(BIN)/python -m pip install --quiet --constraint constraints.txt --target $@ 'ray[default]'
 	touch $@
 
 # Installed separately, so that only their own test can use the clients of Google Cloud Storage and Azure.
@@ -146,7 +154,7 @@ kernels: $(INSTALLED_DEV)
 bytecode: $(INSTALLED_DEV) $(INSTALLED_TORCH)
 	-$(BIN)/python -m pytest --collect-only >/dev/null
 
-faults: $(INSTALLED_DEV) $(INSTALLED_TORCH)
+faults: $(INSTALLED_DEV) $(INSTALLED_TORCH) $(DASHBOARD)
 	$(BIN)/python -m tests.faults --minutes $(MINUTES)
 
 mutation: $(MUTATION) kernels
