@@ -13,6 +13,7 @@ from trilith.base.fingerprint import code_fingerprint
 from trilith.base.formatting import summarize_reasons
 from trilith.base.priority import deprioritize_below_training
 from trilith.base.units import RoutineMessage
+from trilith.cluster.coordinator.autoscaling.autoscaler import Autoscaler
 from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
 from trilith.cluster.coordinator.checkpointing.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.checkpointing.recovery import (
@@ -340,6 +341,8 @@ class Coordinator:
             threads["history"] = self.history_switch.run
         if job.fleet.mover is not None:
             threads["drain"] = partial(self.evacuation.run, job.fleet.mover)
+        if self.plan.cluster.most_workers > self.plan.cluster.workers:
+            threads["autoscaler"] = Autoscaler(self).run
 
         for name, run in threads.items():
             thread = threading.Thread(target=run, name=name, daemon=True)

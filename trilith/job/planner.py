@@ -105,7 +105,7 @@ def resolve_plan(
         open_for_training, job, parses_ids=parses_ids, follow=follow, events_at=events_at
     )
 
-    workers = train.workers if options.get("spread") is None else config.cluster.workers
+    workers = train.workers if options.get("spread") is None else config.cluster.most_workers
     plan = Plan(
         **vars(config),
         source=source or reopen(config),
@@ -190,7 +190,7 @@ def _build_job_config(
     init_from = resolve_init_section(job, options.get("init_from"))
     check_warm_start(job, init_from, store)
 
-    workers = spec.train.workers if spread is None else cluster.workers
+    workers = spec.train.workers if spread is None else cluster.most_workers
     store_url = store.url if store else None
     join_opener = None
     if settings.join is not None:
