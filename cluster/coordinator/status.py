@@ -112,12 +112,15 @@ def standby_faults(coordinator: Coordinator) -> dict[int, str]:
     """Return the error of each standby that cannot follow its leader, by shard."""
     job = coordinator.job
     seen = coordinator.supervisor.seen
+    rejections = coordinator.standbys.errors.copy()
     faults = {}
     for shard in range(job.shard_count):
         for instance in job.fleet.instances(shard):
             status = seen.get(instance.name)
             if status is not None and status.last_error:
                 faults[shard] = status.last_error
+            elif status is not None and status.role != "leading" and instance.name in rejections:
+                faults[shard] = rejections[instance.name]
     return faults
 
 

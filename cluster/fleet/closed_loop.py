@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from contextlib import ExitStack
 from functools import partial
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.process import JoinerProcess
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.job.plan import JobConfig
+
+logger = logging.getLogger(__name__)
 
 # A failed joiner restarts from its last commit after this delay.
 _PAUSE_S = 2.0
@@ -145,9 +148,11 @@ class ClosedLoop:
                         # Record the counts now, so that the first step's losses count as recent.
                         self._record_progress(process)
                         process.run(self._stop, partial(self._record_progress, process))
-            except (WorkerError, PsError) as error:
+            except Exception as error:
+                is_expected = isinstance(error, WorkerError | PsError)
+                fault = str(error) if is_expected else f"{type(error).__name__}: {error}"
                 self._has_opened.set()
-                self._watch.record_failure(str(error))
+                self._watch.record_failure(fault)
                 if isinstance(error, OffsetsReusedError):
                     self._notify(f"the joiner has stopped: {error}")
                     return
@@ -156,7 +161,9 @@ class ClosedLoop:
                 failed_s = self._clock.monotonic_s()
                 if failed_s >= before_s + _QUIET_S:
                     reported.clear()
-                if str(error) not in reported:
-                    reported.add(str(error))
-                    self._notify(f"the joiner has stalled: {error}; retrying")
+                if fault not in reported:
+                    reported.add(fault)
+                    self._notify(f"the joiner has stalled: {fault}; retrying")
+                    if not is_expected:
+                        logger.exception("the joiner has failed")
                 self._stop.wait(_PAUSE_S)

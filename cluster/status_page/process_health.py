@@ -106,26 +106,25 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
     ]
     if without_standby:
         text = f"Shard {join_with_commas(without_standby)} has no standby"
-        why = next(
-            (job.standby_faults[shard] for shard in without_standby if shard in job.standby_faults),
-            None,
-        )
-        advice = (
-            "a standby is starting"
-            if why is None
-            else f"the standby cannot follow its leader: {why}"
-        )
+        advice = _describe_standby_fault(job, without_standby) or "a standby is starting"
         yield Problem("warning", text, advice, "standby")
 
-    behind = [
-        shard.shard
-        for shard in status.shards
-        if shard.standby_epoch is not None and shard.epoch - shard.standby_epoch > _LAGGING_EPOCHS
-    ]
+    behind = []
+    for shard in status.shards:
+        lag = 0 if shard.standby_epoch is None else shard.epoch - shard.standby_epoch
+        # With a long sync interval, a standby that fails would take hours to exceed the tolerated lag.
+        tolerated = 0 if shard.shard in job.standby_faults else _LAGGING_EPOCHS
+        if lag > tolerated:
+            behind.append(shard.shard)
     if behind:
-        yield Problem(
-            "warning", f"The standby of shard {join_with_commas(behind)} is behind", "", "standby"
-        )
+        text = f"The standby of shard {join_with_commas(behind)} is behind"
+        yield Problem("warning", text, _describe_standby_fault(job, behind), "standby")
+
+
+def _describe_standby_fault(job: JobSnapshot, shards: Sequence[int]) -> str:
+    """Return why a standby of one of these shards cannot follow its leader, or ""."""
+    faults = [job.standby_faults[shard] for shard in shards if shard in job.standby_faults]
+    return f"the standby cannot follow its leader: {faults[0]}" if faults else ""
 
 
 def replica_problems(job: JobSnapshot) -> Iterator[Problem]:

@@ -35,8 +35,8 @@ class Standbys:
         # By instance name: the last assignment that it has accepted, and the instances that are being told one now.
         self._assigned_leaders: dict[str, _Assignment] = {}
         self._in_flight: set[str] = set()
-        # By instance name, the error that was last logged for its follow command.
-        self._logged_errors: dict[str, str] = {}
+        # By instance name, the error with which it has rejected its last follow command.
+        self.errors: dict[str, str] = {}
 
     def reconcile(self, statuses: Mapping[str, ShardServerStatus]) -> None:
         """Tell each standby to follow its shard's current leader. Does not block."""
@@ -83,12 +83,12 @@ class Standbys:
                 )
                 with self._lock:
                     self._assigned_leaders[instance.name] = assignment
-                self._logged_errors.pop(instance.name, None)
+                self.errors.pop(instance.name, None)
         except PsError as error:
             # The job trains without this standby, and the next reconcile() retries.
             is_expected = job.lifecycle.stop_if_replaced(error) or isinstance(error, TemporaryError)
-            if not is_expected and self._logged_errors.get(instance.name) != str(error):
-                self._logged_errors[instance.name] = str(error)
+            if not is_expected and self.errors.get(instance.name) != str(error):
+                self.errors[instance.name] = str(error)
                 job.notify(f"{instance.name} cannot be the standby of shard {shard}: {error}")
         finally:
             with self._lock:

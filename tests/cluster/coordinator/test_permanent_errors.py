@@ -24,6 +24,7 @@ from trilith.base.errors import (
 from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
 from trilith.cluster.coordinator.shards.leadership import LeaderElector
 from trilith.cluster.coordinator.shards.standbys import Standbys
+from trilith.cluster.coordinator.status import standby_faults
 from trilith.ps.net.grpc_errors import deserialize_error, serialize_error
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.names import block_name
@@ -212,7 +213,7 @@ def test_a_failed_seal_is_logged_once_per_series(started, monkeypatch):
         assert logged(world, "MemoryError: injected") == series
 
 
-def test_a_rejected_follow_command_is_logged_once(scheduler):
+def test_a_rejected_follow_command_is_logged_once_and_reported(scheduler):
     job = Job(scheduler, standbys=1)
     standby, standbys = job.instances[0][1], Standbys(job)
     standby.port.follow.side_effect = SpecError("too wide")
@@ -220,3 +221,7 @@ def test_a_rejected_follow_command_is_logged_once(scheduler):
         standbys.reconcile({standby.name: standby.status})
         scheduler.sleep(1.0)
     assert job.messages == ["shard-0.1 cannot be the standby of shard 0: too wide"]
+
+    coordinator = Mock(job=job, standbys=standbys)
+    coordinator.supervisor.seen = {standby.name: standby.status}
+    assert standby_faults(coordinator) == {0: "too wide"}

@@ -276,6 +276,7 @@ def status_of(job, *, doing=None, paused=(), seen=(), **parts):
     )
     coordinator.supervisor.seen = {instance.name: instance.status for instance in seen}
     coordinator.leadership.sources = {}
+    coordinator.standbys.errors = {}
     return job_status(coordinator, started_us=0, doing=doing, paused=paused), standby_faults(
         coordinator
     )

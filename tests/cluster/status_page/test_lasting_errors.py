@@ -17,3 +17,13 @@ def test_a_challenger_without_traffic_reports_its_error_but_not_its_stopped_trai
     assert problems(None) == []
     [problem] = problems("its store is damaged")
     assert problem.text.endswith("is not receiving updates: its store is damaged")
+
+
+def test_a_failing_standby_is_reported_as_soon_as_it_misses_a_model_version():
+    shards = [replace(shard, standby_epoch=shard.epoch - 1) for shard in WELL.status.shards]
+    job = replace(WELL, status=replace(WELL.status, shards=shards))
+    assert find_problems(job) == []
+
+    [problem] = find_problems(replace(job, standby_faults={1: "its table is full"}))
+    assert problem.text == "The standby of shard 1 is behind"
+    assert problem.advice == "the standby cannot follow its leader: its table is full"

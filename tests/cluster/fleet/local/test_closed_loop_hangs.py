@@ -44,12 +44,16 @@ def test_joiner_that_cannot_open_its_streams_is_reported_as_stalled(
 
 
 @pytest.mark.system
-def test_a_disk_that_stays_full_is_reported_once(monkeypatch, tmp_path) -> None:
+@pytest.mark.parametrize(
+    ("error", "fault"),
+    [(JoinStoreError, "the disk is full"), (OSError, "OSError: the disk is full")],
+)
+def test_a_disk_that_stays_full_is_reported_once(monkeypatch, tmp_path, error, fault) -> None:
     failures, messages = [], []
 
     def commit(*given, **named) -> None:
         failures.append(given)
-        raise JoinStoreError("the disk is full")
+        raise error("the disk is full")
 
     monkeypatch.setattr(closed_loop, "_PAUSE_S", 0.0)
     monkeypatch.setattr(JoinStore, "commit", commit)
@@ -61,6 +65,6 @@ def test_a_disk_that_stays_full_is_reported_once(monkeypatch, tmp_path) -> None:
         until(lambda: len(failures) >= 3, "two retries")
     finally:
         loop.close()
-    assert messages == ["the joiner has stalled: the disk is full; retrying"]
+    assert messages == [f"the joiner has stalled: {fault}; retrying"]
     # Each attempt has read records, but recent losses are counted from before the first step.
     assert loop.join_status.earlier == JoinCounts()
