@@ -16,7 +16,7 @@ from trilith.cluster.fleet.ray.calls import call_actor
 from trilith.cluster.fleet.ray.ending import kill_run
 from trilith.cluster.fleet.ray.internals import actor_id
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
-from trilith.cluster.fleet.ray.readiness import NotServingError, ServingDeadline, find_wait
+from trilith.cluster.fleet.ray.readiness import NotServingError, ServingDeadline, Wait, find_wait
 from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
 if TYPE_CHECKING:
@@ -153,8 +153,14 @@ class ClusterRun:
 
             has_started = poll.step is None
             replicas = find_replicas(self.job.name) if has_started else []
-            is_catching_up = has_started and self._is_catching_up()
+            is_catching_up = has_started and self._ask_coordinator(
+                "is_catching_up", otherwise=False
+            )
             wait = find_wait(poll, replicas, self._run, is_catching_up=is_catching_up)
+            if wait is None and not self._ask_coordinator(
+                "has_published_addresses", otherwise=True
+            ):
+                wait = Wait("the store does not list the replicas yet")
             if wait is None:
                 # The coordinator may have reported the takeover since the last poll.
                 with suppress(ShardUnavailableError):
@@ -242,16 +248,16 @@ class ClusterRun:
             for replica in replicas
         )
 
-    def _is_catching_up(self) -> bool:
-        """Return whether the coordinator reports that the old replicas wait for its model to catch up."""
-        if not hasattr(self._coordinator, "is_catching_up"):  # an earlier release
-            return False
+    def _ask_coordinator(self, question: str, *, otherwise: bool) -> bool:
+        """Call a coordinator method that returns a bool. Return `otherwise` if it is missing or does not respond."""
+        if not hasattr(self._coordinator, question):  # an earlier release
+            return otherwise
         try:
             return bool(
-                call_actor("the coordinator", self._coordinator, "is_catching_up", _POLL_DEADLINE_S)
+                call_actor("the coordinator", self._coordinator, question, _POLL_DEADLINE_S)
             )
         except ShardUnavailableError:
-            return False  # the next poll reports the outage
+            return otherwise  # the next poll reports the outage
 
     def _is_superseded(self) -> bool:
         """Return whether a newer run of the job has replaced this run or is replacing it."""

@@ -13,9 +13,10 @@ from trilith.cluster.fleet.ray.actors import actor_names, kill_actor
 from trilith.cluster.fleet.ray.departures import Notice, find_notices
 from trilith.cluster.fleet.ray.group_search import GroupSearch
 from trilith.cluster.fleet.ray.internals import is_current_process, save_unfinished_moves
-from trilith.cluster.fleet.ray.names import parse_actor_name, replacement_lock_name
+from trilith.cluster.fleet.ray.names import parse_actor_name
 from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
-from trilith.cluster.fleet.ray.placement import PlacementRequest, has_group, release_groups
+from trilith.cluster.fleet.ray.placement import PlacementRequest, release_groups
+from trilith.cluster.fleet.ray.replacing import is_being_replaced
 from trilith.cluster.fleet.ray.reservations import (
     Reservation,
     all_reservations,
@@ -126,7 +127,7 @@ class RayMover:
             slot = self._find_slot(name)
             if slot is None or slot.incoming is None:
                 return
-            if has_group(replacement_lock_name(self._job)):
+            if is_being_replaced(self._job):
                 raise JobBusyError(_REPLACING)
             old = slot.current
             new = slot.incoming
@@ -214,7 +215,7 @@ class RayMover:
         if not is_current_process():
             return
 
-        self._is_being_replaced = has_group(replacement_lock_name(self._job))
+        self._is_being_replaced = is_being_replaced(self._job)
         with self._slots.lock:
             if self._closed.is_set():
                 return

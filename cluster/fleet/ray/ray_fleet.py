@@ -17,15 +17,15 @@ from trilith.cluster.fleet.ray.capacity import check_capacity, describe_free, de
 from trilith.cluster.fleet.ray.events_place import MachineGoneError
 from trilith.cluster.fleet.ray.internals import load_process_counts, save_process_counts
 from trilith.cluster.fleet.ray.mover import RayMover
-from trilith.cluster.fleet.ray.names import events_name, instance_name, replacement_lock_name
+from trilith.cluster.fleet.ray.names import events_name, instance_name
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.placement import (
-    has_group,
     replica_groups,
     replica_placements,
     shard_placements,
     worker_placements,
 )
+from trilith.cluster.fleet.ray.replacing import is_being_replaced
 from trilith.cluster.fleet.ray.reservations import all_reservations, member_number
 from trilith.cluster.fleet.ray.services_drain import ServicesDrain
 from trilith.cluster.fleet.ray.slots import Slots
@@ -224,7 +224,7 @@ class RayFleet:
         """
         job = self._job
         plan = replace(self._plan, workers=workers, replicas=replicas)
-        if has_group(replacement_lock_name(job)):
+        if is_being_replaced(job):
             raise JobBusyError("a new run is replacing the job; try again when it has started")
         if replicas != self.replicas:
             self._check_replicas_can_change(replicas)

@@ -18,7 +18,6 @@ from trilith.cluster.fleet.ray.reservations import (
     member_number,
 )
 from trilith.cluster.fleet.ray.watch import WatchedActor
-from trilith.job.schema.operator_sections import ResourcesSection
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -27,7 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
     from trilith.cluster.fleet.ray.watch import ActorWatcher
-    from trilith.job.schema.operator_sections import ClusterSection
+    from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
 
 MemberRole = Literal["shard", "worker", "replica"]
 
@@ -157,9 +156,7 @@ class Slots:
 
         def make_actor() -> ActorHandle:
             actor_class, arguments = self._actor_spec(role, name)
-            # A replacing run's replica starts in the bundle that the old replica still occupies, so it requests nothing.
-            shares_bundle = role == "replica" and self._factory.run
-            needs = ResourcesSection(num_cpus=0) if shares_bundle else self.needs(role)
+            needs = self.needs(role)
             return make_member_actor(
                 actor, actor_class, arguments, needs, reservation.group, reservation.bundle
             )
