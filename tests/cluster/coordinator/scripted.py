@@ -93,6 +93,7 @@ class Job:
         self.plan = SimpleNamespace(
             shards=(SimpleNamespace(evicts=False),),
             name="job",
+            code_hash="",
             store=StoreSection("store"),
             train=TrainingSettings(batch_size=10, active_workers="all", **train),
             serve=SimpleNamespace(
