@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from scripts.add_kernels import add_kernels
 from tests.e2e.ray_up.machines import Command, Machine, Said, make_key
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
 ROOT = Path(__file__).parents[3]
 TEMPLATE = ROOT / "cluster/config.local.yaml"
@@ -25,7 +26,6 @@ _RAY = (sys.executable, "-m", "ray.scripts.scripts")
 # What every machine knows, and whoever calls `ray`. Nothing is fetched: the libraries are there.
 _ENVIRONMENT = {
     "RAY_AUTH_MODE": "token",
-    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
     "RAY_UP_enable_autoscaler_v2": "0",
     "RAY_USAGE_STATS_ENABLED": "0",
     # Ray would start an idle process for each CPU.
@@ -80,7 +80,14 @@ def add_kernels_of_job(wheel: Path, job: Path) -> None:
 class Cluster:
     """Machines, an operator at the first of them, and a config made of the one that users edit."""
 
-    def __init__(self, folder: Path, wheel: Path, addresses: Sequence[str]) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        wheel: Path,
+        addresses: Sequence[str],
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        """Write the config for these addresses. No machine runs until boot(). environment: added on every machine."""
         self.folder = folder
         folder.mkdir()
         self._key = folder / "key"
@@ -92,21 +99,35 @@ class Cluster:
         self.jobs.mkdir()
         self.config = folder / "config.yaml"
         self.config.write_text(yaml.safe_dump(self._edit_config(wheel, addresses)))
+        # Each machine has its own files in this folder.
+        self.disk = folder / "disk"
+        self.disk.mkdir()
+
+        self._environment = {
+            **_ENVIRONMENT,
+            "RAY_USAGE_STATS_REPORT_URL": os.environ["RAY_USAGE_STATS_REPORT_URL"],
+            **(environment or {}),
+        }
         self.machines: list[Machine] = []
-        try:
-            for number, address in enumerate(addresses):
-                machine = Machine(
-                    folder / f"machine-{number}",
-                    f"machine-{number}",
-                    address=address,
-                    key=self._key,
-                    environment=_ENVIRONMENT,
-                )
-                self.machines.append(machine)
-                install_libraries(machine.home / "trilith/venv")
-        except BaseException:
-            self.close()
-            raise
+
+    def boot(self, address: str, network: str | None = None) -> Machine:
+        """Start a bare machine. The first is the head, and its autoscaler sets up the others once they respond."""
+        name = f"machine-{len(self.machines)}"
+        on_loopback = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0"} if network is None else {}
+        folder = self.folder / name
+        # The libraries must be there before the SSH server is.
+        install_libraries(folder / "home/trilith/venv")
+        machine = Machine(
+            folder,
+            name,
+            address=address,
+            key=self._key,
+            environment=self._environment | on_loopback,
+            disk=self.disk,
+            network=network,
+        )
+        self.machines.append(machine)
+        return machine
 
     def ray(self, command: str, *arguments: object, deadline_s: float) -> Said:
         """`ray COMMAND CONFIG ARGUMENTS`, as the operator calls it, to its end."""

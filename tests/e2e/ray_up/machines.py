@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 _UNSHARE = (
     "unshare",
-    "--net",
     "--pid",
     "--mount",
     "--uts",
@@ -40,6 +39,8 @@ mkdir -p /tmp/ray
 mount -t tmpfs tmpfs /tmp/ray
 mount -t tmpfs tmpfs /dev/shm
 mount -t tmpfs tmpfs /run
+mount -t tmpfs tmpfs {disk}
+mount --bind {folder}/hosts /etc/hosts
 mkdir -m 755 /run/sshd
 /usr/sbin/sshd -D -e -f {folder}/sshd_config 2>{folder}/sshd.log &
 until (exec 3<>/dev/tcp/{address}/22) 2>/dev/null; do kill -0 $!; sleep 0.02; done
@@ -112,27 +113,43 @@ class Machine:
 
     folder: what is its own on disk; home: where who logs in is at home. address: where its SSH server
     listens, on port 22. key: the private key that lets one in as root.
+    disk: a folder whose contents no other machine sees. network: the file of its network namespace, or None for
+    a new one that has only a loopback interface.
     """
 
     def __init__(
-        self, folder: Path, name: str, *, address: str, key: Path, environment: Mapping[str, str]
+        self,
+        folder: Path,
+        name: str,
+        *,
+        address: str,
+        key: Path,
+        environment: Mapping[str, str],
+        disk: Path,
+        network: str | None = None,
     ) -> None:
         self.folder, self.name, self.address = folder, name, address
         self.home = folder / "home"
-        self.home.mkdir(parents=True)
+        self.home.mkdir(parents=True, exist_ok=True)
         self.environment = {
             "PATH": os.environ["PATH"], "LANG": "C.UTF-8", **environment, "HOME": str(self.home),
         }  # fmt: skip
+        (self.home / "ray_bootstrap_config.yaml").write_text("{}\n")  # see tests/home.py
+        # Without a default route, Ray finds the machine's address by its name.
+        (folder / "hosts").write_text(f"127.0.0.1 localhost\n{address} {name}\n")
         make_key(folder / "host_key")
         shutil.copy(key.with_suffix(".pub"), folder / "authorized_keys")
         settings = " ".join(f'"{name}={value}"' for name, value in self.environment.items())
         (folder / "sshd_config").write_text(
             _SSHD.format(address=address, folder=folder, environment=settings)
         )
-        begin = _BEGIN.format(name=name, folder=folder, address=address)
+        begin = _BEGIN.format(name=name, folder=folder, address=address, disk=disk)
+        unshare = (
+            [*_UNSHARE, "--net"] if network is None else ["nsenter", f"--net={network}", *_UNSHARE]
+        )
         with (folder / "begin.log").open("wb") as log:
             self._holder = subprocess.Popen(
-                [*_UNSHARE, "bash", "-c", begin], stdout=subprocess.PIPE, stderr=log, text=True
+                [*unshare, "bash", "-c", begin], stdout=subprocess.PIPE, stderr=log, text=True
             )
         watchdog = threading.Timer(_READY_S, self._holder.kill)
         watchdog.start()
@@ -148,6 +165,10 @@ class Machine:
     ) -> Said:
         """Run a command on it and wait for its end; the output of both kinds, in one."""
         return self.begin(*command, environment=environment).end(deadline_s)
+
+    def shell(self, script: str, deadline_s: float) -> Said:
+        """Run a script with the settings that `ray up` has added to the machine's shell."""
+        return self.run("bash", "-c", f". ~/.bashrc; {script}", deadline_s=deadline_s)
 
     def begin(self, *command: object, environment: Mapping[str, str] | None = None) -> Command:
         """Start a command on it. What the machine is closed with, it ends with."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 import re
+import subprocess
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -67,9 +68,10 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def begin(wheel: Path, tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
     begun: list[Cluster] = []
 
-    def begin(*addresses: str) -> Cluster:
+    def begin(address: str) -> Cluster:
+        begun.append(Cluster(tmp_path / "cluster", wheel, [address]))
         try:
-            begun.append(Cluster(tmp_path / "cluster", wheel, addresses))
+            begun[-1].boot(address)
         except CannotIsolateError as error:
             pytest.skip(
                 f"`ray up` stops every Ray process of a machine, so the test needs namespaces: {error}"
@@ -141,3 +143,22 @@ def test_cluster_configs_are_valid_for_ray(name: str) -> None:
     validate_config(prepare_config(copy.deepcopy(config)))
     assert config["file_mounts"]["~/trilith/wheel"] == "dist"
     assert (ROOT / config["file_mounts"]["~/trilith/jobs"]).is_dir()
+
+
+def test_only_the_head_on_aws_has_the_profile_that_starts_machines() -> None:
+    config = yaml.safe_load((ROOT / "cluster/config.yaml").read_text())
+    profiles = {
+        name: node_type["node_config"]["IamInstanceProfile"]
+        for name, node_type in config["available_node_types"].items()
+    }
+    head = profiles.pop(config["head_node_type"])
+    assert head not in profiles.values()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("failures", "code"), [(3, 0), (1_000, 1)])
+def test_a_new_machine_on_aws_retries_a_locked_apt_until_a_deadline(failures, code) -> None:
+    config = yaml.safe_load((ROOT / "cluster/config.yaml").read_text())
+    [update] = [command for command in config["initialization_commands"] if "update" in command]
+    stubs = f"n=0; sudo() {{ ((++n > {failures})); }}; sleep() {{ SECONDS=$((SECONDS + $1)); }}"
+    assert subprocess.run(["/bin/bash", "-c", f"{stubs}; {update}"], check=False).returncode == code
