@@ -38,6 +38,23 @@ class RayJobFinder:
 
     def find(self) -> Presence:
         self._destination = None
+        # A deploy is checked for both before and after, because it may begin or end during the search.
+        was_being_replaced = is_being_replaced(self._job)
+        presence = self._find_run_in_charge()
+        if presence.start is not None or not (was_being_replaced or is_being_replaced(self._job)):
+            return presence
+
+        deploy = JobStart(self._job, "switching to the new run", is_deploy=True)
+        if presence.admin is None:
+            return Presence.starting(deploy)
+        return Presence(admin=presence.admin, start=deploy)
+
+    def open_tunnel(self) -> Tunnel:
+        """Return a tunnel to the admin service that find() has just found. Raises AdminUnreachableError."""
+        assert self._destination is not None  # noqa: S101  # the caller's precondition
+        return Tunnel(self._destination, self._locate)
+
+    def _find_run_in_charge(self) -> Presence:
         coordinator = find_coordinator(self._job)
         if coordinator is None:
             return self._without_coordinator()
@@ -57,16 +74,9 @@ class RayJobFinder:
                 follower=ANONYMOUS,
             )
         except ShardUnavailableError as error:
-            if is_being_replaced(self._job):
-                return self._starting("switching to the new run")
             why = f"the coordinator of {self._job} does not respond ({error.why}); it may be restarting"
             return Presence(reason=f"{why}, so try again", is_temporary=True)
         return self._from_poll(poll, process)
-
-    def open_tunnel(self) -> Tunnel:
-        """Return a tunnel to the admin service that find() has just found. Raises AdminUnreachableError."""
-        assert self._destination is not None  # noqa: S101  # the caller's precondition
-        return Tunnel(self._destination, self._locate)
 
     def _locate(self) -> Destination | None:
         # The tunnel calls this from its own thread, so it gets its own finder.
@@ -76,8 +86,6 @@ class RayJobFinder:
 
     def _from_poll(self, poll: JobPoll, process: ActorProcess) -> Presence:
         job = self._job
-        if poll.result is not None and poll.result.is_handed_over and is_being_replaced(job):
-            return self._starting("switching to the new run")
         if poll.result is not None:
             return self._not_training(f"{job} has stopped training")
         if poll.step is not None and poll.failure is not None:
@@ -90,14 +98,11 @@ class RayJobFinder:
                 reason=f"{job} has no admin service; remove admin: off from its job file"
             )
         self._destination = Destination(poll.admin, process.node_id)
-        start = JobStart(job, "switching to the new run", is_deploy=True)
-        return Presence(admin=poll.admin, start=start if is_being_replaced(job) else None)
+        return Presence(admin=poll.admin)
 
     def _without_coordinator(self) -> Presence:
         job = self._job
-        if is_being_replaced(job):
-            return self._starting("switching to the new run")
-        if self._count_replicas():
+        if self._replica_runs():
             return self._not_training(f"{job} has no coordinator, so it does not train")
         if job_groups(job):
             return self._starting("reserving resources")
@@ -107,18 +112,21 @@ class RayJobFinder:
         )
 
     def _starting(self, step: str) -> Presence:
-        return Presence.starting(JobStart(self._job, step, is_being_replaced(self._job)))
+        has_old_replicas = len(set(self._replica_runs())) > 1
+        is_deploy = has_old_replicas or is_being_replaced(self._job)
+        return Presence.starting(JobStart(self._job, step, is_deploy))
 
     def _not_training(self, cause: str) -> Presence:
-        replicas = self._count_replicas()
+        replicas = len(self._replica_runs())
         left = f"; {replicas} replica(s) are left, and may still serve" if replicas else ""
         return Presence(
             reason=f"{cause}{left}. Start it again with trilith serve --replace, or end it with trilith stop"
         )
 
-    def _count_replicas(self) -> int:
-        names = actor_names(self._job)
-        return sum(parse_replica_name(self._job, name) is not None for name in names)
+    def _replica_runs(self) -> list[int]:
+        """Return the run of each of the job's replicas."""
+        parsed = (parse_replica_name(self._job, name) for name in actor_names(self._job))
+        return [run for _, run in filter(None, parsed)]
 
     def _process_of(self, coordinator: ActorHandle) -> ActorProcess | None:
         """Return the coordinator's process, or None while Ray starts it. Raises ShardUnavailableError."""

@@ -41,6 +41,7 @@ mount -t tmpfs tmpfs /dev/shm
 mount -t tmpfs tmpfs /run
 mount -t tmpfs tmpfs {disk}
 mount --bind {folder}/hosts /etc/hosts
+mount --bind {folder}/passwd /etc/passwd
 mkdir -m 755 /run/sshd
 /usr/sbin/sshd -D -e -f {folder}/sshd_config 2>{folder}/sshd.log &
 until (exec 3<>/dev/tcp/{address}/22) 2>/dev/null; do kill -0 $!; sleep 0.02; done
@@ -137,6 +138,9 @@ class Machine:
         (self.home / "ray_bootstrap_config.yaml").write_text("{}\n")  # see tests/home.py
         # Without a default route, Ray finds the machine's address by its name.
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n{address} {name}\n")
+        # ssh takes the home directory from this file, and the head's key for the other machines is there.
+        users = Path("/etc/passwd").read_text()
+        (folder / "passwd").write_text(users.replace(":/root:", f":{self.home}:", 1))
         make_key(folder / "host_key")
         shutil.copy(key.with_suffix(".pub"), folder / "authorized_keys")
         settings = " ".join(f'"{name}={value}"' for name, value in self.environment.items())
