@@ -114,6 +114,7 @@ def train_on_cluster(
             reporter.show_progress(progress)
             report.record(progress)
 
+        _warn_if_attached(run, reporter)
         # `poll` is the job's last status, if it has reported one.
         poll = run.monitor(signals.stop, report_progress)
         if _leave_without_finishing(run, signals, reporter, plan, options.address):
@@ -149,6 +150,7 @@ def serve_on_cluster(job: JobText, options: ClusterOptions, *, replace: bool) ->
         nullcontext() if options.address == "local" else _ignoring_sighup(),
         _open_cluster_run(job, options, serves=True, replace=replace) as (run, reporter, signals),
     ):
+        _warn_if_attached(run, reporter)
         _warn_if_loopback(plan, reporter)
         try:
             poll = run.monitor(signals.stop, reporter.show_progress, hold=True)
@@ -256,6 +258,11 @@ def _open_cluster_run(
         StopOnSignal(reloads=serves) as signals,
     ):
         yield run, reporter, signals
+
+
+def _warn_if_attached(run: ClusterRun, reporter: Reporter) -> None:
+    if run.attached:
+        reporter.notify("Ctrl-C stops the job, although another command started it")
 
 
 def _warn_if_loopback(plan: JobConfig, reporter: Reporter) -> None:
