@@ -107,8 +107,8 @@ class ModelRecipe(Struct, frozen=True):
     batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
     scales_batches: Whether the default batch size depends on the number of dense weights and on a module's memory use.
     checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
-    splits_adagrad: Whether a module's embeddings default to split_adagrad instead of adagrad.
     rounds_fractions: Whether the 32-bit and 64-bit forms of a fraction are one value (FractionRules).
+    splits_adagrad: Whether a module's embeddings default to split_adagrad instead of adagrad.
     evicts: Whether `on_full` defaults to `evict`.
     state_follows_ids: Whether pair counts and other per-ID state follow the admission rule and the TTL of their IDs.
     """
@@ -134,8 +134,8 @@ class ModelRecipe(Struct, frozen=True):
     item: str | None = None
     scales_batches: bool = False
     checks_towers: bool = False
-    splits_adagrad: bool = False
     rounds_fractions: bool = False
+    splits_adagrad: bool = False
     evicts: bool = False
     state_follows_ids: bool = False
     generations: dict[str, int] | None = None
