@@ -43,6 +43,7 @@ NAMES = (
     "feed",
     "coordinator",
     "cluster",
+    "deployment",
     "scaling",
     "compare",
     "pytorch",
