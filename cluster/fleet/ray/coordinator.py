@@ -21,6 +21,7 @@ from trilith.base.errors import (
     JobBusyError,
     StoreError,
 )
+from trilith.base.module_calls import delegate_module_calls
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.pace import heartbeat_scan_interval_s
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
@@ -99,6 +100,7 @@ class CoordinatorActor:
         `wanted` says how to resume, on a fresh start only. See JobActorFactory for the other arguments.
         """
         set_up_process(self)
+        delegate_module_calls(job.module_results)
         sys.setswitchinterval(_SWITCH_INTERVAL_S)
 
         # Workers must see the inputs that this process lists.

@@ -17,6 +17,7 @@ from ray.exceptions import RayError
 
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, NotSharedError
+from trilith.base.module_calls import delegate_module_calls
 from trilith.base.system import sync_file
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.ray.actors import (
@@ -66,6 +67,7 @@ class EventsActor:
         is_first: Whether this is the first actor of its run.
         """
         set_up_process(self)
+        delegate_module_calls(job.module_results)
         self._hello = EventsHello(uuid.uuid4().hex, os.getpid())
         self._ended = threading.Event()
         self._error: EventsStartError | None = None

@@ -12,6 +12,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilith.base import phrases
 from trilith.base.errors import ShardUnavailableError
+from trilith.base.module_calls import delegating_module_calls
 from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.checkpointing.recovery import check_plan
 from trilith.cluster.errors import NotReplacedError
@@ -254,7 +255,8 @@ def _takeover_blocker(plan: JobConfig, old_replicas: Sequence[FoundReplica]) -> 
 
 
 def _check_store(job: JobText, wanted: ResumeSpec) -> None:
-    check_plan(job.plan(), wanted)
+    with delegating_module_calls(job.module_results):
+        check_plan(job.plan(), wanted)
 
 
 def _check_free_capacity(
