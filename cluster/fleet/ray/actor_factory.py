@@ -18,6 +18,7 @@ from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.pace import heartbeat_interval_s
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.cluster.fleet.ray.actors import make_events_actor
+from trilith.cluster.fleet.ray.addable_workers import addable_workers
 from trilith.cluster.fleet.ray.coordination import ActorCoordination, wait_for_model
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
@@ -223,12 +224,14 @@ def _machine_memory_and_roles(plan: JobConfig, shards: int) -> list[tuple[int, l
         process for process in placed if process.role != "shard" or int(process.number) < shards
     ]
 
+    addable = addable_workers(plan.cluster, placed)
     machines = []
     for node in ray.nodes():
         resources = node["Resources"]
         if "memory" in resources:
             memory_bytes = int(resources["memory"] + resources.get("object_store_memory", 0))
             roles = [process.role for process in placed if process.node == node["NodeID"]]
+            roles += ["worker"] * addable.get(node["NodeID"], 0)
             machines.append((memory_bytes, roles))
     return machines
 
@@ -248,7 +251,7 @@ def _make_worker(plan: Plan, access: DataAccess, number: int, run: int) -> Worke
     return make_worker(
         plan,
         number,
-        workers=max(plan.cluster.workers, number + 1),  # scaling adds workers beyond the plan
+        workers=max(plan.cluster.most_workers, number + 1),  # an operator may add more
         staleness=plan.cluster.staleness,
         connect=partial(_connect_to_shard, access, clock),
         coordination=ActorCoordination(plan.name, clock, plan.cluster.hang_timeout_s, run),
