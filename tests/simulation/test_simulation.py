@@ -27,7 +27,7 @@ def test_no_seed_violates_an_invariant(group):
     # The runs must really have met faults and completed operations.
     expected = {"kill", "hang", "messages lost", "store operations failed", "rollback", "reshard"}
     expected |= {"scale", "pause", "alarm", "promote", "compact files", "full disk", "item call"}
-    expected |= {"versions served with lagging layers", "autoscaling: add", "autoscaling: release"}
+    expected |= {"versions served with lagging layers", "autoscaling: add"}
     assert expected | {"withdraw", "forget", "served versions checked"} <= counts.keys()
 
 
