@@ -37,7 +37,7 @@ from trilith.model.columns.values import to_identifiers
 from trilith.model.features import Categorical, Cross, ValueFeature
 from trilith.model.features.id_names import extract_id_strings
 from trilith.model.fids import IDENTITY_BITS, MISSING_IDENTITY, column_fids, make_fid, slot_prefix
-from trilith.model.models.pytorch.model import ModuleModel
+from trilith.model.model import ModuleCore
 from trilith.model.pipeline import Pipeline
 from trilith.ps.block.block import Cursor, TableDelta
 from trilith.ps.optimizers.initial_state import initial_state
@@ -234,7 +234,7 @@ class FileImport:
             spilled = {name: SpilledRows(file, table.width) for name, table in self._tables.items()}
             for name in self._imported:
                 self._spill(name, spilled, notify)
-            if isinstance(core, ModuleModel):
+            if isinstance(core, ModuleCore):
                 self._spill_missing_values(spilled)
 
             for spec, buckets in zip(specs, bucket_ranges(len(specs)), strict=True):

@@ -8,6 +8,7 @@ import numpy as np
 
 from trilith.base.arrays import F32
 from trilith.base.errors import SpecError
+from trilith.base.module_calls import runs_module
 from trilith.ingest.sources.file_access.files import READ_ERRORS, find_files
 from trilith.model.model import BUFFER
 from trilith.model.models.pytorch.buffers import BYTES
@@ -18,6 +19,7 @@ from trilith.ps.dense.spec import DenseSpec
 _PREFIXES = ("module.", BUFFER)
 
 
+@runs_module
 def read_state_dict(url: str, variables: Sequence[DenseSpec], core: Any) -> dict[str, F32]:
     """Return the values of a module's dense variables, by variable name. Raises SpecError or SourceError.
 
