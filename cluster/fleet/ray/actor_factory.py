@@ -25,6 +25,7 @@ from trilith.cluster.fleet.ray.shard_actor import JobShardActor, set_up_process
 from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.ingest.events_service.client import EventsClient
 from trilith.job.opening.events import events_address
+from trilith.job.recipe.removed_inputs import accepted_inputs
 from trilith.job.replica_memory import shared_rows_budget
 from trilith.job.warmup import warm_up, warm_up_reading
 from trilith.ps.actor import ShardActorSpec
@@ -194,6 +195,7 @@ class ServingReplica(ReplicaActor):
             "parts": serve.parts,
             "processes": serve.processes or 1,
             "can_be_replaced": True,
+            "inputs": accepted_inputs(self._plan),
             "store": self._plan.store_url,
         }
 

@@ -51,10 +51,12 @@ class Replacement:
 
     added_groups: The placement groups that the command has reserved for the new run.
     awaits_catch_up: Whether the old replicas serve until the new model has caught up with its stream.
+    earlier_inputs: The request columns that the old replicas accept, if the new run has another store.
     """
 
     added_groups: tuple[str, ...] = ()
     awaits_catch_up: bool = False
+    earlier_inputs: tuple[str, ...] = ()
 
 
 class Handover:

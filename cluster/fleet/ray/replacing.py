@@ -76,10 +76,12 @@ class ReplacementCheck(NamedTuple):
 
     needs_machines: Whether the new run fits only after the cluster's autoscaler has added machines.
     awaits_catch_up: Whether the old replicas must serve until the new model has caught up with its stream.
+    earlier_inputs: The request columns that the old replicas accept, if the new run has another store.
     """
 
     needs_machines: bool
     awaits_catch_up: bool = False
+    earlier_inputs: tuple[str, ...] = ()
 
 
 @contextmanager
@@ -169,12 +171,17 @@ def check_replaceable(
 
     _warn_of_kept_replica_resources(plan, notify)
     store_change = _describe_store_change(plan.store_url or "", old_replicas)
-    if store_change is not None:
-        notify(
-            f"{phrases.WARNING_PREFIX} {store_change}. The old replicas serve until that model has caught up "
-            "with its stream. If you did not intend this, restore store.url and replace the job again"
-        )
-    return ReplacementCheck(needs_machines, awaits_catch_up=store_change is not None)
+    if store_change is None:
+        return ReplacementCheck(needs_machines)
+
+    notify(
+        f"{phrases.WARNING_PREFIX} {store_change}. The old replicas serve until that model has caught up "
+        "with its stream. If you did not intend this, restore store.url and replace the job again"
+    )
+    # The replicas of earlier releases do not report their inputs.
+    states = [replica.state for replica in old_replicas if replica.state]
+    inputs = {name for state in states for name in state.get("inputs", ())}
+    return ReplacementCheck(needs_machines, awaits_catch_up=True, earlier_inputs=tuple(inputs))
 
 
 def _describe_store_change(url: str, old_replicas: Sequence[FoundReplica]) -> str | None:

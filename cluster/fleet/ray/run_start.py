@@ -145,7 +145,7 @@ class RunStarter:
 
             if self.events is not None:
                 self._create_events(self.events, run)  # 2
-            replacement = Replacement(added_groups, check.awaits_catch_up)
+            replacement = Replacement(added_groups, check.awaits_catch_up, check.earlier_inputs)
             coordinator = self._start_coordinator(run, replacement)
             self._wait_for_handover(coordinator, run)  # 3
         except BaseException as error:

@@ -46,6 +46,7 @@ from trilith.cluster.fleet.ray.spreading import Spreader
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.ingest.errors import SourceError
 from trilith.job.model_spec import TrainedModel
+from trilith.job.recipe.removed_inputs import with_earlier_inputs
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
@@ -261,6 +262,7 @@ class RunStartup:
         fleet.start_events()  # 2
         self.step = "opening the source"
         plan = factory.job.plan(None if factory.events is None else factory.events.address)
+        plan = with_earlier_inputs(plan, self._replacement.earlier_inputs)
         self.step = f"opening {redact_url(factory.paths.store)}"
         coordinator = Coordinator(  # 3
             plan,
