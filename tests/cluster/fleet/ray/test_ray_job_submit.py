@@ -35,7 +35,6 @@ COMMAND_S = 600
 @dataclass(frozen=True)
 class Head:
     address: str
-    client_address: str
     dashboard: str
     environment: dict[str, str]
 
@@ -96,13 +95,12 @@ def head(tmp_path):
         "RAY_DASHBOARD_SUBPROCESS_MODULE_WAIT_READY_TIMEOUT": "170",
     }
     port = free_port()
-    client_port = free_port()
     dashboard_port = free_port()
     options = (
         *("--head", "--block", "--node-ip-address=127.0.0.1", f"--port={port}"),
         *("--include-dashboard=true", f"--dashboard-port={dashboard_port}"),
         f"--dashboard-agent-listen-port={free_port()}",
-        f"--ray-client-server-port={client_port}",
+        f"--ray-client-server-port={free_port()}",
         *("--num-cpus=16", "--object-store-memory=80000000", "--disable-usage-stats"),
     )
 
@@ -118,12 +116,7 @@ def head(tmp_path):
     try:
         until(lambda: "Ray runtime started" in log.read_text() or process.poll(), log.read_text)
         assert process.poll() is None, log.read_text()
-        yield Head(
-            address=f"127.0.0.1:{port}",
-            client_address=f"ray://127.0.0.1:{client_port}",
-            dashboard=f"http://127.0.0.1:{dashboard_port}",
-            environment=environment,
-        )
+        yield Head(f"127.0.0.1:{port}", f"http://127.0.0.1:{dashboard_port}", environment)
     finally:
         kill_session(process)
         shutil.rmtree(ray_folder, ignore_errors=True)
@@ -161,10 +154,8 @@ def test_pipeline_deploys_new_code_and_goes_back(head, tmp_path):
     assert head.code_hash(store) != first_hash
     assert knows_its_ids(addresses()[0]) is False
 
-    # The way back does without an upload.
     banded_job(folder, **keys)
-    options = ("--cluster", head.client_address, "--replace", "--detach", "--accept-change")
-    exit_code, output = head.run("trilith", "serve", file, *options)
+    exit_code, output = head.submit(folder, "--accept-change")
     assert exit_code == 0, output
     assert head.code_hash(store) == first_hash
     assert knows_its_ids(addresses()[0])
