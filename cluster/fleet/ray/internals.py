@@ -28,6 +28,8 @@ _WITHOUT_HANDOVER = "a deploy fails if its coordinator is restarted before it ha
 _WITHOUT_DRAINS = "the job does not leave a draining machine before it ends"
 _WITHOUT_MOVES = "a restarted coordinator stops a moving process before its replacement is ready"
 _WITHOUT_CAUSE = "the job does not report why a process has exited"
+# This includes the start of the task's process on a busy machine.
+_TASK_TIMEOUT_S = 60.0
 
 
 def _private_attr(module: str, name: str, without: str) -> Any:
@@ -63,8 +65,27 @@ def hide_unpickling_errors() -> Iterator[None]:
         loader.removeFilter(hide)
 
 
+def _is_client() -> bool:
+    """Return whether this process is connected through ray://, which gives no access to Ray's private state."""
+    from ray.util.client import ray as client
+
+    return bool(client.is_connected())
+
+
+def _read_on_cluster(read: Callable[[], Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Call a function of this module in a Ray task. Raises GetTimeoutError."""
+    import ray
+
+    task = ray.remote(num_cpus=0)(read)
+    by_node: Mapping[str, Any] = ray.get(task.remote(), timeout=_TASK_TIMEOUT_S)
+    return by_node
+
+
 def free_resources_by_node() -> Mapping[str, Mapping[str, float]]:
     """Return each node's free resources by ID, or its total resources if Ray does not report them."""
+    if _is_client():
+        return _read_on_cluster(free_resources_by_node)
+
     free = _private_attr(
         "ray._private.state",
         "available_resources_per_node",
@@ -80,6 +101,9 @@ def free_resources_by_node() -> Mapping[str, Mapping[str, float]]:
 
 def draining_nodes() -> Mapping[str, int | None]:
     """Return the IDs of the nodes that Ray is draining, each with its deadline in microseconds if it has one."""
+    if _is_client():
+        return _read_on_cluster(draining_nodes)
+
     state = _private_attr("ray._private.state", "state", _WITHOUT_DRAINS)
     if not hasattr(state, "get_draining_nodes"):
         _warn_missing("get_draining_nodes", _WITHOUT_DRAINS)
@@ -230,6 +254,8 @@ def has_recorded_handover() -> bool:
     module = "ray.experimental.internal_kv"
     can_tell = _private_attr(module, "_internal_kv_get", _WITHOUT_HANDOVER) is not None
     return not can_tell or _kv_get("handover", _WITHOUT_HANDOVER) is not None
+
+
 def save_unfinished_moves(groups: list[str]) -> None:
     """Store the placement groups whose actors have not yet taken over, for later processes of the calling actor."""
     _kv_put("moves", groups, _WITHOUT_MOVES)
