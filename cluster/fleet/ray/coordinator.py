@@ -24,6 +24,7 @@ from trilith.base.errors import (
 from trilith.base.module_calls import delegate_module_calls
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.pace import heartbeat_scan_interval_s
+from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
 from trilith.cluster.fleet.ray.actors import kill_actor
 from trilith.cluster.fleet.ray.address_list import ReplicaAddresses
@@ -172,7 +173,12 @@ class CoordinatorActor:
         return self._take_over.is_catching_up
 
     def chosen_model(self, member: str) -> TrainedModel | None:
-        """Record that a worker or replica has loaded, and return the model to resume from once it is chosen."""
+        """Record that a worker or replica has loaded, and return the model to resume from once it is chosen.
+
+        Raises RunError if it never will be.
+        """
+        if self._factory.learned is None and self._startup.failure is not None:
+            raise RunError(f"the coordinator has failed to start: {self._startup.failure}")
         self._startup.preloader.record_loaded(member)
         return self._factory.learned
 

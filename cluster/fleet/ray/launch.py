@@ -146,9 +146,8 @@ class _JobLauncher:
         have moved and it cannot be replaced. Raises JobRunningError if the job has other settings, is being replaced,
         or does not respond.
         """
-        from trilith.cluster.fleet.ray.actors import find_coordinator, kill_actor
+        from trilith.cluster.fleet.ray.actors import find_coordinator, kill_actor, member_actors
         from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result
-        from trilith.cluster.fleet.ray.names import coordinator_name, events_name
         from trilith.cluster.fleet.ray.replacing import is_being_replaced
 
         name = self.job.name
@@ -189,8 +188,12 @@ class _JobLauncher:
 
         if place is not None and place.has_moved(plan):
             self.notify(f"the streams have moved from {place.machine}, so {name} restarts")
-            kill_actor(coordinator_name(name, run))  # it may be waiting for that machine
-            kill_actor(events_name(name, run))
+            for actor, parsed in member_actors(name).items():
+                if parsed.member in (
+                    "coordinator",
+                    "events",
+                ):  # they may be waiting for that machine
+                    kill_actor(actor)
             with suppress(NotReplacedError):  # then the replicas must restart too
                 return self.replace()
             return None
