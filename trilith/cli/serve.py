@@ -94,7 +94,7 @@ def serve(
 
     With --detach, the command returns once all replicas serve and any replaced replicas have stopped, or once a
     job without replicas trains. It fails if the job makes no progress toward that for cluster.start_timeout.
-    Ctrl-C and SIGTERM then end only the wait, and trilith stop ends the job.
+    Once the new run is in charge, Ctrl-C and SIGTERM end only the wait, and trilith stop ends the job.
 
     With --frozen, the command serves one checkpoint and needs only read access to the store, so any number of such
     servers can run next to a job. It writes nothing but the cached ONNX export of a PyTorch module.
