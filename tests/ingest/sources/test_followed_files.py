@@ -272,3 +272,14 @@ def test_file_identity_never_depends_on_a_partially_written_record(
         FollowedFiles(Late(), find).partitions()
         == FollowedFiles(DelimitedReader(), find).partitions()
     )
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_count_of_records_excludes_an_unfinished_last_line(tmp_path: Path, is_open: bool) -> None:
+    with (tmp_path / "day-1.csv").open("w") as file:
+        print("id\n1\n2\n3", end="", file=file, flush=True)
+        if not is_open:
+            file.close()
+        source = FollowedFiles(DelimitedReader(), partial(find_files, str(tmp_path)))
+        [partition] = source.partitions()
+        assert source.count_records(partition) == 2

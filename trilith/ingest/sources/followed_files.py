@@ -17,6 +17,7 @@ from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.file_access.files import Bookmarks, ListingError, is_local
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.stream.source import BEYOND, count_records
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -80,6 +81,34 @@ class FollowedFiles(FileSource):
         with self._names_lock:
             self._refresh()
             return super().match_partitions(known)
+
+    def count_records(self, partition: str) -> int:
+        """Count the records that read() yields by now, which exclude a last line that has no newline yet."""
+        part = FilePart.from_name(partition)
+        if part.end is not None:
+            return super().count_records(partition)
+
+        bookmarks = Bookmarks()
+
+        def read(begin: int) -> Iterator[EventChunk]:
+            return self._read_across_renames(
+                partition,
+                0,
+                lambda file: self.reader.read(replace(file, bookmarks=bookmarks), begin),
+            )
+
+        # A complete file reports its length. In one that may grow, this only skips to the end, and bookmarks it.
+        length = count_records(read)
+        if length < BEYOND:
+            return length
+
+        bookmarked, _ = bookmarks.last_at_or_before(BEYOND)
+        end = max(0, bookmarked - part.first)
+        for chunk in read(end):
+            if chunk.is_idle_marker:
+                break
+            end = chunk.span.end
+        return end
 
     def wait(self, timeout_s: float) -> None:
         self._pause(min(timeout_s, _POLL_S))
