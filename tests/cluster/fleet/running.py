@@ -132,6 +132,8 @@ def running_on_cluster(
     memory: int | None = None,
     replicas: int = 1,
     standbys: int = 1,
+    max_workers: int | None = None,
+    rest_s: float = REST_S,
     **sections: Any,
 ) -> Iterator[RunningCounts]:
     """On the Ray fleet. memory: The bytes to reserve for each shard."""
@@ -144,13 +146,14 @@ def running_on_cluster(
         "shards": SHARDS,
         "standbys": standbys,
         "workers": 2,
+        "max_workers": max_workers,
         "replicas": replicas,
         "resources": needs,
     }
     admin = f"127.0.0.1:{free_port()}"
     file = write_job(
         folder,
-        rest_s=REST_S,
+        rest_s=rest_s,
         train={"batch_size": 64, "active_workers": "all", **sections.pop("train", {})},
         admin={"listen": admin},
         cluster=spread,
