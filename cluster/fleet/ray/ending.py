@@ -26,6 +26,7 @@ from trilith.cluster.fleet.ray.placement import (
     replica_groups,
     wait_until_released,
 )
+from trilith.cluster.fleet.ray.reservations import all_reservations
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -106,6 +107,21 @@ def discard_run(job: str, run: int, clock: Clock) -> None:
     """Kill the actors of a run that has not taken the job over. The groups stay with the earlier run."""
     while names := [name for name, actor in member_actors(job).items() if actor.run == run]:
         kill_actors(job, names, clock)
+
+
+def release_unused_groups(job: str, groups: Collection[str]) -> None:
+    """Release those of the groups whose members have no actor in any run.
+
+    During a deploy, another run may have begun to use a group, for example because it has resharded.
+    """
+    running = {actor.member for actor in member_actors(job).values()}
+    in_use = {
+        reservation.group
+        for member, reservations in all_reservations(job).items()
+        if member in running
+        for reservation in reservations
+    }
+    release_groups(job, [name for name in groups if name not in in_use])
 
 
 def is_earlier_run_in_charge(job: str, run: int) -> bool:

@@ -245,7 +245,7 @@ def load_process_counts() -> list[int] | None:
 
 
 def record_handover() -> None:
-    """Record in Ray's head that the calling coordinator has replaced the job's earlier runs."""
+    """Record in Ray's head that the calling coordinator has replaced the earlier runs and committed its starting point."""
     _kv_put("handover", [True], _WITHOUT_HANDOVER)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
@@ -11,6 +12,7 @@ from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilith.base import phrases
+from trilith.base.clock import SystemClock
 from trilith.base.errors import ShardUnavailableError
 from trilith.base.module_calls import delegating_module_calls
 from trilith.base.redaction import redact_url
@@ -45,6 +47,7 @@ from trilith.cluster.fleet.ray.reservations import current_reservations
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease import current_holder
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -170,7 +173,7 @@ def check_replaceable(
         return ReplacementCheck(needs_machines)
 
     _warn_of_kept_replica_resources(plan, notify)
-    store_change = _describe_store_change(plan.store_url or "", old_replicas)
+    store_change = _describe_store_change(plan.store_url or "", old_replicas, SystemClock())
     if store_change is None:
         return ReplacementCheck(needs_machines)
 
@@ -184,23 +187,33 @@ def check_replaceable(
     return ReplacementCheck(needs_machines, awaits_catch_up=True, earlier_inputs=tuple(inputs))
 
 
-def _describe_store_change(url: str, old_replicas: Sequence[FoundReplica]) -> str | None:
+def _describe_store_change(
+    url: str, old_replicas: Sequence[FoundReplica], clock: Clock
+) -> str | None:
     """Describe the new run's store if the old replicas do not serve its model, or else return None."""
+    location = open_location(url)
     # The lease of a running job gives its store a generation, even before the first checkpoint.
-    if CheckpointCatalog(open_location(url)).newest_cursor() == Cursor(0, 0):
+    if CheckpointCatalog(location).newest_cursor() == Cursor(0, 0):
         return f"the store {redact_url(url)} is empty, so the job starts a new model"
 
-    # The replicas of earlier releases do not report their store.
-    served_urls = {replica.state.get("store", url) for replica in old_replicas if replica.state}
-    if served_urls - {url}:
+    states = [replica.state for replica in old_replicas if replica.state]
+    if any(state.get("store", url) != url for state in states):
         return f"the job moves to the model in another store, {redact_url(url)}"
+
+    # The replicas of earlier releases do not report their store. It is this one if their run still writes to it.
+    unreported = [state for state in states if "store" not in state]
+    has_run_ended = any(state["is_behind"] for state in unreported)
+    if unreported and (has_run_ended or current_holder(location, clock.now_us()) is None):
+        return f"the old replicas may serve another model than the one in {redact_url(url)}"
     return None
 
 
 def _warn_of_kept_replica_resources(plan: JobConfig, notify: Callable[[str], None]) -> None:
     # The new run has replicas, or _takeover_blocker() would have rejected it.
     first_request = replica_placements(plan.name, plan.cluster, kept={})[0]
-    if not matches_existing_group(first_request):
+    # A replica that has moved has a group of another name.
+    requests = (replace(first_request, name=name) for name in replica_groups(plan.name))
+    if not all(map(matches_existing_group, requests)):
         notify(
             "the new replicas reuse the old replicas' resources, so changes to "
             "cluster.resources.replica and cluster.replicas_apart apply only after a stop and start"

@@ -21,7 +21,11 @@ from trilith.cluster.fleet.ray.capacity import (
 )
 from trilith.cluster.fleet.ray.connect import uses_tls
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
-from trilith.cluster.fleet.ray.ending import is_earlier_run_in_charge, kill_run
+from trilith.cluster.fleet.ray.ending import (
+    is_earlier_run_in_charge,
+    kill_run,
+    release_unused_groups,
+)
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.handover import Replacement
 from trilith.cluster.fleet.ray.inheritance import added_requests
@@ -33,7 +37,6 @@ from trilith.cluster.fleet.ray.placement import (
     job_groups,
     job_placements,
     matches_existing_group,
-    release_groups,
     reserve_groups,
 )
 from trilith.cluster.fleet.ray.sharing import SharedPaths
@@ -159,7 +162,7 @@ class RunStarter:
                 raise
             kill_run(name, run, self.notify, self.clock)
             if is_earlier_run_in_charge(name, run):
-                release_groups(name, added_groups)
+                release_unused_groups(name, added_groups)
             raise
         return coordinator
 

@@ -14,6 +14,7 @@ from trilith.base.errors import (
     PsError,
     ShardUnavailableError,
     StoreError,
+    StoreInUseError,
     StoreUnavailableError,
     TrilithError,
 )
@@ -28,6 +29,7 @@ from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import reachable_events_address
 from trilith.cluster.fleet.ray.actors import find_actor
 from trilith.cluster.fleet.ray.calls import call_actor
+from trilith.cluster.fleet.ray.ending import release_unused_groups
 from trilith.cluster.fleet.ray.exits import exit_causes
 from trilith.cluster.fleet.ray.handover import Handover
 from trilith.cluster.fleet.ray.inheritance import Inheritance
@@ -38,7 +40,6 @@ from trilith.cluster.fleet.ray.internals import (
     swap_recorded_process,
 )
 from trilith.cluster.fleet.ray.names import events_name
-from trilith.cluster.fleet.ray.placement import release_groups
 from trilith.cluster.fleet.ray.preload import Preloader
 from trilith.cluster.fleet.ray.ray_fleet import RayFleet
 from trilith.cluster.fleet.ray.reservations import current_reservations
@@ -50,6 +51,7 @@ from trilith.job.recipe.removed_inputs import with_earlier_inputs
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.lease import LEASE_S
 
 if TYPE_CHECKING:
     import threading
@@ -73,6 +75,8 @@ _STARTUP_POLL_S = 1.0
 _AGAIN_S = 2.0
 # How long a successor retries errors other than outages. This leaves time for another holder's lease to expire.
 _GIVE_UP_S = 600.0
+# How long a replacing run waits for the lease of an old coordinator that has died without releasing it.
+_OLD_LEASE_S = 1.5 * LEASE_S
 # How long to wait for Ray to list this actor as alive.
 _LISTED_S = 60.0
 _LISTED_POLL_S = 0.02
@@ -153,7 +157,8 @@ class RunStartup:
         if self.is_in_charge or (self._is_successor and has_recorded_handover()):
             self.is_in_charge = True
             return
-        # No process of this coordinator has had the store, so this one must start the run like the first.
+        # No process of this coordinator has committed the run's starting point, so this one must start like the first.
+        # A successor would ignore --from, --reset and the new number of shards.
         self._is_successor = False
 
         plan = self._plan
@@ -166,26 +171,28 @@ class RunStartup:
             self.preloader.wait_until_loaded(
                 plan.cluster.start_timeout_s + COMPILE_S, self._show_step
             )
+            self.step = "stopping the old run, except for its replicas"
+            handover.stop_old_run()
         except Exception:
             handover.kill_own_members(but=("coordinator",))
-            release_groups(plan.name, self._replacement.added_groups)
+            release_unused_groups(plan.name, self._replacement.added_groups)
             raise
 
-        self.step = "stopping the old run, except for its replicas"
-        handover.stop_old_run()
         self.is_in_charge = True
         self.step = "reserving resources"
         handover.reserve_resources(places)
-        record_handover()
 
     def _start_with_retries(self) -> None:
-        """Start the job. A successor retries until its RetryDeadline."""
+        """Start the job. A successor retries until its RetryDeadline, and a replacing run waits for the old lease."""
         deadline = RetryDeadline(self._clock, _GIVE_UP_S, self._is_store_down)
+        old_lease_ends_s = self._clock.monotonic_s() + (_OLD_LEASE_S if self._factory.run else 0.0)
         while not self._ended.is_set():
             try:
                 self._start_once()
             except Exception as error:
-                if not self._may_retry_start(error, deadline):
+                may_have_old_lease = self._clock.monotonic_s() < old_lease_ends_s
+                awaits_old_lease = isinstance(error, StoreInUseError) and may_have_old_lease
+                if not awaits_old_lease and not self._may_retry_start(error, deadline):
                     raise
                 logger.exception("the coordinator could not start")
                 self._notify(f"{error}; retrying")
@@ -277,6 +284,8 @@ class RunStartup:
         factory.learned = TrainedModel(describe_model(coordinator.plan.shards))
 
         try:
+            if factory.run:
+                record_handover()
             running = RunningJob(coordinator, self._incidents, fleet.join_status, is_replaced=True)
             fleet.start()  # 4
             if self._is_successor:

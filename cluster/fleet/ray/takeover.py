@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -10,8 +11,9 @@ from trilith.base.errors import PsError
 from trilith.cluster.coordinator.catch_up import CatchUp
 from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.fleet.ray.actors import member_actors
+from trilith.cluster.fleet.ray.ending import kill_actors, release_unused_groups
 from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
-from trilith.cluster.fleet.ray.placement import release_groups, replica_groups
+from trilith.cluster.fleet.ray.placement import replica_groups
 from trilith.ingest.errors import SourceError
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.ps.shard.layer_sync import Layers
@@ -24,10 +26,13 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.serving.heartbeat import DesiredReplicaState
 
+logger = logging.getLogger(__name__)
+
 _POLL_S = 0.1
 _CATCH_UP_POLL_S = 0.5
 # How often to report how far the model is behind.
 _REPORT_S = 30.0
+_RETRY_S = 5.0
 
 
 class ReplicaTakeover:
@@ -60,7 +65,7 @@ class ReplicaTakeover:
         if self._run:
             arguments = (coordinator, before_stopping)
             threading.Thread(
-                target=self._take_over, args=arguments, name="take-over", daemon=True
+                target=self._take_over_with_retries, args=arguments, name="take-over", daemon=True
             ).start()
 
     def limit(self, desired: DesiredReplicaState) -> DesiredReplicaState:
@@ -80,12 +85,28 @@ class ReplicaTakeover:
             for actor in member_actors(self._name).values()
         )
 
+    def _take_over_with_retries(
+        self, coordinator: Coordinator, before_stopping: Callable[[], object]
+    ) -> None:
+        """Retry until the job ends, because the job outlives an outage of Ray's head or of its store."""
+        while not self._closed.is_set():
+            try:
+                self._take_over(coordinator, before_stopping)
+            except Exception as error:
+                logger.exception("the takeover from the old replicas failed")
+                self._notify(f"the new replicas cannot take over yet: {error}; retrying")
+                self._closed.wait(_RETRY_S)
+            else:
+                return
+
     def _take_over(self, coordinator: Coordinator, before_stopping: Callable[[], object]) -> None:
         job = coordinator.job
         if self.is_catching_up:
             self._wait_until_caught_up(coordinator)
         elif not self._has_old_replicas():
-            return  # an earlier coordinator has already done it
+            # An earlier coordinator has stopped them, and may have died before it released their groups.
+            self._release_surplus_groups(job)
+            return
         self._wait_until_serving(job)
 
         with self._retire_lock:
@@ -94,16 +115,17 @@ class ReplicaTakeover:
             before_stopping()
             old = find_replicas(self._name, before_run=self._run)
             retire_replicas(old)
-            # The new replicas run in the old replicas' groups, so release only the groups beyond their number.
-            unused_groups = [
-                name
-                for name, numbers in replica_groups(self._name).items()
-                if numbers.start >= job.fleet.replicas
-            ]
-            release_groups(self._name, unused_groups)
+            kill_actors(self._name, [replica.name for replica in old], self._clock)
+            self._release_surplus_groups(job)
         self._notify(
             f"the new replicas have taken over, and {len(old)} old replica(s) have stopped"
         )
+
+    def _release_surplus_groups(self, job: CoordinatorContext) -> None:
+        """Release the replicas' groups beyond this run's number, except those in which a later run is loading."""
+        groups = replica_groups(self._name).items()
+        surplus = [name for name, numbers in groups if numbers.start >= job.fleet.replicas]
+        release_unused_groups(self._name, surplus)
 
     def _wait_until_caught_up(self, coordinator: Coordinator) -> None:
         """Clear `is_catching_up` once the model has caught up, or no old replica is left to serve in its place."""

@@ -14,6 +14,7 @@ import ray
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.conditions import DEADLINE_S, until
 from tests.ports import free_port
+from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.ray.actors import find_coordinator, member_actors
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
@@ -157,6 +158,37 @@ def test_new_processes_load_on_a_full_cluster_while_the_old_run_trains(cluster, 
 
     plan, manifest = job.plan(), newest(tmp_path)
     assert counts(tmp_path, plan, manifest) == Occurrences(plan).up_to(manifest.positions)
+
+
+@pytest.mark.more
+def test_a_failed_deploy_leaves_the_groups_into_which_the_old_run_has_resharded(
+    cluster, tmp_path, write
+):
+    admin = f"127.0.0.1:{free_port()}"
+
+    def job(shards: int) -> JobText:
+        return write(cluster={"shards": shards, "workers": 1}, admin={"listen": admin})
+
+    with deployed(cluster, job(shards=1)) as run:
+        wait_until_serving(run)
+        run.detach()
+
+    hold = tmp_path / "hold-import"
+    hold.touch()
+    (tmp_path / "fail-import").touch()
+
+    def reshard_while_loading(step: str) -> None:
+        if step.startswith("starting processes beside") and hold.exists():
+            with AdminClient(admin) as target:
+                target.reshard(2, dry_run=False)
+            hold.unlink()
+
+    failing = deployed(cluster, job(shards=2), step=reshard_while_loading)
+    with pytest.raises(ProcessStartError, match="lacks a library"), failing:
+        pass
+    with connect_to_cluster(cluster.address):
+        assert "counts.shard-1" in job_groups("counts")
+    wait_for_training(tmp_path)
 
 
 def test_old_replicas_serve_until_the_model_of_an_empty_store_has_caught_up(

@@ -10,6 +10,7 @@ from trilith.base.errors import (
     ForeignFileError,
     IncompatibleModelError,
     NoCheckpointError,
+    StoreInUseError,
     StoreUnavailableError,
 )
 from trilith.cluster.fleet.ray import startup
@@ -33,6 +34,19 @@ HOUR_S = 3_600
 def test_a_successor_retries_its_start_until_the_deadline(
     monkeypatch, tmp_path, error, ends_after_s
 ):
+    assert _retry_start(monkeypatch, tmp_path, error, is_successor=True) == ends_after_s
+
+
+@pytest.mark.parametrize(("run", "ends_after_s"), [(0, 0), (1, 100)])
+def test_a_replacing_run_waits_for_the_lease_of_a_dead_coordinator(
+    monkeypatch, tmp_path, run, ends_after_s
+):
+    error = StoreInUseError("store", "the old coordinator")
+    assert _retry_start(monkeypatch, tmp_path, error, number=run) == ends_after_s
+
+
+def _retry_start(monkeypatch, tmp_path, error, *, is_successor=False, number=0) -> float:
+    """Run a start whose attempts all fail, 100 s apart and for an hour at most. Return how long it took."""
     monkeypatch.setattr(startup, "swap_recorded_process", lambda: None)
     monkeypatch.setattr(startup, "logger", Mock())
     clock = ManualClock()
@@ -42,9 +56,9 @@ def test_a_successor_retries_its_start_until_the_deadline(
         failure=None,
         is_in_charge=True,
         _clock=clock,
-        _is_successor=True,
+        _is_successor=is_successor,
         _during_start=ExitStack(),
-        _factory=Mock(paths=Mock(store=str(tmp_path))),
+        _factory=Mock(run=number, paths=Mock(store=str(tmp_path))),
         _notify=Mock(),
         _start_once=Mock(side_effect=error),
         _ended=Mock(
@@ -53,5 +67,6 @@ def test_a_successor_retries_its_start_until_the_deadline(
         ),
     )
     run.start()
-    assert clock.monotonic_s() - began_s == ends_after_s
-    assert run.failure is (None if ends_after_s == HOUR_S else error)
+    took_s = clock.monotonic_s() - began_s
+    assert run.failure is (None if took_s == HOUR_S else error)
+    return took_s
