@@ -14,6 +14,7 @@ from tests.cluster.fleet.running import RunningCounts
 from tests.conditions import until
 from tests.ports import free_port
 from tests.ray_cluster import NUM_CPUS, add_machine, end_jobs
+from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.replica_addresses import replicas_from_store
@@ -79,7 +80,13 @@ def machines(cluster: Cluster) -> Iterator[SpotMachines]:
 
 @contextmanager
 def running(
-    folder: Path, cluster: Cluster, *, parts: int = 1, **counts: Any
+    folder: Path,
+    cluster: Cluster,
+    *,
+    parts: int = 1,
+    replace: bool = False,
+    keeps_running: bool = False,
+    **counts: Any,
 ) -> Iterator[RunningCounts]:
     """Run a counting job with one shard and one worker on the spot machines."""
     from trilith.cluster.fleet.ray.launch import launch_job
@@ -99,12 +106,15 @@ def running(
     started = threading.Event()
     report = {"notify": messages.append, "step": messages.append}
     with (
-        launch_job(job, cluster.address, wanted=ResumeSpec(), **report) as run,
+        launch_job(job, cluster.address, wanted=ResumeSpec(), replace=replace, **report) as run,
         AdminClient(admin) as target,
     ):
         run.monitor(started, lambda _: started.set())
         yield RunningCounts(target, job.plan(), folder, messages, run.finish, "")
-        run.finish()
+        if keeps_running:
+            run.detach()
+        else:
+            run.finish()
 
 
 @contextmanager
@@ -134,8 +144,6 @@ def requests_in_flight(job: RunningCounts) -> Iterator[None]:
 
 
 def _lists(addresses: Any, count: int) -> bool:
-    from trilith.base.errors import SpecError
-
     with suppress(SpecError):
         return len(addresses()) == count
     return False
@@ -181,6 +189,39 @@ def wait_until_empty(job: RunningCounts, node_id: str) -> None:
 
     until(lambda: not remaining(), lambda: f"{remaining()} have left", 0.5)
     job.until("the coordinator responds", has_settled)
+
+
+def machines_wanted_by_autoscaler(cluster: Cluster) -> int:
+    """Return how many spot machines the scheduler of Ray's autoscaler would start for the pending groups."""
+    from ray._raylet import GcsClient
+    from ray.autoscaler.v2.instance_manager.config import NodeTypeConfig
+    from ray.autoscaler.v2.scheduler import ResourceDemandScheduler, SchedulingRequest
+    from ray.autoscaler.v2.schema import AutoscalerInstance
+    from ray.autoscaler.v2.sdk import get_cluster_resource_state
+    from ray.core.generated.instance_manager_pb2 import Instance
+
+    state = get_cluster_resource_state(GcsClient(address=cluster.gcs_address))
+    instances = [
+        AutoscalerInstance(
+            cloud_instance_id=name,
+            ray_node=node,
+            im_instance=Instance(
+                instance_id=name, instance_type="spot", status=Instance.RAY_RUNNING
+            ),
+        )
+        for node in state.node_states
+        if (name := node.node_id.hex())
+        and "spot" in node.total_resources
+        and node.available_resources
+    ]
+    spot = NodeTypeConfig("spot", 0, 10, resources={"CPU": 16, "spot": 16})
+    request = SchedulingRequest(
+        disable_launch_config_check=True,
+        node_type_configs={"spot": spot},
+        gang_resource_requests=list(state.pending_gang_resource_requests),
+        current_instances=instances,
+    )
+    return sum(launch.count for launch in ResourceDemandScheduler().schedule(request).to_launch)
 
 
 def test_job_leaves_a_draining_machine_once_another_has_room(machines, tmp_path) -> None:
@@ -235,7 +276,6 @@ def test_job_without_standbys_moves_its_parts_and_can_then_scale_and_reshard(
 def test_replicas_that_must_be_apart_are_added_lost_and_removed(machines, tmp_path) -> None:
     first = machines.add()
     with running(tmp_path, machines.cluster, standbys=0, replicas=1, **APART) as job:
-        from trilith.base.errors import JobBusyError
 
         def ready_replicas() -> int:
             return sum(replica.ready for replica in job.target.status().replicas)
@@ -250,9 +290,55 @@ def test_replicas_that_must_be_apart_are_added_lost_and_removed(machines, tmp_pa
             machines.end(second)
             job.until("the replica is down", lambda: ready_replicas() == 1)
             job.until("it has no machine", lambda: nodes_of("replica") == [first, ""])
+            job.until(
+                "it needs a machine", lambda: machines_wanted_by_autoscaler(machines.cluster) == 1
+            )
             third = machines.add()
             job.until("it is back", lambda: ready_replicas() == 2)
             assert nodes_of("replica") == [first, third]
 
             job.target.scale(replicas=1)
             assert nodes_of("replica") == [first]
+
+
+@pytest.mark.more
+def test_shared_groups_of_an_earlier_release_are_drained_and_then_replaced(
+    machines, tmp_path, monkeypatch
+) -> None:
+    from trilith.cluster.fleet.ray.placement import job_groups
+    from trilith.cluster.fleet.ray.spreading import Spreader
+
+    draining, staying = machines.add(), machines.add()
+    monkeypatch.setattr(Spreader, "_pin", lambda *_: None)  # earlier releases did not split groups
+    settings = {"standbys": 1, "replicas": 2, **APART}
+    with running(tmp_path, machines.cluster, keeps_running=True, **settings) as job:
+        assert len(job_groups(JOB)) == 4
+        with requests_in_flight(job):
+            added = machines.add()
+            machines.drain(draining)
+            wait_until_empty(job, draining)
+        machines.end(draining)
+        assert sorted(nodes_of("shard")) == sorted(nodes_of("replica")) == sorted([staying, added])
+
+    monkeypatch.undo()
+    last = machines.add()
+    with running(tmp_path, machines.cluster, replace=True, **settings | {"replicas": 3}) as job:
+        with requests_in_flight(job):
+            job.learn(100)
+        assert sorted(nodes_of("replica")) == sorted([staying, added, last])
+        job.check(job.target.create_snapshot("replaced"))
+
+
+@pytest.mark.more
+def test_job_recovers_if_the_machine_ends_during_the_move(machines, tmp_path) -> None:
+    draining = machines.add()
+    with running(tmp_path, machines.cluster, standbys=0, replicas=1) as job:
+        added = machines.add()
+        machines.drain(draining)
+        job.until("a replacement has a machine", lambda: added in nodes_of(""))
+        machines.end(draining)
+        job.until("each process has one reservation", lambda: nodes_of("") == [added] * 3)
+        wait_until_empty(job, draining)
+        with requests_in_flight(job):
+            job.learn(100)
+        job.check(job.target.create_snapshot("recovered"))
