@@ -13,7 +13,6 @@ from trilith.base.fingerprint import code_fingerprint
 from trilith.base.formatting import summarize_reasons
 from trilith.base.priority import deprioritize_below_training
 from trilith.base.units import RoutineMessage
-from trilith.cluster.coordinator.autoscaling.autoscaler import Autoscaler
 from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
 from trilith.cluster.coordinator.checkpointing.last_checkpoint import LastCheckpoint
 from trilith.cluster.coordinator.checkpointing.recovery import (
@@ -33,7 +32,6 @@ from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.cluster.coordinator.operation_tracker import OperationTracker
-from trilith.cluster.coordinator.operations.draining import Evacuation
 from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.partitions.parallelism import Parallelism
 from trilith.cluster.coordinator.partitions.sharing import Sharing
@@ -69,6 +67,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.cluster.coordinator.fleet import Fleet
+    from trilith.cluster.coordinator.mover import BlockedMove
     from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.engine.warm_start import WarmStart
     from trilith.job.plan import Plan
@@ -185,7 +184,8 @@ class Coordinator:
         )
         self.holds = HoldManager(self.job, self.models, self.checkpoints)
         self.operations = OperationTracker(clock, notify)
-        self.evacuation = Evacuation(self)
+        # The processes that cannot leave a draining machine. Only the drain loop writes this.
+        self.blocked_moves: Sequence[BlockedMove] = ()
         # The checkpoint that the latest rollback committed.
         self.rolled_back: Manifest | None = None
         # Whether the starting checkpoint is not the store's newest. It must then be committed, and the shards reloaded.
@@ -339,16 +339,16 @@ class Coordinator:
             threads["milestones"] = partial(self.schedule.milestone_loop, self._milestone)
         if self.history_switch is not None:
             threads["history"] = self.history_switch.run
-        if job.fleet.mover is not None:
-            threads["drain"] = partial(self.evacuation.run, job.fleet.mover)
-        if self.plan.cluster.most_workers > self.plan.cluster.workers:
-            threads["autoscaler"] = Autoscaler(self).run
 
         for name, run in threads.items():
-            thread = threading.Thread(target=run, name=name, daemon=True)
-            thread.start()
-            self._threads.append(thread)
+            self.start_thread(name, run)
         job.lifecycle.woken.set()
+
+    def start_thread(self, name: str, run: Callable[[], None]) -> None:
+        """Start a loop that ends when the coordinator stops."""
+        thread = threading.Thread(target=run, name=name, daemon=True)
+        thread.start()
+        self._threads.append(thread)
 
     def _match_later(self, report_matches: Callable[[], bool]) -> None:
         """Compare imported embeddings with a stream that lacked their IDs, until `report_matches` returns True."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -45,6 +45,13 @@ class Departure:
     deadline_us: int | None = None
     obstacle: str | None = None
     replacement: Replacement | None = None
+
+
+class BlockedMove(NamedTuple):
+    """A process that must leave its machine, and why it has not."""
+
+    departure: Departure
+    why: str
 
 
 class Mover(Protocol):

@@ -240,7 +240,7 @@ class RunningJob:
             workers=live_worker_heartbeats(job),
             replicas=replica_heartbeats(job),
             absent=absent,
-            blocked_moves=self.coordinator.evacuation.blocked,
+            blocked_moves=self.coordinator.blocked_moves,
             leaders={
                 shard: leader.instance.name for shard, leader in job.leaders.by_shard().items()
             },

@@ -11,7 +11,7 @@ from trilith.worker.counters import TrainingCounters
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.cluster.coordinator.operations.draining import BlockedMove
+    from trilith.cluster.coordinator.mover import BlockedMove
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.ingest.joiner.records import JoinCounts
     from trilith.ingest.joiner.status import JoinStatus

@@ -24,10 +24,10 @@ from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseErro
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations import retirement
-from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
 from trilith.cluster.coordinator.partitions import ownership
 from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
 from trilith.cluster.coordinator.publishing import holds, trainers
+from trilith.cluster.coordinator.start import start_coordinator
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.engine import checkpoint_store
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -280,7 +280,7 @@ class Cluster:
                 self._is_running = True
                 self.add_members(*self.size)
                 self.end_surplus()
-            coordinator.start(OffsetRetirement(coordinator).step)
+            start_coordinator(coordinator)
             if guard is not None:
                 scheduler.spawn("guard", guard.run, own)
             if instance.running is own:

@@ -104,7 +104,7 @@ class Drains:
     def _is_settled(self, on_machine: list[Instance]) -> bool:
         """Return whether all instances have moved. A replica that is reported may stay, as a hold can leave it no model."""
         coordinator = self.cluster.coordinator
-        blocked = () if coordinator is None else coordinator.evacuation.blocked
+        blocked = () if coordinator is None else coordinator.blocked_moves
         excused = {move.departure.name for move in blocked if move.departure.role == "replica"}
         staying = {instance.name for instance in self.remaining if instance in on_machine}
         return staying <= excused or self.cluster.is_ending

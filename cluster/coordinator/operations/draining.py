@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import OperationCancelledError, PsError
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
+from trilith.cluster.coordinator.mover import BlockedMove
 from trilith.cluster.coordinator.operations.failover import fail_over
 
 if TYPE_CHECKING:
@@ -34,13 +35,6 @@ _CLOSE_EPOCHS = 20
 _CATCH_UP_S = 20.0
 
 
-class BlockedMove(NamedTuple):
-    """A process that must leave its machine, and why it has not."""
-
-    departure: Departure
-    why: str
-
-
 class _Failure(NamedTuple):
     """The error of a process's latest step, and the time of the next attempt."""
 
@@ -60,14 +54,11 @@ class Evacuation:
 
     Each round derives its steps from the fleet's state, so a new coordinator continues where this one has died. If the
     machine ends first, the usual recovery takes over. Only run() writes the fields.
-
-    blocked: The moves that make no progress, for the job's status.
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._job = coordinator.job
-        self.blocked: Sequence[BlockedMove] = ()
         # By process name: when its departure was first seen, and its latest failed step.
         self._noticed_s: dict[str, float] = {}
         self._failures: dict[str, _Failure] = {}
@@ -210,7 +201,7 @@ class Evacuation:
 
     def _move_coordinator(self, mover: Mover, departure: Departure) -> None:
         """Restart the coordinator once all other moves have ended or are blocked, because they need a coordinator."""
-        blocked = {move.departure.name for move in self.blocked}
+        blocked = {move.departure.name for move in self._coordinator.blocked_moves}
         if any(other.name not in {departure.name, *blocked} for other in mover.departures()):
             return
         job = self._job
@@ -275,10 +266,11 @@ class Evacuation:
         return lag <= _CLOSE_EPOCHS or waited_s >= _CATCH_UP_S
 
     def _report_blocked(self, departures: Sequence[Departure]) -> None:
-        """Update `blocked`, and log each process that is blocked for the first time."""
+        """Update the coordinator's `blocked_moves`, and log each process that is blocked for the first time."""
         reasons = ((departure, self._why_blocked(departure)) for departure in departures)
-        self.blocked = [BlockedMove(departure, why) for departure, why in reasons if why]
-        for departure, why in self.blocked:
+        blocked = [BlockedMove(departure, why) for departure, why in reasons if why]
+        self._coordinator.blocked_moves = blocked
+        for departure, why in blocked:
             if departure.name not in self._logged:
                 self._logged.add(departure.name)
                 self._job.notify(f"{departure.reason}, but {departure.name} cannot move: {why}")

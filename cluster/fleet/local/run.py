@@ -13,7 +13,7 @@ from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.base.job_code.pinning import pin_entries
 from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
+from trilith.cluster.coordinator.start import start_coordinator
 from trilith.cluster.errors import RunError, UnsavedError
 from trilith.cluster.fleet.closed_loop import ClosedLoop
 from trilith.cluster.fleet.job_ports import JobPorts
@@ -286,7 +286,7 @@ class LocalRun(CloseOnExit):
         if self._is_started:
             return
         self._is_started = True
-        self.coordinator.start(OffsetRetirement(self.coordinator).step)
+        start_coordinator(self.coordinator)
         self.coordinator.wait_for_leaders(_LEADERS_TIMEOUT_S, stop)
 
     def _monitor_training(self, stop: threading.Event, *, hold: bool) -> Exception | None:

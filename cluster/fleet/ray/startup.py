@@ -22,8 +22,8 @@ from trilith.base.redaction import redact_url
 from trilith.cluster.admin.start_notice import StartNotice
 from trilith.cluster.coordinator.checkpointing.recovery import prepared_recovery
 from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
 from trilith.cluster.coordinator.retry_deadline import RetryDeadline
+from trilith.cluster.coordinator.start import start_coordinator
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.job_ports import JobPorts
 from trilith.cluster.fleet.ray.actor_factory import reachable_events_address
@@ -294,7 +294,7 @@ class RunStartup:
                 self._wait_for_processes(fleet, coordinator, limit_s)
 
             self.step = "restoring the shards"
-            coordinator.start(OffsetRetirement(coordinator).step)  # 5
+            start_coordinator(coordinator)  # 5
             # Otherwise no replica would appear to be serving until its next heartbeat.
             for report in fleet.replica_reports:
                 coordinator.replica_heartbeat(report)

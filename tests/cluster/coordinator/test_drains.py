@@ -33,7 +33,7 @@ def wait_until_empty(world: World, drains: Drains) -> None:
 
 
 def blocked(world: World) -> dict[str, str]:
-    return {move.departure.name: move.why for move in world.coordinator.evacuation.blocked}
+    return {move.departure.name: move.why for move in world.coordinator.blocked_moves}
 
 
 @pytest.mark.parametrize("standbys", [0, 1])

@@ -12,14 +12,13 @@ import threading
 import time
 from collections import Counter
 from contextlib import ExitStack
-from functools import partialmethod
+from functools import partial, partialmethod
 from itertools import pairwise
 
 import pytest
 
 from tests.cluster.fleet.counting import ITEM_SLOT, Occurrences, counts, newest, write_job
 from tests.conditions import until
-from tests.e2e import processes
 from tests.e2e.closed_loop.test_http_loop import records_of
 from tests.e2e.processes import start
 from tests.faults import test_rolling_deploy
@@ -105,14 +104,12 @@ def serve(cluster, start, tmp_path, monkeypatch):
     from trilith.base.clock import SystemClock
     from trilith.cluster.fleet.ray.ending import kill_job_actors
 
-    monkeypatch.setattr(processes, "_DEADLINE_S", 900.0)
     monkeypatch.setattr(test_rolling_deploy, "REQUESTS_PER_S", 25)  # of each of four callers
     # Feedback is held for as long as a busy machine takes to start the events service.
     monkeypatch.setattr(Web, "send", partialmethod(Web.send, Timeout_Ms=f"{DEADLINE_S * 1e3:.0f}"))
     with connect_to_cluster(cluster.address):
-        yield lambda *more: start(
-            "serve", tmp_path / "job.yaml", "--cluster", cluster.address, "--plain", *more
-        )
+        command = "serve", tmp_path / "job.yaml", "--cluster", cluster.address, "--plain"
+        yield partial(start, *command, deadline_s=900.0)
         kill_job_actors("counts", SystemClock())
 
 

@@ -7,7 +7,6 @@ import signal
 import pytest
 
 from tests.conditions import until
-from tests.e2e import processes
 from tests.e2e.processes import start
 from tests.faults.cluster.test_replace import (
     NEEDS,
@@ -25,12 +24,6 @@ from trilith.cluster.admin.client import AdminClient
 __all__ = ["ports", "serve", "start", "write"]
 
 pytestmark = [pytest.mark.more, pytest.mark.timeout(1_800)]
-
-
-@pytest.fixture(autouse=True)
-def long_deadline(monkeypatch):
-    """Let a command follow a whole deploy. The fixture `start` reads the deadline, so this must come first."""
-    monkeypatch.setattr(processes, "_DEADLINE_S", 900.0)
 
 
 def test_the_numbers_of_parts_and_processes_change_without_a_failed_request(serve, write, ports):

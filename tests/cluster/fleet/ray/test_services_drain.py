@@ -9,7 +9,7 @@ import pytest
 import ray
 
 from tests.cluster.status_page.synthetic import healthy_job
-from trilith.cluster.coordinator.operations.draining import BlockedMove
+from trilith.cluster.coordinator.mover import BlockedMove
 from trilith.cluster.fleet.ray import services_drain
 from trilith.cluster.fleet.ray.departures import Notice
 from trilith.cluster.status_page.health import find_problems
