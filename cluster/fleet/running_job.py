@@ -223,15 +223,13 @@ class RunningJob:
         joining = self._joining()
 
         window_positives = self._window_positives(status, worker_state)
-        # A shard has more instances while one of them moves.
-        instances = min(len(job.fleet.instances(shard)) for shard in range(job.shard_count))
 
         return JobSnapshot(
             status=status,
             is_resumed=self._examples_before > 0,
             wanted=DesiredProcesses(
                 shards=job.shard_count,
-                standbys=instances - 1,  # all but the leader
+                standbys=self._wanted_standbys(),
                 workers=job.fleet.workers,
                 replicas=job.fleet.replicas,
             ),
@@ -256,6 +254,13 @@ class RunningJob:
             sync_interval_s=seal_interval_s(job.shard_count, plan.serve.sync_interval_s),
             evicts=plan.shards[0].evicts,
         )
+
+    def _wanted_standbys(self) -> int:
+        """Return the number of a shard's instances that are neither its leader nor a replacement for a move."""
+        fleet = self.coordinator.job.fleet
+        departures = () if fleet.mover is None else fleet.mover.departures()
+        replacements = {move.replacement.name for move in departures if move.replacement}
+        return sum(instance.name not in replacements for instance in fleet.instances(0)) - 1
 
     def _window_positives(self, status: JobStatus, state: WorkerState | None) -> float:
         """Return the number of positives in the latest window, which shows how noisy its calibration is.

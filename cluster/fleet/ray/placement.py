@@ -317,9 +317,15 @@ def create_group(request: PlacementRequest) -> PlacementGroup:
 def wait_for_node(name: str, timeout_s: float) -> str | None:
     """Return the ID of the machine of a group with one bundle, or None if it has none within the timeout."""
     with suppress(ValueError):  # the group does not exist
-        if get_placement_group(name).wait(timeout_s):
+        if _wait_until_placed(get_placement_group(name), timeout_s):
             return group_node_id(name) or None
     return None
+
+
+def _wait_until_placed(group: PlacementGroup, timeout_s: float) -> bool:
+    """Return whether a group has its machines within the timeout."""
+    # The timeout also covers the call to Ray's head, so a busy head never confirms a short wait.
+    return bool(group.wait(timeout_s)) or placement_group_table(group)["state"] == "CREATED"
 
 
 def _wait_for_preferred_node(request: PlacementRequest, clock: Clock) -> None:
@@ -386,7 +392,7 @@ def _wait_for_groups(
 
         # Wait for the groups in order.
         _, first_group = waiting[0]
-        if first_group.wait(min(_ROUND_S, timeout_s - waited_s)):
+        if _wait_until_placed(first_group, min(_ROUND_S, timeout_s - waited_s)):
             waiting.pop(0)
 
 

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from trilith.cluster.fleet.ray import reservations, slots
+from trilith.cluster.fleet.ray import placement, reservations, slots
 from trilith.cluster.fleet.ray.departures import Notice, find_notices
 from trilith.cluster.fleet.ray.reservations import bundle_member, current_reservations, group_name
 from trilith.job.schema.operator_sections import ClusterSection
@@ -78,3 +78,12 @@ def test_copy_that_must_be_apart_leaves_if_another_joins_it(
     groups = {"replicas-from-2": ["b"], "replicas": ["a", "b"], "shard-0": ["b"], "shard-1": ["b"]}
     reserve(monkeypatch, groups, strategy)
     assert leaving({}) == expected
+
+
+@pytest.mark.parametrize(("state", "node"), [("CREATED", "b"), ("PENDING", None)])
+def test_a_placed_group_is_found_although_a_busy_head_confirms_no_wait(monkeypatch, state, node):
+    group = Mock(wait=lambda _: False)
+    record = {"state": state, "bundles_to_node_id": {0: "b"}}
+    monkeypatch.setattr(placement, "get_placement_group", lambda _: group)
+    monkeypatch.setattr(placement, "placement_group_table", lambda _: record)
+    assert placement.wait_for_node("job.worker-0-move1", 0.1) == node
