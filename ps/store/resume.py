@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.shard.shard import Shard, ShardSpec
     from trilith.ps.store.catalog import CheckpointCatalog
+    from trilith.ps.store.changes.centering import Centering
     from trilith.ps.store.changes.reset_filter import ResetFilter
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
@@ -144,7 +145,7 @@ class Restorer:
         wanted: ResumeSpec,
         damaged: set[str],
         generation: int,
-        review: Callable[[Manifest], None] = lambda _: None,
+        review: Callable[[Manifest], Centering | None] = lambda _: None,
     ) -> ResumePoint:
         """Choose the checkpoint to resume from: the requested epoch, or else the newest intact checkpoint.
 
@@ -154,7 +155,8 @@ class Restorer:
         damaged: The files that earlier restore attempts found to be corrupt. This method adds those that it finds.
         generation: The fencing token for new base snapshots, which are written if the shard count or the
             model has changed. The run must then continue with a higher token.
-        review: Called with a compatible checkpoint before it is converted or returned. It may raise to reject it.
+        review: Called with a compatible checkpoint before it is converted or returned. It may raise to reject it,
+            or return a further conversion.
         """
         self._check(specs, wanted, warn=lambda _: None)  # the loop below reports the warnings
         inventory = self._catalog.take_inventory()
@@ -174,11 +176,14 @@ class Restorer:
             # Use new file names for each attempt, because a task from the previous one may still be writing.
             at = Cursor(at.epoch + 1, generation)
             try:
-                review(manifest)
-                if self._needs_no_conversion(manifest, specs, wanted.reset):
+                centering = review(manifest)
+                conversion = build_reset_filter(
+                    manifest, specs, wanted.reset, resumes=True, centering=centering
+                )
+                if len(specs) == len(manifest.shards) and not conversion.changes_anything:
                     chosen = ResumePoint(manifest.shards, newest_epoch, manifest)
                 else:
-                    rewritten = self._convert_checkpoint(manifest, specs, at, wanted.reset)
+                    rewritten = self._convert_checkpoint(manifest, specs, at, conversion)
                     chosen = ResumePoint(rewritten.shards, at.epoch, rewritten, is_rewritten=True)
             except (CorruptFileError, FileMissingError) as error:
                 if error.name in damaged:  # no choice of checkpoint avoids this file
@@ -260,18 +265,10 @@ class Restorer:
         if problems:
             raise IncompatibleModelError(self._location.url, problems)
 
-    def _needs_no_conversion(
-        self, manifest: Manifest, specs: Sequence[ShardSpec], reset: Sequence[str]
-    ) -> bool:
-        """Return whether these shards can resume from the checkpoint's files without conversion."""
-        is_changed = build_reset_filter(manifest, specs, reset).changes_anything
-        return len(specs) == len(manifest.shards) and not is_changed
-
     def _convert_checkpoint(
-        self, manifest: Manifest, specs: Sequence[ShardSpec], at: Cursor, reset: Sequence[str]
+        self, manifest: Manifest, specs: Sequence[ShardSpec], at: Cursor, reset_filter: ResetFilter
     ) -> Manifest:
         """Convert a checkpoint into new base snapshots that match these shard specs."""
-        reset_filter = build_reset_filter(manifest, specs, reset, resumes=True)
         restorer = self
         if _is_small(manifest):
             restorer = Restorer(self._location, self._catalog, self._notify, self._memory_bytes)

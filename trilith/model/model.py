@@ -82,6 +82,18 @@ class Model(Protocol):
 
 
 @runtime_checkable
+class FactorizedModel(Protocol):
+    """A model that sums the linear weights and the pairwise products of its rows [w | v], as an FM does."""
+
+    def absorb_rows(self, rows: Mapping[str, F32], dense: Mapping[str, F32]) -> dict[str, F32]:
+        """Return what to add to dense variables, so that they include a constant row of each of these fields.
+
+        The products of these rows with those of other fields are not included.
+        """
+        ...
+
+
+@runtime_checkable
 class LayeredModel(Model, Protocol):
     """A factorization machine with dense layers on top. The FM part can be trained per example on its own."""
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from trilith.engine.warm_start import WarmStart
     from trilith.job.plan import JobConfig, Plan
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.changes.centering import Centering
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 
@@ -132,7 +133,13 @@ def check_plan(
             _check_rows_fit(location.url, manifest, fitted.plan.shards, wanted.reset)
             use = Use.of_training(wanted)
             review = review_change(
-                fitted.plan, location, manifest, use, reset=wanted.reset, notify=notify
+                fitted.plan,
+                location,
+                manifest,
+                use,
+                reset=wanted.reset,
+                may_center=True,
+                notify=notify,
             )
             messages += review.messages
         fitted = replace(fitted, changes=tuple(messages))
@@ -210,13 +217,14 @@ def plan_recovery(
     # The restorer calls review_checkpoint() with the checkpoint that it chooses. An empty store keeps this review.
     review = Review()
 
-    def review_checkpoint(manifest: Manifest) -> None:
+    def review_checkpoint(manifest: Manifest) -> Centering | None:
         nonlocal review
         _check_rows_fit(store.url, manifest, specs, wanted.reset)
         use = Use.of_training(wanted)
         review = review_change(
-            plan, store.location, manifest, use, reset=wanted.reset, notify=notify
+            plan, store.location, manifest, use, reset=wanted.reset, may_center=True, notify=notify
         )
+        return review.centering
 
     chosen = store.make_restorer().choose_checkpoint(
         specs, wanted, damaged or set(), store.generation, review=review_checkpoint

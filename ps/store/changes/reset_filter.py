@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
     from trilith.ps.block.block import Block, DenseDelta, TableDelta
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.changes.centering import Centering
     from trilith.ps.store.changes.label_fit import LabelFit
     from trilith.ps.store.changes.label_plan import LabelPlan
     from trilith.ps.store.description import ModelDescription
@@ -61,6 +62,7 @@ class ResetFilter:
         renewed: Iterable[TableSpec] = (),
         seed: int = 0,
         labels: LabelFit | None = None,
+        centering: Centering | None = None,
     ) -> None:
         """Create a filter that drops the tables, slots and dense variables in `names`.
 
@@ -72,10 +74,12 @@ class ResetFilter:
         widths: The new width of each migrated table.
         renewed: The tables that keep their IDs, with the initial rows for `seed`.
         labels: The conversion to the job's labels, if they have changed. It needs `reslices`.
+        centering: The conversion for removed features, which precedes all others. It needs `reslices`.
         """
         self._names = frozenset(names)
         self._fit = fit
         self._labels = labels
+        self._centering = centering
         self._widths = widths or {}
         self._sliced = sliced
         self._renewed = {table.name: table for table in renewed}
@@ -119,6 +123,8 @@ class ResetFilter:
 
     def convert(self, table: str, rows: TableDelta) -> TableDelta:
         """Migrate, relabel or renew a table's rows, and drop its reset slots. Return `rows` itself if nothing changes."""
+        if self._centering:
+            rows = self._centering.convert_rows(table, rows)
         rows = pad_rows(rows, self._widths.get(table, 0))  # a width of 0 pads nothing
         if self._labels:
             rows = self._labels.convert_rows(table, rows)
@@ -160,6 +166,8 @@ class ResetFilter:
         )
 
     def _convert_dense(self, stored: Mapping[str, DenseDelta]) -> dict[str, DenseDelta]:
+        if self._centering:
+            stored = self._centering.convert_dense(stored)
         if self._labels:
             stored = self._labels.convert_dense(stored)
         dense = {key: value for key, value in stored.items() if variable_name(key) not in self}
@@ -194,12 +202,14 @@ def build_reset_filter(
     reset: Collection[str] = (),
     *,
     resumes: bool = False,
+    centering: Centering | None = None,
 ) -> ResetFilter:
     """Build the filter that converts a checkpoint for these shards of a job.
 
     reset: The features, tables, slots (TABLE.SLOT) and dense variables that start empty.
     specs: The shards to convert for. If there are none, the filter only drops the parts in `reset`.
     resumes: Whether the reset tables of a feed's scorer keep the IDs of unchanged features.
+    centering: The conversion for removed features, if the review of the change has chosen one.
     """
     stored = manifest.description
     dropped = expand_reset_names(stored, reset)
@@ -233,7 +243,8 @@ def build_reset_filter(
     kept_variables = stored.dense.keys() - dropped
     moves_between_shards = len(manifest.shards) > 1 and bool(resliced & kept_variables)
     # These conversions may compute a variable from others, which other shards may hold.
-    needs_all_variables = bool(change.moves or change.replaced or labels or fit.changes_regressions)
+    changes_module = change.moves or change.replaced
+    needs_all_variables = bool(changes_module or labels or centering or fit.changes_regressions)
 
     return ResetFilter(
         dropped,
@@ -244,6 +255,7 @@ def build_reset_filter(
         renewed=[table for table in specs[0].tables if table.name in renewed],
         seed=specs[0].seed,
         labels=labels,
+        centering=centering,
     )
 
 

@@ -72,10 +72,10 @@ class Version:
     def without(self, feature):
         return replace(self, features=tuple(name for name in self.features if name != feature))
 
-    def write(self, folder, *, after=None):
+    def write(self, folder, *, after=None, log=LOG):
         """Write the job into a new folder, with a copy of the store of the job file `after`."""
         folder.mkdir()
-        pq.write_table(LOG, folder / "log.parquet")
+        pq.write_table(log, folder / "log.parquet")
         if after is not None:
             shutil.copytree(after.with_name("store"), folder / "store")
 

@@ -14,6 +14,7 @@ import numpy as np
 from trilith.base.errors import CorruptFileError
 from trilith.job.changes import losses
 from trilith.job.changes.excerpt import excerpt_weights, predict_logits, read_excerpt
+from trilith.job.changes.removed_features import plan_centering
 from trilith.job.changes.reread import RereadError, reread_examples
 from trilith.job.changes.stored_model import RebuildError, rebuild_stored_model
 from trilith.job.errors import JobFileError
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.model.recent_examples import RecentExamples
     from trilith.ps.block.block import Block
+    from trilith.ps.store.changes.centering import Centering
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
@@ -63,6 +65,7 @@ class Comparison:
     reread: The edited features whose new values the changed model got from the source.
     reread_obstacle: Why the records with those values were not found, or "" if they were found or not needed.
     invalid: The examples that the changed job rejects, if any. The losses omit them.
+    centering: The conversion for removed features that the changed model had, if any.
     """
 
     examples: int = 0
@@ -72,6 +75,7 @@ class Comparison:
     reread: frozenset[str] = frozenset()
     reread_obstacle: str = ""
     invalid: InvalidExamples | None = None
+    centering: Centering | None = None
 
     def __str__(self) -> str:
         if not self.labels:
@@ -110,6 +114,12 @@ class _Scorer:
         predictions = loss.predictions(logits if loss.heads else logits.ravel())
         return _Outputs(logits, predictions.reshape(logits.shape))
 
+    def plan_centering(self, excerpt: Block, changed: _Scorer) -> Centering | None:
+        """Plan how this model takes over the mean effect of the features that the changed one lacks."""
+        weights = excerpt_weights(excerpt, self._spec.shards)
+        layout = changed._model.spec.layout
+        return plan_centering(self._model, weights, self._batch, layout, changed._spec.shards)
+
 
 def compare_models(
     spec: ModelSpec,
@@ -117,10 +127,13 @@ def compare_models(
     manifest: Manifest,
     edits: Edits,
     notify: Callable[[str], None],
+    *,
+    may_center: bool = False,
 ) -> Comparison | None:
     """Compare a job's model with a checkpoint's. Return None if the model has no layers that predict labels.
 
     notify: Receives progress messages.
+    may_center: Whether the changed model may take over the mean effect of removed features, if its loss rises otherwise.
     Raises StoreError, or ModelError if the job's module fails on the examples.
     """
     model = _find_pipeline(spec)
@@ -135,7 +148,9 @@ def compare_models(
         return Comparison(obstacle="the store has no records from recent training")
 
     examples = examples.tail(_affordable_examples(spec))
-    comparer = _Comparer(spec, model, manifest, edits, examples)
+    # A recommender also reads its ranker's rows, which the comparison would not show.
+    may_center = may_center and not spec.task.plans_pushes
+    comparer = _Comparer(spec, model, manifest, edits, examples, may_center)
     if not edits.revalued_features:
         return comparer.compare(location, notify)
 
@@ -162,6 +177,7 @@ class _Comparer:
     manifest: Manifest
     edits: Edits
     examples: RecentExamples
+    may_center: bool
     reread: RereadExamples | None = None
 
     def compare(self, location: Location, notify: Callable[[str], None]) -> Comparison:
@@ -189,17 +205,29 @@ class _Comparer:
             except _REBUILD_ERRORS as error:
                 obstacle = _describe_obstacle(error)
 
-        conversion = build_reset_filter(self.manifest, self.spec.shards, self.edits.reset)
-        after = changed.score(conversion.filter_block(excerpt))
+        def compare_with(centering: Centering | None) -> tuple[LabelLosses, ...]:
+            conversion = build_reset_filter(
+                self.manifest, self.spec.shards, self.edits.reset, centering=centering
+            )
+            return self._compare_labels(before, changed.score(conversion.filter_block(excerpt)))
 
-        labels = self._compare_labels(before, after)
+        labels = compare_with(None)
+        centering = None
+        has_risen = any(label.has_risen for label in labels)
+        if self.may_center and has_risen and stored is not None and before is not None:
+            planned = stored.plan_centering(excerpt, changed)
+            centered = labels if planned is None else compare_with(planned)
+            if _total_loss(centered) < _total_loss(labels):
+                labels = centered
+                centering = planned
+
         if not labels and not obstacle:
             obstacle = "no recent record has a label that both models predict"
 
         unrecorded = self.edits.features.difference(
             self.examples.ids, self.examples.numbers, renamed
         )
-        return Comparison(self.examples.size, labels, obstacle, unrecorded)
+        return Comparison(self.examples.size, labels, obstacle, unrecorded, centering=centering)
 
     @cached_property
     def _metrics(self) -> MetricsSpec:
@@ -288,6 +316,10 @@ class _Comparer:
             losses.pairwise_losses(after, pairs)[:size],
             self.examples.weights,
         )
+
+
+def _total_loss(labels: tuple[LabelLosses, ...]) -> float:
+    return sum(label.after for label in labels)
 
 
 def _find_pipeline(spec: ModelSpec) -> Pipeline | None:

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.job.changes.comparison import Comparison
     from trilith.job.changes.edits import Edits
     from trilith.job.model_spec import ModelSpec
+    from trilith.ps.store.changes.centering import Centering
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.resume import ResumeSpec
@@ -67,6 +68,7 @@ class Review:
     loss_warning: The message with both losses, if a loss has risen.
     outdates_metrics: Whether the stored metrics do not describe the changed model.
     has_other_labels: Whether the labels or their order have changed.
+    centering: A conversion of the checkpoint that the caller must apply, because the verdict relies on it.
     """
 
     is_changed: bool = False
@@ -74,6 +76,7 @@ class Review:
     loss_warning: str | None = None
     outdates_metrics: bool = False
     has_other_labels: bool = False
+    centering: Centering | None = None
 
     def apply_to(self, manifest: Manifest, spec: ModelSpec) -> Manifest:
         """Return the checkpoint without outdated metrics. Its counts and stream offsets stay."""
@@ -99,17 +102,19 @@ def review_change(
     use: Use,
     *,
     reset: Collection[str] = (),
+    may_center: bool = False,
     notify: Callable[[str], None] = lambda _: None,
 ) -> Review:
     """Check a job against a checkpoint. Nothing is written, and no weights are read for an unchanged job.
 
     spec: The job's model, fitted to the checkpoint.
     reset: The parts of the model that start empty.
+    may_center: Whether the caller rewrites the checkpoint, and can therefore apply `Review.centering`.
     notify: Receives progress messages.
     Raises IncompatibleModelError if the change is rejected, or another StoreError.
     """
     job = describe_model(spec.shards)
-    reviewer = _Reviewer(spec, location, manifest, use, notify)
+    reviewer = _Reviewer(spec, location, manifest, use, may_center, notify)
     if problems := find_incompatibilities(manifest.description, job, reset):
         if use.trains:
             raise IncompatibleModelError(location.url, problems)
@@ -165,6 +170,7 @@ class _Reviewer:
     location: Location
     manifest: Manifest
     use: Use
+    may_center: bool
     notify: Callable[[str], None]
 
     def review(self, edits: Edits) -> Review:
@@ -212,14 +218,21 @@ class _Reviewer:
         unmeasured_inputs = self._unmeasured_inputs(edits, assessment.comparison)
         input_warnings = _input_warnings(unmeasured_inputs, assessment.comparison)
 
+        notes = self._notes(edits)
+        centering = assessment.comparison.centering
+        if centering is not None:
+            removed = _list_names(list(centering.features))
+            notes.append(f"the other weights take over the mean effect of {removed}")
+
         has_other_labels = bool(edits.labels)
         has_other_parts = has_untrained_parts or has_other_labels or bool(unmeasured_inputs)
         return Review(
             is_changed=True,
-            messages=(*self._notes(edits), summary, *input_warnings),
+            messages=(*notes, summary, *input_warnings),
             loss_warning=summary if assessment.has_risen else None,
             outdates_metrics=assessment.may_change_losses or has_other_parts,
             has_other_labels=has_other_labels,
+            centering=centering,
         )
 
     def _unmeasured_inputs(self, edits: Edits, comparison: Comparison) -> list[str]:
@@ -306,7 +319,14 @@ class _Reviewer:
         damaged: set[str] = set()
         while True:
             try:
-                return compare_models(self.spec, self.location, manifest, edits, self.notify)
+                return compare_models(
+                    self.spec,
+                    self.location,
+                    manifest,
+                    edits,
+                    self.notify,
+                    may_center=self.may_center,
+                )
             except (CorruptFileError, FileMissingError) as error:
                 if error.name in damaged:
                     raise
@@ -340,7 +360,7 @@ def _are_losses_similar(comparison: Comparison) -> bool:
 def _has_no_effect(edits: Edits, comparison: Comparison) -> bool:
     """Return whether the comparison shows that the edits leave the model as it was."""
     has_unchecked_keys = bool(edits.keys and comparison.obstacle)
-    if edits.is_certain or has_unchecked_keys:
+    if edits.is_certain or has_unchecked_keys or comparison.centering is not None:
         return False
     return _are_losses_similar(comparison)
 

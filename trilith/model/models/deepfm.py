@@ -11,7 +11,13 @@ from trilith.model.batch import Gradients
 from trilith.model.errors import ModelOptionsError
 from trilith.model.model import DenseShape, LayeredOutputs
 from trilith.model.models.fm import fm_onnx_logits
-from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
+from trilith.model.models.linear import (
+    LINEAR,
+    linear_gradient,
+    linear_logits,
+    linear_shape,
+    linear_shift,
+)
 from trilith.model.models.options import (
     WIDE_LAYERS,
     ModelOptions,
@@ -78,6 +84,11 @@ class DeepFm:
             # Start at zero, so that the model begins as a plain FM.
             _OUT: DenseShape((top,)),
         }
+
+    def absorb_rows(self, rows: Mapping[str, F32], dense: Mapping[str, F32]) -> dict[str, F32]:
+        embeddings = {name: row[1:] for name, row in rows.items()}
+        linear = linear_shift(rows.values(), dense[LINEAR])
+        return {LINEAR: linear, **self._mlp.absorb_inputs(embeddings, dense)}
 
     def forward(self, inputs: Inputs) -> F32:
         return self.forward_with_dense_part(inputs).logits

@@ -9,7 +9,13 @@ import numpy as np
 from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.graph import pairwise_products
-from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
+from trilith.model.models.linear import (
+    LINEAR,
+    linear_gradient,
+    linear_logits,
+    linear_shape,
+    linear_shift,
+)
 from trilith.model.models.options import ModelOptions, dim_option, kind_option
 from trilith.model.models.pairs import PairEmbedding
 from trilith.model.models.scratch import SavedForward, Scratch
@@ -50,6 +56,9 @@ class FactorisationMachine:
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return {LINEAR: linear_shape(self._layout)}
+
+    def absorb_rows(self, rows: Mapping[str, F32], dense: Mapping[str, F32]) -> dict[str, F32]:
+        return {LINEAR: linear_shift(rows.values(), dense[LINEAR])}
 
     def forward(self, inputs: Inputs) -> F32:
         x = self._scratch.matrix("x", inputs.batch.size, self._width)

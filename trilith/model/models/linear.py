@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import combinations
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -10,6 +11,8 @@ from trilith.model.model import DenseShape
 from trilith.ps.optimizers import kalman
 
 if TYPE_CHECKING:
+    from collections.abc import Collection
+
     from trilith.base.arrays import F32
     from trilith.model.features import FeatureLayout
 
@@ -32,6 +35,14 @@ def linear_logits(weights: F32, dense: F32, precise: bool = False) -> F32:
         # In float32, the rounding depends on the batch size, which shows in the large terms of a regression.
         logits += dense @ (weights[1:].astype(np.float64) if precise else weights[1:])
     return logits
+
+
+def linear_shift(rows: Collection[F32], weights: F32) -> F32:
+    """Return the change of the linear variable whose bias takes over these constant rows [w | v] and their products."""
+    shift = np.zeros_like(weights)
+    shift[0] = sum(row[0] for row in rows)
+    shift[0] += sum(first[1:] @ second[1:] for first, second in combinations(rows, 2))
+    return shift
 
 
 def linear_gradient(dlogits: F32, dense: F32) -> F32:

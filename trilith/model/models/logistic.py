@@ -12,7 +12,13 @@ from trilith.base.section import section
 from trilith.model.batch import Gradients
 from trilith.model.kernels.candidates import add_weights, add_weights_small
 from trilith.model.models.embedding import Embedding
-from trilith.model.models.linear import LINEAR, linear_gradient, linear_logits, linear_shape
+from trilith.model.models.linear import (
+    LINEAR,
+    linear_gradient,
+    linear_logits,
+    linear_shape,
+    linear_shift,
+)
 from trilith.model.models.options import ModelOptions, kind_option
 from trilith.model.models.scratch import SavedForward
 
@@ -43,6 +49,9 @@ class LogisticRegression:
 
     def dense_shapes(self) -> Mapping[str, DenseShape]:
         return {LINEAR: linear_shape(self._layout)}
+
+    def absorb_rows(self, rows: Mapping[str, F32], dense: Mapping[str, F32]) -> dict[str, F32]:
+        return {LINEAR: linear_shift(rows.values(), dense[LINEAR])}
 
     def forward(self, inputs: Inputs) -> F32:
         logits = linear_logits(inputs.dense[LINEAR], inputs.batch.dense)

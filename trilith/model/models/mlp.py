@@ -122,6 +122,14 @@ class Mlp:
             shapes[self._bias_name(i)] = DenseShape((out,))
         return shapes
 
+    def absorb_inputs(self, inputs: Mapping[str, F32], dense: Mapping[str, F32]) -> dict[str, F32]:
+        """Return the change of the first bias that takes over these constant parts of the input."""
+        if len(self._widths) == 1:
+            return {}
+
+        parts = [inputs.get(name, np.zeros(extent, np.float32)) for name, extent in self._parts]
+        return {self._bias_name(0): np.concatenate(parts) @ dense[self._weight_name(0)]}
+
     def forward(self, x: F32, inputs: Inputs) -> F32:
         """Return the output (float32[n, out_width]) in scratch memory. x must not change before backward()."""
         self._outputs = [x]
