@@ -41,7 +41,7 @@ from trilith.cluster.fleet.ray.placement import (
 )
 from trilith.cluster.fleet.ray.sharing import SharedPaths
 from trilith.cluster.fleet.ray.spreading import Spreader
-from trilith.cluster.fleet.ray.startup import COMPILE_S
+from trilith.cluster.fleet.ray.startup import COMPILE_S, STOPPING_OLD_RUN
 from trilith.ps.net.access import DataAccess
 
 if TYPE_CHECKING:
@@ -61,6 +61,9 @@ if TYPE_CHECKING:
 _CALL_TIMEOUT_S = 10.0
 _POLL_S = 0.25
 _RESOURCES_POLL_S = 0.05
+# The coordinator limits its wait for processes, but not its calls of the user's module. Its own error is more precise,
+# so the command waits this much longer.
+_STALL_MARGIN_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,9 +245,14 @@ class RunStarter:
         return suitable[0] if suitable else here
 
     def _wait_for_handover(self, coordinator: ActorHandle, run: int) -> None:
-        """Show the new coordinator's steps until it has stopped the old run. Raises the error of its start."""
+        """Show the new coordinator's steps until it has stopped the old run.
+
+        Raises the error of its start, or ProcessStartError if it stops responding or stalls while the old run trains.
+        """
         limit_s = self.plan.cluster.start_timeout_s + COMPILE_S
+        stall_s = limit_s + _STALL_MARGIN_S
         responded_s = self.clock.monotonic_s()
+        progressed_s = responded_s
         shown_step = None
         pause = threading.Event()
         while True:
@@ -264,5 +272,12 @@ class RunStarter:
                     raise poll.failure
                 if poll.step is not None and poll.step != shown_step:
                     shown_step = poll.step
+                    progressed_s = responded_s
                     self.step(poll.step)
+
+                # The stop of the old run has its own deadlines, and cannot be undone.
+                has_stalled = responded_s - progressed_s >= stall_s
+                if has_stalled and poll.step != STOPPING_OLD_RUN:
+                    why = f"it has made no progress for {stall_s:g} s ({shown_step})"
+                    raise ProcessStartError("the coordinator", why)
             pause.wait(_POLL_S)

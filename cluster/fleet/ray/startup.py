@@ -67,6 +67,8 @@ logger = logging.getLogger(__name__)
 
 # Time for each process to compile its kernels, which is slow the first time on a machine.
 COMPILE_S = 240.0
+# From this step on, a deploy cannot be undone.
+STOPPING_OLD_RUN = "stopping the old run, except for its replicas"
 # Running processes respond within this time. A successor waits for the others in the background.
 _ADOPT_S = 3.0
 # How often to update the displayed step and renew the lease while the processes start.
@@ -171,7 +173,7 @@ class RunStartup:
             self.preloader.wait_until_loaded(
                 plan.cluster.start_timeout_s + COMPILE_S, self._show_step
             )
-            self.step = "stopping the old run, except for its replicas"
+            self.step = STOPPING_OLD_RUN
             handover.stop_old_run()
         except Exception:
             handover.kill_own_members(but=("coordinator",))

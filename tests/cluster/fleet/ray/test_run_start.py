@@ -1,0 +1,44 @@
+"""The command's part of a deploy, with a scripted coordinator."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from unittest.mock import Mock
+
+import pytest
+
+from trilith.base.clock import ManualClock
+from trilith.cluster.errors import ProcessStartError
+from trilith.cluster.fleet.ray import run_start
+from trilith.cluster.fleet.ray.coordinator import HandoverPoll
+from trilith.cluster.fleet.ray.startup import STOPPING_OLD_RUN
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+def wait_for_handover(monkeypatch: pytest.MonkeyPatch, steps: Sequence[str]) -> None:
+    """Wait for a coordinator that reports one of these steps each minute, and then takes over."""
+    clock = ManualClock()
+    polls = [HandoverPoll(step, None, is_in_charge=False) for step in steps]
+    polls.append(HandoverPoll(None, None, is_in_charge=True))
+
+    def poll(*_: object) -> HandoverPoll:
+        clock.advance_s(60.0)
+        return polls.pop(0)
+
+    monkeypatch.setattr(run_start, "call_actor", poll)
+    monkeypatch.setattr(run_start, "_POLL_S", 0.0)
+    plan = Mock(cluster=Mock(start_timeout_s=60.0))
+    starter = run_start.RunStarter(Mock(), plan, Mock(), (), None, print, print, clock)
+    starter._wait_for_handover(Mock(), run=1)
+
+
+def test_a_coordinator_that_responds_but_stalls_fails_the_deploy(monkeypatch) -> None:
+    with pytest.raises(ProcessStartError, match=r"no progress for 360 s \(loading\)"):
+        wait_for_handover(monkeypatch, ["loading"] * 10)
+
+
+def test_a_deploy_may_load_slowly_and_wait_for_a_slow_stop(monkeypatch) -> None:
+    loading = [f"{count} have loaded" for count in range(3) for _ in range(5)]
+    wait_for_handover(monkeypatch, [*loading, *[STOPPING_OLD_RUN] * 10])
