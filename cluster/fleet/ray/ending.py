@@ -16,10 +16,8 @@ from trilith.cluster.fleet.ray.actors import (
     member_actors,
 )
 from trilith.cluster.fleet.ray.calls import call_actor
-from trilith.cluster.fleet.ray.names import coordinator_name, parse_replica_name
-from trilith.cluster.fleet.ray.old_replicas import (
-    find_serving_replicas,
-)
+from trilith.cluster.fleet.ray.names import coordinator_name, parse_actor_name, parse_replica_name
+from trilith.cluster.fleet.ray.old_replicas import find_serving_replicas
 from trilith.cluster.fleet.ray.placement import (
     job_groups,
     release_groups,
@@ -107,6 +105,16 @@ def discard_run(job: str, run: int, clock: Clock) -> None:
     """Kill the actors of a run that has not taken the job over. The groups stay with the earlier run."""
     while names := [name for name, actor in member_actors(job).items() if actor.run == run]:
         kill_actors(job, names, clock)
+
+
+def kill_witnesses(job: str) -> None:
+    """Kill the actors that compare the machines' files (sharing.Witness). The next check starts another.
+
+    They belong to no run, so a new run would otherwise use those with an earlier release and its environment.
+    """
+    for name in actor_names(job):
+        if parse_actor_name(job, name) is None:
+            kill_actor(name)
 
 
 def release_unused_groups(job: str, groups: Collection[str]) -> None:

@@ -24,6 +24,7 @@ from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
 from trilith.cluster.fleet.ray.ending import (
     is_earlier_run_in_charge,
     kill_run,
+    kill_witnesses,
     release_unused_groups,
 )
 from trilith.cluster.fleet.ray.events_actor import EventsActor
@@ -149,6 +150,7 @@ class RunStarter:
                 self._reserve(added)  # 1
             added_groups = tuple(set(job_groups(name)) - groups_before)
 
+            kill_witnesses(name)
             if self.events is not None:
                 self._create_events(self.events, run)  # 2
             replacement = Replacement(added_groups, check.awaits_catch_up, check.earlier_inputs)

@@ -9,7 +9,7 @@ import pytest
 
 from trilith.base.clock import ManualClock
 from trilith.cluster.errors import ProcessStartError
-from trilith.cluster.fleet.ray import run_start
+from trilith.cluster.fleet.ray import ending, run_start
 from trilith.cluster.fleet.ray.coordinator import HandoverPoll
 from trilith.cluster.fleet.ray.startup import STOPPING_OLD_RUN
 
@@ -42,3 +42,17 @@ def test_a_coordinator_that_responds_but_stalls_fails_the_deploy(monkeypatch) ->
 def test_a_deploy_may_load_slowly_and_wait_for_a_slow_stop(monkeypatch) -> None:
     loading = [f"{count} have loaded" for count in range(3) for _ in range(5)]
     wait_for_handover(monkeypatch, [*loading, *[STOPPING_OLD_RUN] * 10])
+
+
+def test_a_deploy_kills_the_witnesses_before_it_starts_the_coordinator(monkeypatch) -> None:
+    actors = ["shop.coordinator", "shop.replica-0.2-move1", "shop.witness-0f3a"]
+    monkeypatch.setattr(ending, "actor_names", lambda _: [*actors])
+    monkeypatch.setattr(ending, "kill_actor", actors.remove)
+    monkeypatch.setattr(run_start, "job_groups", lambda _: [])
+    monkeypatch.setattr(run_start, "added_requests", lambda _: [])
+    starter = Mock(events=None, _start_coordinator=lambda *_: [*actors])
+
+    starter.plan.name = "shop"
+    actors_at_start = run_start.RunStarter.start_replacing_run(starter, 3, Mock())
+
+    assert actors_at_start == ["shop.coordinator", "shop.replica-0.2-move1"]
