@@ -186,6 +186,8 @@ class Coordinator:
         self.operations = OperationTracker(clock, notify)
         # The processes that cannot leave a draining machine. Only the drain loop writes this.
         self.blocked_moves: Sequence[BlockedMove] = ()
+        # How often an operator has set the number of workers, even to the number that the job already had.
+        self.manual_scalings = 0
         # The checkpoint that the latest rollback committed.
         self.rolled_back: Manifest | None = None
         # Whether the starting checkpoint is not the store's newest. It must then be committed, and the shards reloaded.

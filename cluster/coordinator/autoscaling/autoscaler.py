@@ -59,6 +59,7 @@ class Autoscaler:
 
         # The number of workers that the policy knows of. Any other number was set by an operator.
         self._workers = job.fleet.workers
+        self._manual_scalings = coordinator.manual_scalings
         self._bottlenecks = self._possible_bottlenecks()
 
     def run(self) -> None:
@@ -108,8 +109,10 @@ class Autoscaler:
             self._bottlenecks = bottlenecks
             self._policy.forget_bottleneck()
 
+        manual_scalings = self._coordinator.manual_scalings
         workers = self._job.fleet.workers
-        if workers != self._workers:
+        if workers != self._workers or manual_scalings != self._manual_scalings:
+            self._manual_scalings = manual_scalings
             self._workers = workers
             self._hold()
 

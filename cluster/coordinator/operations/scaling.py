@@ -36,6 +36,7 @@ def scale(
     _check_count("replicas", copies, MAX_REPLICAS)
     _wait_for_autoscaler(coordinator, operation)
 
+    sets_workers = workers is not None
     workers = workers or fleet.workers
     replicas = copies * parts if copies else fleet.replicas
     if replicas and not fleet.replicas:
@@ -48,6 +49,8 @@ def scale(
         )
 
     change_size(coordinator, workers, replicas, operation)
+    if sets_workers:
+        coordinator.manual_scalings += 1
     return ScaleReport(workers, replicas // parts, len(job.ownership.partition_owners()))
 
 

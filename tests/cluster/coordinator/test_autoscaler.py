@@ -132,6 +132,16 @@ def test_a_canceled_request_is_not_repeated_soon(make_job):
     wait_for_workers(world, 2)
 
 
+def test_an_operator_can_hold_the_current_number(make_job):
+    world = make_job()
+    start_on_a_full_cluster(world)
+    world.target.scale(workers=1)
+    world.cluster.has_room = True
+    assert not world.scheduler.until(lambda: world.cluster.size[0] != 1, 8.0)
+    wait_for_message(world, "automatic scaling keeps 1 worker(s) for")
+    wait_for_workers(world, 2)
+
+
 def test_a_number_outside_the_range_suspends_automatic_scaling(make_job):
     world = make_job()
     world.stream.limit = 10
