@@ -86,6 +86,7 @@ available_node_types:
             InstanceType: r7i.2xlarge
 
     # Compute nodes for workers and replicas. The job recovers from their loss quickly, so spot instances are fine.
+    # It leaves one in advance only if your termination handler runs `ray drain-node` (docs/concepts/failures.md#draining-machines).
     # For workers with `num_gpus: 1`, add a node type with GPUs and an image that has NVIDIA's driver, and install the
     # `torch` extra on every machine (docs/guides/pytorch.md#train-on-gpus).
     compute:
