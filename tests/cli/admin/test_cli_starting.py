@@ -39,8 +39,11 @@ def notice(store: Path, *, is_deploy: bool = False, clock=None, step=lambda: "lo
 def test_status_reports_a_first_start_before_the_store_exists(tmp_path: Path) -> None:
     with notice(tmp_path / "store"):
         result = run("status", "-t", tmp_path / "store", *NO_WAIT)
-    assert result.exit_code == 0, result.output
+        as_json = run("status", "-t", tmp_path / "store", "--json", *NO_WAIT)
+    assert result.exit_code == as_json.exit_code == 3, result.output
     assert "STARTING: clicks is starting (loading)" in result.stdout
+    status = json.loads(as_json.stdout)
+    assert (status["state"], status["error"]) == ("starting: loading", "NoRunningJobError")
 
 
 @pytest.mark.parametrize("has_lease", [False, True])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import TYPE_CHECKING
 
+from trilith.cli.admin.exit_codes import AdminExit, NoRunningJobError
 from trilith.cli.admin.progress import show_progress
 from trilith.cluster.admin.errors import AdminUnreachableError
 
@@ -45,13 +46,20 @@ def _fetch_once(session: Session) -> JobStatus | JobStart:
 
 
 def start_as_status(start: JobStart) -> dict[str, object]:
-    """Return the members of a status, with None for those that are unknown during a start."""
+    """Return the members of a status, with None for those that are unknown during a start.
+
+    A start that is no deploy fails the command, so it also has the members of an error.
+    """
     from trilith.cluster.coordinator.reports import JobStatus, Problem
 
     unknown = dict.fromkeys(field.name for field in fields(JobStatus))
     phase = "deploying" if start.is_deploy else "starting"
     problem = Problem("warning", str(start), _ADVICE)
-    return {**unknown, "job": start.job, "state": f"{phase}: {start.step}", "problems": [problem]}
+    status = {**unknown, "job": start.job, "state": f"{phase}: {start.step}", "problems": [problem]}
+    if start.is_deploy:
+        return status
+    error = NoRunningJobError.__name__
+    return {**status, "error": error, "message": str(start), "exit_code": int(AdminExit.NO_JOB)}
 
 
 def render_start(start: JobStart) -> str:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from trilith.cli.admin.exit_codes import AdminExit
 from trilith.cli.admin.options import session_command
 from trilith.cli.admin.progress import show_progress
 from trilith.cli.admin.session import Session  # noqa: TC001  # session_command reads it
@@ -45,6 +46,9 @@ def _show_status(session: Session, job_status: JobStatus | JobStart) -> None:
 
     if isinstance(job_status, JobStart):
         session.show(start_as_status(job_status), lambda: render_start(job_status))
+        if not job_status.is_deploy:
+            # Scripts wait for a job by repeating this command until it succeeds.
+            raise typer.Exit(AdminExit.NO_JOB)
         return
 
     def render() -> RenderableType:
