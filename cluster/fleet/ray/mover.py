@@ -43,6 +43,8 @@ _LIST_S = 30.0
 # An old replica serves this long after the switch. The coordinator publishes the new address within a second and a
 # half, and clients read the addresses every two seconds.
 _OVERLAP_S = 5.0
+# This long before its machine ends, a replica no longer waits for its replacement's challengers, so that the overlap fits.
+_LAST_SWITCH_US = 15_000_000
 _REPLACING = "a new run is replacing the job, and will move it when it has started"
 
 
@@ -82,6 +84,8 @@ class RayMover:
         self._other_departures: Sequence[Departure] = ()
         self._is_being_replaced = False
 
+        # The time of each replica's latest switch, by member. Each switch replaces this dict.
+        self._switched_s: Mapping[str, float] = {}
         self._searches: dict[ActorInstance, GroupSearch] = {}
         # The threads that stop the outgoing actors.
         self._stopping: dict[ActorInstance, threading.Thread] = {}
@@ -102,7 +106,7 @@ class RayMover:
         moving = [slot for slot in self._slots.active if slot.current in notices or slot.incoming]
         moving.sort(key=lambda slot: urgency.get(slot.current, len(urgency)))
         departures = [self._departure(slot, notices.get(slot.current)) for slot in moving]
-        return [*departures, *self._other_departures]
+        return [*departures, *self._overlapping_replicas(), *self._other_departures]
 
     def start_replacement(self, name: str) -> None:
         with self._slots.lock:
@@ -137,6 +141,8 @@ class RayMover:
             slot.current = new
             slot.incoming = None
             self._watch.remove([old.member])
+            if slot.role == "replica":
+                self._switched_s = {**self._switched_s, slot.member: self._clock.monotonic_s()}
 
     def is_spare_replica(self, number: int, process: str) -> bool:
         for slot in self._slots.active:
@@ -155,6 +161,18 @@ class RayMover:
     def _incoming_groups(self) -> list[str]:
         return [slot.incoming.reservation.group for slot in self._slots.active if slot.incoming]
 
+    def _overlapping_replicas(self) -> list[Departure]:
+        """Return the old replicas whose successors' addresses some clients may not know yet.
+
+        The coordinator publishes those addresses. It does not move while any other departure is in progress.
+        """
+        now_s = self._clock.monotonic_s()
+        return [
+            Departure(f"the old {member}", "replica", member_number(member), reason=None)
+            for member, switched_s in self._switched_s.items()
+            if now_s < switched_s + _OVERLAP_S
+        ]
+
     def _departure(self, slot: Slot, notice: Notice | None) -> Departure:
         incoming = slot.incoming
         return Departure(
@@ -164,10 +182,12 @@ class RayMover:
             reason=None if notice is None else notice.reason,
             deadline_us=None if notice is None else notice.deadline_us,
             obstacle=_REPLACING if self._is_being_replaced else None,
-            replacement=None if incoming is None else self._replacement(slot, incoming),
+            replacement=None if incoming is None else self._replacement(slot, incoming, notice),
         )
 
-    def _replacement(self, slot: Slot, incoming: ActorInstance) -> Replacement:
+    def _replacement(
+        self, slot: Slot, incoming: ActorInstance, notice: Notice | None
+    ) -> Replacement:
         member = incoming.member
         fault = member.fault
         if slot.role == "replica" and member.process is not None and not incoming.is_ready:
@@ -181,7 +201,16 @@ class RayMover:
             )
         elif fault:
             fault = f"its replacement does not start: {fault}"
-        return Replacement(incoming.name, incoming.is_started, incoming.is_ready, fault)
+
+        is_ready = incoming.is_ready
+        if is_ready and slot.role == "replica" and self._has_time_left(notice):
+            # A replica rejects the requests that name a challenger which it has not loaded yet.
+            is_ready = not _lacks_served_model(incoming, slot.current)
+        return Replacement(incoming.name, incoming.is_started, is_ready, fault)
+
+    def _has_time_left(self, notice: Notice | None) -> bool:
+        deadline_us = None if notice is None else notice.deadline_us
+        return deadline_us is None or self._clock.now_us() < deadline_us - _LAST_SWITCH_US
 
     def _request(self, slot: Slot, instance: ActorInstance) -> PlacementRequest:
         return PlacementRequest(
@@ -350,6 +379,17 @@ class RayMover:
         thread = threading.Thread(target=stop, name="moved", daemon=True)
         thread.start()
         return thread
+
+
+def _lacks_served_model(new: ActorInstance, old: ActorInstance) -> bool:
+    """Return whether a replica's replacement is still loading a model that the old replica serves."""
+    if not old.is_ready:
+        return False
+    served = {model.name for model in old.member.greeting.models.models if model.ready}
+    settled = {
+        model.name for model in new.member.greeting.models.models if model.ready or model.fault
+    }
+    return not served <= settled
 
 
 def _old_run_departure(member: str, notice: Notice) -> Departure:
