@@ -50,7 +50,7 @@ def test_a_deploy_kills_the_witnesses_before_it_starts_the_coordinator(monkeypat
     monkeypatch.setattr(ending, "kill_actor", actors.remove)
     monkeypatch.setattr(run_start, "job_groups", lambda _: [])
     monkeypatch.setattr(run_start, "added_requests", lambda _: [])
-    starter = Mock(events=None, _start_coordinator=lambda *_: [*actors])
+    starter = Mock(events=None, nodes=(), _start_coordinator=lambda *_: [*actors])
 
     starter.plan.name = "shop"
     actors_at_start = run_start.RunStarter.start_replacing_run(starter, 3, Mock())
