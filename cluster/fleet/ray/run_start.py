@@ -5,11 +5,13 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import TYPE_CHECKING
 
 import ray
 
 from trilith.base.errors import ShardUnavailableError
+from trilith.base.fingerprint import code_fingerprint
 from trilith.cluster.admin.start_notice import StartNotice
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.ray.actors import find_coordinator, make_coordinator, make_events_actor
@@ -226,9 +228,8 @@ class RunStarter:
         access = DataAccess.generate(self.clock, encrypt=encrypt)
         arguments = (self.job, paths, access, self.wanted, events, run, replacement)
         needs = cluster.resources.coordinator
-        return make_coordinator(
-            name, CoordinatorActor, arguments, needs, run=run, node_id=other_node
-        )
+        actor = _coordinator_class(code_fingerprint())
+        return make_coordinator(name, actor, arguments, needs, run=run, node_id=other_node)
 
     def _coordinator_node_without_group(self) -> str | None:
         """Return a machine for the coordinator if it cannot inherit its predecessor's group, or else None."""
@@ -283,3 +284,15 @@ class RunStarter:
                     why = f"it has made no progress for {stall_s:g} s ({shown_step})"
                     raise ProcessStartError("the coordinator", why)
             pause.wait(_POLL_S)
+
+
+@cache
+def _coordinator_class(fingerprint: str) -> type:
+    """Return CoordinatorActor under a name that no other release uses.
+
+    A new coordinator gets a handle of the old one. Ray then loads the old class, and registers its methods under the
+    class's name. With equal names, they would replace the new coordinator's own methods. If the old class cannot be
+    loaded, all of those methods raise an error.
+    """
+    sources_hash = fingerprint.rpartition(" ")[2]
+    return type(f"CoordinatorActor_{sources_hash}", (CoordinatorActor,), {})

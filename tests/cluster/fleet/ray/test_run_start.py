@@ -6,11 +6,13 @@ from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
+import ray
 
 from trilith.base.clock import ManualClock
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.ray import ending, run_start
-from trilith.cluster.fleet.ray.coordinator import HandoverPoll
+from trilith.cluster.fleet.ray.coordinator import CoordinatorActor, HandoverPoll
+from trilith.cluster.fleet.ray.inline_arguments import inline_arguments
 from trilith.cluster.fleet.ray.startup import STOPPING_OLD_RUN
 
 if TYPE_CHECKING:
@@ -56,3 +58,14 @@ def test_a_deploy_kills_the_witnesses_before_it_starts_the_coordinator(monkeypat
     actors_at_start = run_start.RunStarter.start_replacing_run(starter, 3, Mock())
 
     assert actors_at_start == ["shop.coordinator", "shop.replica-0.2-move1"]
+
+
+@pytest.mark.parametrize("argument_bytes", [0, 1 << 20])
+def test_ray_keeps_the_methods_of_two_releases_coordinators_apart(argument_bytes) -> None:
+    def name_in_ray(actor: type) -> str:
+        actor, _ = inline_arguments(actor, (bytes(argument_bytes),))
+        return ray.remote(actor).__ray_metadata__.actor_creation_function_descriptor.class_name
+
+    releases = [run_start._coordinator_class(f"0.2.0 py3.11 {sources}") for sources in "ab"]
+    # Earlier releases used the class itself.
+    assert len({name_in_ray(actor) for actor in (CoordinatorActor, *releases)}) == 3
