@@ -21,9 +21,10 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilith.base.contexts import CloseOnExit
 from trilith.base.errors import PsError
-from trilith.base.rpc.addresses import host_of
+from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.errors import AdminUnreachableError
 from trilith.cluster.fleet.ray.calls import ray_error_reason
+from trilith.cluster.fleet.ray.internals import draining_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -36,6 +37,10 @@ _CONNECT_S = 5.0
 _CHUNK_BYTES = 1 << 20
 # How often the threads check whether the tunnel has been closed.
 _POLL_S = 0.2
+_DRAINING = (
+    "the job's coordinator is on a draining machine, where Ray starts no connection to a loopback port; "
+    "run ps-admin on that machine without --cluster, or try again when the coordinator has moved"
+)
 
 
 class Destination(NamedTuple):
@@ -145,14 +150,19 @@ class Tunnel(CloseOnExit):
 
 def _start_relay(destination: Destination) -> ActorHandle:
     """Start a relay on the destination's machine, and connect it. Raises AdminUnreachableError."""
-    affinity = NodeAffinitySchedulingStrategy(destination.node_id, soft=False)
+    host = host_of(destination.address)
+    # Ray starts nothing on a draining machine. Another machine can stand in, except for a loopback port.
+    needs_that_machine = is_loopback(host)
+    affinity = NodeAffinitySchedulingStrategy(destination.node_id, soft=not needs_that_machine)
     relay: ActorHandle = _relay_class().options(scheduling_strategy=affinity).remote()
     port = int(destination.address.rpartition(":")[2])
     try:
-        ray.get(relay.connect.remote(host_of(destination.address), port), timeout=_OPEN_S)
+        ray.get(relay.connect.remote(host, port), timeout=_OPEN_S)
     except RayError as error:
         ray.kill(relay)
         why = f"cannot reach the job through Ray ({ray_error_reason(error)}); try again"
+        if needs_that_machine and destination.node_id in draining_nodes():
+            why = _DRAINING
         raise AdminUnreachableError(destination.address, why) from error
     return relay
 
