@@ -326,11 +326,18 @@ class RayMover:
         """Return the machines of a member's copies, if it must be apart from them."""
         if not self._slots.must_be_apart(slot.role):
             return frozenset()
+        # A copy that has left a shared group keeps its bundle until this member has left too, so it must not count.
+        vacated = {
+            (instance.reservation.group, instance.reservation.bundle)
+            for other in self._slots.active
+            for instance in other.outgoing
+        }
         return frozenset(
             reservation.node
             for member, reservations in all_reservations(self._job).items()
             for reservation in reservations
             if reservation.node and are_copies(slot.member, member)
+            if (reservation.group, reservation.bundle) not in vacated
         )
 
     def _release_outgoing(self, draining: Mapping[str, Notice]) -> list[Departure]:
