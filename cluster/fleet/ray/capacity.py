@@ -17,9 +17,9 @@ from ray.exceptions import RayError
 from trilith.base.errors import JobBusyError
 from trilith.cluster.fleet.ray.internals import (
     autoscaler_report,
-    draining_nodes,
     free_resources_by_node,
     is_autoscaler_v2,
+    usable_nodes,
 )
 from trilith.cluster.fleet.ray.names import belongs_to_job
 from trilith.cluster.fleet.ray.node_check import is_fixed_size_cluster
@@ -97,7 +97,7 @@ def list_machines(job: str, beside: Sequence[tuple[str, ResourcesSection]]) -> l
         Machine(
             node["Resources"], free.get(node["NodeID"], {}), held[node["NodeID"]], node["NodeID"]
         )
-        for node in _usable_nodes()
+        for node in usable_nodes()
     ]
 
 
@@ -111,7 +111,7 @@ def free_resources_after_stop(
     free = free_resources_by_node()
     held = _held_resources(job, beside, but)
     after_stop: dict[str, dict[str, float]] = {}
-    for node in _usable_nodes():
+    for node in usable_nodes():
         free_now = free.get(node["NodeID"], {})
         released = held[node["NodeID"]]
         after_stop[node["NodeID"]] = {
@@ -135,7 +135,7 @@ def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, floa
 
     free = free_resources_by_node()
     available: dict[str, dict[str, float]] = {}
-    for node_info in _usable_nodes():
+    for node_info in usable_nodes():
         node = node_info["NodeID"]
         if node in free:
             available[node] = {}
@@ -144,12 +144,6 @@ def free_if_groups_released(groups: Collection[str]) -> dict[str, dict[str, floa
                 free_after_release = free[node].get(name, 0.0) + released[node][name]
                 available[node][name] = min(left_by_others, free_after_release)
     return available
-
-
-def _usable_nodes() -> list[dict[str, Any]]:
-    """Return Ray's records of the machines on which it places groups, which are alive and not draining."""
-    draining = draining_nodes()
-    return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] not in draining]
 
 
 def placement_difficulty(request: PlacementRequest) -> tuple[float, ...]:

@@ -17,6 +17,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from trilith.base.rpc.addresses import host_of, is_loopback, join_host_port
 from trilith.cluster.errors import ClusterTooSmallError, RunError
 from trilith.cluster.fleet.ray.events_actor import has_run_token
+from trilith.cluster.fleet.ray.internals import draining_nodes, usable_nodes
 from trilith.cluster.fleet.ray.placement import format_resources, free_resources
 from trilith.cluster.fleet.ray.probe import PROBE_S, first_line, node_name
 
@@ -71,9 +72,9 @@ class EventsPlace:
 
     def has_moved(self, plan: JobConfig) -> bool:
         """Return whether the machine has left the cluster, and another one has the streams of this run."""
-        nodes = _live_nodes()
-        if self.machine in map(node_name, nodes):
+        if self.machine in map(node_name, _live_nodes()):
             return False
+        nodes = usable_nodes()
         has_token = _call_on_nodes(nodes, has_run_token, plan, PROBE_S, plan.name, self.token)
         return any(has_token.values())
 
@@ -85,8 +86,8 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
     """
     needs = plan.cluster.resources.events
     here = ray.get_runtime_context().get_node_id()
-    written_s = _call_on_nodes(_live_nodes(), _last_write_s, plan, max(timeout_s, PROBE_S))
-    chosen = last_written_node(written_s, here) or _find_node_with_capacity(needs, here, timeout_s)
+    chosen = _find_node_with_streams(plan, here, timeout_s)
+    chosen = chosen or _find_node_with_capacity(needs, here, timeout_s)
     [node] = [node for node in _live_nodes() if node["NodeID"] == chosen]
 
     offered = node["Resources"]
@@ -102,6 +103,22 @@ def choose_events_location(plan: JobConfig, timeout_s: float) -> EventsPlace:
     for other in _live_nodes():
         place.check_reachable(node_name(other), other["NodeManagerAddress"])
     return place
+
+
+def _find_node_with_streams(plan: JobConfig, here: str, timeout_s: float) -> str | None:
+    """Return the machine that has the job's streams, or None if they do not exist. Raises RunError."""
+    written_s = _call_on_nodes(usable_nodes(), _last_write_s, plan, max(timeout_s, PROBE_S))
+    holder = last_written_node(written_s, here)
+
+    # Ray starts no task on a draining machine, so the streams may be there.
+    draining = draining_nodes()
+    unchecked = [node_name(node) for node in _live_nodes() if node["NodeID"] in draining]
+    if holder is None and unchecked:
+        raise RunError(
+            f"{unchecked[0]} is draining, and no other machine has the job's streams in {plan.streams}; "
+            "if it has them, copy them to another machine, and otherwise try again when it has ended"
+        )
+    return holder
 
 
 def last_written_node(written_s: Mapping[str, float | None], here: str) -> str | None:

@@ -99,6 +99,14 @@ def free_resources_by_node() -> Mapping[str, Mapping[str, float]]:
     return resources
 
 
+def usable_nodes() -> list[dict[str, Any]]:
+    """Return Ray's records of the machines on which it starts new work, which are alive and not draining."""
+    import ray
+
+    draining = draining_nodes()
+    return [node for node in ray.nodes() if node["Alive"] and node["NodeID"] not in draining]
+
+
 def draining_nodes() -> Mapping[str, int | None]:
     """Return the IDs of the nodes that Ray is draining, each with its deadline in microseconds if it has one."""
     if _is_client():

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.fingerprint import code_fingerprint, format_fingerprint
 from trilith.cluster.errors import NodeFault, UnfitNodesError
 from trilith.cluster.fleet.ray import node_check
+from trilith.cluster.fleet.ray.internals import usable_nodes
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.identity import (
     ensure_identity,
@@ -27,7 +28,7 @@ STORE_ADVICE = "set store.url to a shared folder or a URL that every machine can
 
 
 def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
-    """Check all machines in parallel and return their node IDs. Initializes the store if it is new.
+    """Check all machines that are not draining, in parallel, and return their node IDs. Initializes the store if it is new.
 
     This machine writes a marker file to the store, and a task on each machine looks for it there.
 
@@ -48,11 +49,10 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
     try:
         task = ray.remote(num_cpus=0, max_retries=0)(node_check.describe_node)
         node_by_ref = {}
-        for node in ray.nodes():
-            if node["Alive"]:
-                affinity = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-                ref = task.options(scheduling_strategy=affinity).remote(store, marker)
-                node_by_ref[ref] = node
+        for node in usable_nodes():
+            affinity = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
+            ref = task.options(scheduling_strategy=affinity).remote(store, marker)
+            node_by_ref[ref] = node
         ready, late = ray.wait([*node_by_ref], num_returns=len(node_by_ref), timeout=timeout_s)
         # The run that is being replaced may have pruned the marker. A machine that missed it is then not at fault,
         # and each process checks the store again when it starts.
@@ -62,7 +62,7 @@ def check_nodes(store: str, clock: Clock, timeout_s: float) -> list[str]:
         cloudpickle.unregister_pickle_by_value(node_check)
 
     # Ray lists a machine as alive for several seconds after it has left, and then fails its check. Ignore such machines.
-    alive = {node["NodeID"] for node in ray.nodes() if node["Alive"]}
+    alive = {node["NodeID"] for node in usable_nodes()}
     node_by_ref = {ref: node for ref, node in node_by_ref.items() if node["NodeID"] in alive}
     faults = [
         NodeFault(

@@ -32,7 +32,7 @@ from trilith.cluster.fleet.ray.ending import (
 from trilith.cluster.fleet.ray.events_actor import EventsActor
 from trilith.cluster.fleet.ray.handover import Replacement
 from trilith.cluster.fleet.ray.inheritance import added_requests
-from trilith.cluster.fleet.ray.internals import free_resources_by_node
+from trilith.cluster.fleet.ray.internals import free_resources_by_node, usable_nodes
 from trilith.cluster.fleet.ray.placement import (
     bundle_nodes,
     coordinator_placement,
@@ -240,8 +240,8 @@ class RunStarter:
 
         large_enough = [
             node["NodeID"]
-            for node in ray.nodes()
-            if node["Alive"] and count_fitting_bundles(node["Resources"], request.bundles[0]) >= 1
+            for node in usable_nodes()
+            if count_fitting_bundles(node["Resources"], request.bundles[0]) >= 1
         ]
         here: str = ray.get_runtime_context().get_node_id()
         suitable = [node for node in (*held, here, *large_enough) if node in large_enough]

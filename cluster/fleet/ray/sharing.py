@@ -20,7 +20,7 @@ import ray
 from trilith.base.errors import NotSharedError, ShardUnavailableError, StoreError
 from trilith.base.redaction import redact_url
 from trilith.cluster.fleet.ray.calls import call_actor
-from trilith.cluster.fleet.ray.internals import draining_nodes
+from trilith.cluster.fleet.ray.internals import usable_nodes
 from trilith.cluster.fleet.ray.probe import STORE_ADVICE, this_node_name
 from trilith.ps.store.names import IDENTITY
 from trilith.ps.store.opening import check_stores_with, open_unchecked
@@ -107,12 +107,7 @@ class SharedPaths:
 
         Return None if the other machine cannot access `url`, so that nothing could be compared.
         """
-        draining = draining_nodes()  # Ray starts no witness on these machines
-        alive = {
-            node["NodeID"]: node
-            for node in ray.nodes()
-            if node["Alive"] and node["NodeID"] not in draining
-        }
+        alive = {node["NodeID"]: node for node in usable_nodes()}
         heads = [node_id for node_id, node in alive.items() if _HEAD in node["Resources"]]
         preferred = [*self.machines, *heads]
         if kind != "store":

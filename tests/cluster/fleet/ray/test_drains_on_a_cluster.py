@@ -14,10 +14,12 @@ from tests.cluster.fleet.running import RunningCounts
 from tests.conditions import until
 from tests.ports import free_port
 from tests.ray_cluster import NUM_CPUS, add_machine, end_jobs
+from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.replica_addresses import replicas_from_store
+from trilith.cluster.fleet.ray.probe import check_nodes
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
@@ -232,6 +234,8 @@ def test_job_leaves_a_draining_machine_once_another_has_room(machines, tmp_path)
             machines.drain(draining)
             # The other machine already has a copy of the shard and a replica.
             job.until("both are reported", lambda: blocked_processes(job) == ["replica", "shard"])
+            checked = check_nodes(str(tmp_path / "another-store"), SystemClock(), timeout_s=120)
+            assert first_nodes.intersection(checked) == first_nodes - {draining}
             added = machines.add()
             wait_until_empty(job, draining)
             machines.end(draining)

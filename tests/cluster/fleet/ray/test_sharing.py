@@ -14,7 +14,7 @@ import ray
 from tests.e2e.jobs import write_job
 from trilith.base.errors import NotSharedError, ShardUnavailableError
 from trilith.cluster.errors import RunError
-from trilith.cluster.fleet.ray import actors, sharing
+from trilith.cluster.fleet.ray import actors, internals, sharing
 from trilith.cluster.fleet.ray.events_actor import _check_streams, _mark_streams
 from trilith.cluster.fleet.ray.events_place import EventsPlace
 from trilith.cluster.fleet.ray.sharing import SharedPaths, Witness
@@ -86,7 +86,7 @@ class Machines:
 def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machines:
     machines = Machines(tmp_path)
     monkeypatch.setattr(ray, "nodes", machines.nodes)
-    monkeypatch.setattr(sharing, "draining_nodes", dict)
+    monkeypatch.setattr(internals, "draining_nodes", dict)
     monkeypatch.setattr(
         ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "late")
     )
