@@ -8,6 +8,8 @@ from dataclasses import replace
 import pytest
 
 from tests.e2e.jobs import job_text
+from trilith.ingest.errors import RecordsError
+from trilith.ingest.events_service.item_records import ItemRecords
 from trilith.job import parse_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.recipe.removed_inputs import accepted_inputs, with_earlier_inputs
@@ -95,3 +97,16 @@ def test_a_checkpoint_of_an_earlier_release_gives_its_columns(has_definition):
     definition = stored.definition if has_definition else b""
     earlier = replace(stored, recipe=json.dumps(recipe), definition=definition)
     assert removed(spec_of(USER, ITEM, after=earlier)) == ("cents", "device")
+
+
+def test_a_catalog_update_may_have_a_removed_attribute():
+    shop = {"name": "shop", "kind": "categorical", "attribute_of": "item"}
+    color = {"name": "color", "kind": "categorical", "attribute_of": "item"}
+    sections = {"model": {"kind": "fm"}, "serve": {"recommend": {"item": "item"}}}
+    first = spec_of(USER, ITEM, shop, color, **sections)
+    items = ItemRecords(spec_of(USER, ITEM, shop, after=first, **sections).examples)
+
+    update = {"item_id": "a", "shop": "b"}
+    assert repr(items.to_updates([update | {"color": "red"}])) == repr(items.to_updates([update]))
+    with pytest.raises(RecordsError, match="no field 'size'"):
+        items.to_updates([update | {"size": "s"}])

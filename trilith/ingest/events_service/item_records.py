@@ -83,6 +83,7 @@ class ItemRecords:
         # updates from examples.
         self._catalog_rule = examples.unskipped_rule
         self._all_columns = examples.features.columns
+        self._removed_columns = examples.features.removed_inputs
 
         # The columns from which each computed attribute is computed, apart from the item's ID.
         self._computed_inputs = {
@@ -115,12 +116,14 @@ class ItemRecords:
     def to_updates(self, records: Sequence[Mapping[str, Any]]) -> ItemUpdates:
         """Convert records with an item and some attributes to catalog updates. None and "" clear an attribute."""
         known = [self.column, *self.attributes]
+        # A sender may still include attributes that the job has removed.
+        accepted = [*known, *self._removed_columns]
         # The prefixes of dotted columns, such as "a" and "a.b" for "a.b.c". Callers may send them as nested objects.
-        parents = {name[:dot] for name in known for dot in range(len(name)) if name[dot] == "."}
+        parents = {name[:dot] for name in accepted for dot in range(len(name)) if name[dot] == "."}
         if parents:
-            records = [dict(_flatten(record, parents.difference(known))) for record in records]
+            records = [dict(_flatten(record, parents.difference(accepted))) for record in records]
         names = set[str]().union(*records)
-        _reject_unknown_fields(names, known)
+        _reject_unknown_fields(names.difference(self._removed_columns), known)
 
         items = self.identities([record.get(self.column) for record in records])
         values = {name: [record.get(name) for record in records] for name in known if name in names}
