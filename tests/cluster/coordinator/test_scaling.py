@@ -98,7 +98,7 @@ def test_scaling_replicates_embedding_shards_and_pauses_only_to_remove_workers(
     operations = OperationTracker(scheduler, job.notify)
     with operations.track("scale") as requested:
         report = scale(
-            SimpleNamespace(job=job, plan=job.plan, operations=operations),
+            SimpleNamespace(job=job, plan=job.plan, operations=operations, manual_scalings=0),
             workers,
             copies,
             requested,

@@ -223,3 +223,4 @@ def test_events_service_follows_its_streams_to_another_machine(cluster, tmp_path
         assert not run.attached
         train_one_more(run, 2)
         assert not any("stopping 1 old replica" in message for message in messages)
+        run.finish()

@@ -8,7 +8,7 @@ from ray.exceptions import ActorUnavailableError, TaskUnschedulableError
 
 from trilith.base.clock import ManualClock
 from trilith.cluster.errors import UnfitNodesError
-from trilith.cluster.fleet.ray import exits, probe, watch
+from trilith.cluster.fleet.ray import exits, internals, probe, watch
 from trilith.cluster.fleet.ray.internals import ActorProcess
 from trilith.cluster.fleet.ray.watch import ActorWatcher, WatchedActor
 
@@ -78,6 +78,7 @@ def test_a_failed_node_check_counts_unless_the_machine_has_left(monkeypatch, tmp
 
     listings = iter([[NODE], [NODE | {"Alive": is_alive}]])
     monkeypatch.setattr(ray, "nodes", lambda: next(listings))
+    monkeypatch.setattr(internals, "draining_nodes", dict)
     monkeypatch.setattr(ray, "remote", lambda **_: lambda _: Task())
     monkeypatch.setattr(ray, "wait", lambda calls, **_: (calls, []))
     monkeypatch.setattr(ray, "get", fail)
@@ -92,6 +93,7 @@ def test_a_failed_node_check_counts_unless_the_machine_has_left(monkeypatch, tmp
 def test_node_check_waits_for_the_start_timeout(monkeypatch, tmp_path, start_s, waited_s) -> None:
     waits = []
     monkeypatch.setattr(ray, "nodes", lambda: [NODE])
+    monkeypatch.setattr(internals, "draining_nodes", dict)
     monkeypatch.setattr(ray, "remote", lambda **_: lambda _: Task())
     monkeypatch.setattr(
         ray, "wait", lambda calls, **how: waits.append(how["timeout"]) or ([], calls)

@@ -53,7 +53,8 @@ def test_surplus_shards_do_not_lower_the_memory_share_of_the_others(monkeypatch)
     ]
     monkeypatch.setattr(Spreader, "placed_processes", lambda _: placed)
     monkeypatch.setattr(ray, "nodes", lambda: [{"NodeID": "a", "Resources": {"memory": 9.0}}])
-    assert actor_factory._machine_memory_and_roles(Mock(), 2) == [(9, ["shard", "shard", "worker"])]
+    plan = Mock(cluster=Mock(most_workers=1))
+    assert actor_factory._machine_memory_and_roles(plan, 2) == [(9, ["shard", "shard", "worker"])]
 
 
 @pytest.mark.parametrize(("workers", "calls"), [(2, 1), (33, 0)])
