@@ -99,7 +99,8 @@ def test_ctrl_c_saves_the_model_and_ends_only_the_private_cluster(cluster, tmp_p
                 listening = (c for c in process.net_connections() if c.status == "LISTEN")
                 hosts |= {c.laddr.ip.removeprefix("::ffff:") for c in listening}
         assert {ipaddress.ip_address(host).is_loopback for host in hosts} == {True}
-        assert any("small.shard-0" in word for word in programs)
+        # During a call, Ray shows the actor's class instead of its name.
+        assert any("small.shard-0" in word or "ShardActor" in word for word in programs)
         # This process of Ray would query the metadata services and send the usage report.
         assert not any(word.endswith("dashboard.py") for word in programs)
         os.killpg(command.process.pid, signal.SIGINT)
