@@ -65,7 +65,9 @@ def run(seed: int) -> Outcome:
             scheduler = cluster.scheduler
             scheduler.log(str(setup))
             _Run(cluster, checker, autoscaling, counts).finish(
-                has_item_calls=seed % 8 == 7, has_drains=seed % 3 == 1
+                has_item_calls=seed % 8 == 7,
+                has_drains=seed % 3 == 1,
+                kills_last_leader=seed % 8 == 2,
             )
     except InvariantError as error:
         violation = error
@@ -146,8 +148,10 @@ class _Run:
         self._items = ItemCalls(cluster, self._faults, counts)
         self._drains = Drains(cluster, self._faults, counts)
         self._files = Files(cluster, checker, self._operator, counts)
+        self._kills_last_leader = False
 
-    def finish(self, *, has_item_calls: bool, has_drains: bool) -> None:
+    def finish(self, *, has_item_calls: bool, has_drains: bool, kills_last_leader: bool) -> None:
+        self._kills_last_leader = kills_last_leader and not self._cluster.setup.is_local
         scheduler, draw = self._scheduler, self._random
         scheduler.preempt_every = draw.choice([0, 10, 40, 200])
         scheduler.preempt()
@@ -250,6 +254,11 @@ class _Run:
         is_calm = not faults and self._is_calm()
         for _ in range(faults):
             self._faults.schedule(0.3, self._random.choice([(), _STOP_STEPS, _STOP_STEPS]))
+        # A random fault rarely hits a leader between the end of the stream and the last checkpoint.
+        if faults and self._kills_last_leader:
+            leader = coordinator.job.leaders.leader_of(0)
+            if leader is not None:
+                self._faults.kill(leader.instance)
         self._scheduler.log("stop")
         stopped = cluster.in_coordinator("stop", lambda: coordinator.stop(to_end=to_end))
         self._await(stopped.done, "the stop hangs")
