@@ -167,5 +167,5 @@ def _pid_and_node(_: Any) -> tuple[int, str]:
 
 
 def _partition_owners(coordinator: Any) -> dict[str, int]:
-    running = coordinator._running
+    running = coordinator._startup.running
     return {} if running is None else running.coordinator.job.ownership.partition_owners()
