@@ -95,7 +95,8 @@ def test_a_tunnel_carries_calls_beside_a_long_operation_and_follows_the_service(
         AdminServer(new_job) as new,
         ThreadPoolExecutor() as pool,
     ):
-        node_id = ray.nodes()[-1]["NodeID"]
+        # Ray also lists the machines that earlier tests have ended.
+        node_id = next(node["NodeID"] for node in reversed(ray.nodes()) if node["Alive"])
         tunnel = Tunnel(
             Destination(old.address, node_id), lambda: Destination(new.address, node_id)
         )

@@ -39,6 +39,7 @@ from trilith.model.features import FeatureLayout
 from trilith.model.models.pytorch.export import export_in_subprocess, verify_graph
 from trilith.model.models.pytorch.fingerprint import graph_key
 from trilith.model.models.pytorch.module import ModuleSpec
+from trilith.ps.store.names import ADDRESSES
 
 __all__ = ["own_modules", "start"]
 
@@ -246,6 +247,7 @@ def test_processes_that_start_after_an_edit_run_the_submitted_code(cluster, tmp_
     write_files(file.parent, {"team_bands.py": f"PREFIX = 'first'  # {padding}"})
     command = start("serve", file, "--cluster", cluster.address, "--plain", deadline_s=600)
     command.wait_for("serving small on")
+    until((tmp_path / "store" / ADDRESSES).exists, "the store lists the replicas")
     addresses = trilith.replicas_from_store(tmp_path / "store")
     until(lambda: knows_its_ids(addresses()[0]), "the model is trained")
     command.end(signal.SIGKILL)
