@@ -133,7 +133,7 @@ def compare_models(
     """Compare a job's model with a checkpoint's. Return None if the model has no layers that predict labels.
 
     notify: Receives progress messages.
-    may_center: Whether the changed model may take over the mean effect of removed features, if its loss rises otherwise.
+    may_center: Whether the changed model may take over the mean effect of removed features, if its loss clearly rises otherwise.
     Raises StoreError, or ModelError if the job's module fails on the examples.
     """
     model = _find_pipeline(spec)
@@ -213,8 +213,8 @@ class _Comparer:
 
         labels = compare_with(None)
         centering = None
-        has_risen = any(label.has_risen for label in labels)
-        if self.may_center and has_risen and stored is not None and before is not None:
+        is_harmful = any(label.has_clearly_risen for label in labels)
+        if self.may_center and is_harmful and stored is not None and before is not None:
             planned = stored.plan_centering(excerpt, changed)
             centered = labels if planned is None else compare_with(planned)
             if _total_loss(centered) < _total_loss(labels):
