@@ -142,8 +142,10 @@ class ShardActor:
     def prepare_seal(self, term: int) -> None:
         self._seal_executor.submit(self.shard_server.prepare_seal, term).result()
 
-    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> None:
-        self._seal_executor.submit(self.shard_server.cut, term, epoch, sealed_us, layers).result()
+    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> bool:
+        return self._seal_executor.submit(
+            self.shard_server.cut, term, epoch, sealed_us, layers
+        ).result()
 
     def seal(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> Cursor:
         return self._seal_executor.submit(

@@ -126,6 +126,8 @@ class RoutingClient(ShardHandle):
 
     # The number of workers that take turns at the same partitions, including this client's worker.
     workers = 1
+    # How a learner pulls dense variables that it reads until its push, while earlier pushes may still be in flight.
+    training_pull: DensePull = True
 
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
         self.shards = tuple(shards)
@@ -137,6 +139,10 @@ class RoutingClient(ShardHandle):
         self._sliced: frozenset[str] | None = None
         # The buffers in which pulls reassemble the sliced variables, by name.
         self._joined_memory = defaultdict[str, RecycledMemory](RecycledMemory)
+
+    def clone(self) -> RoutingClient:
+        """Return another client that reads the same weights, for use beside a learner's second thread."""
+        return RoutingClient(self.shards)
 
     def push(self, push: Push) -> PushReceipt:
         """Send a batch's gradients to the shards that own them, and its stream offsets to every shard.
@@ -170,8 +176,8 @@ class RoutingClient(ShardHandle):
             if part or dense:
                 parts.append((number, shard.begin_pull(part, dense=dense)))
 
-        # A "small" pull omits the large layers, so it cannot show which variables are sliced.
-        join = join_weights if dense == "small" else self._join_dense_slices
+        # A pull that omits layers cannot show which variables are sliced.
+        join = join_weights if dense in ("small", "no_layers") else self._join_dense_slices
         return _MultiShardPull(routes, parts, join)
 
     def begin_push(self, push: Push) -> PendingCall[PushReceipt]:
@@ -224,6 +230,7 @@ class RoutingClient(ShardHandle):
                 state[shard],
                 push.examples,
                 covered_us=push.covered_us,
+                layers=push.layers,
             )
             for shard in range(len(self.shards))
         ]
@@ -263,6 +270,11 @@ class RoutingClient(ShardHandle):
         reached = [shard.positions() for shard in self.shards]
         partitions = sorted({partition for positions in reached for partition in positions})
         return tuple({name: positions.get(name, 0) for name in partitions} for positions in reached)
+
+    def layer_lag_by_shard(self) -> list[Positions]:
+        """Return the offsets of each shard's layers in the partitions in which they are behind the shard's own."""
+        pulls = [shard.begin_pull({}, dense="layer_lag") for shard in self.shards]
+        return [pulled.layer_lag or {} for pulled in collect_results(pulls)]
 
     def _join_dense_slices(self, pulled: dict[str, F32]) -> dict[str, F32]:
         """Reassemble the sliced variables of a pull. The first pull that has dense variables also sets `_sliced`."""

@@ -8,6 +8,7 @@ import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import NonFiniteGradientError
+from trilith.ps.dense.device import DeviceArray
 from trilith.ps.kernels.magnitude import largest_magnitude
 from trilith.ps.messages import WITH_STATE, RowGradients
 
@@ -21,8 +22,13 @@ GRADIENT_LIMIT = 1e15
 _LIMIT_BITS = int(np.float32(GRADIENT_LIMIT).view(np.int32))
 
 
-def check_gradient(where: str, grads: F32) -> None:
+def check_gradient(where: str, grads: F32 | DeviceArray) -> None:
     """Raise NonFiniteGradientError if any gradient is NaN, infinite or above 1e15 in magnitude."""
+    if isinstance(grads, DeviceArray):
+        if not grads.largest_magnitude() <= GRADIENT_LIMIT:  # NaN fails the comparison too
+            raise NonFiniteGradientError(where, GRADIENT_LIMIT)
+        return
+
     flat = as_kernel_input(np.asarray(grads, np.float32).ravel())
     # Without the sign, float32 bit patterns sort like their magnitudes, and infinity and NaN sort last.
     if largest_magnitude(flat.view(np.int32)) > _LIMIT_BITS:

@@ -6,6 +6,7 @@ Do not modify a message. Pushes, pulls and receipts are not frozen, because free
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from enum import IntEnum
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
@@ -36,7 +37,21 @@ STEP_SCALES = "\tstep scales"
 # - "small": Copies of all but the large layers.
 # - "views": All, but a shard in this process returns the large layers as read-only views. The next push changes those, so
 #   only a model's sole writer may request this.
-DensePull = bool | Literal["small", "views"]
+# - "no_layers": Copies of all but the layers, for a worker that keeps those.
+# - "layers": Copies of only the layers, each as its flat weights followed by its optimizer state.
+# - "layer_lag": No variables, but PulledWeights.layer_lag.
+DensePull = bool | Literal["small", "views", "no_layers", "layers", "layer_lag"]
+
+
+class LayerUpdate(IntEnum):
+    """How a push updates the layers (ps.shard.layer_lag). The numbers are part of the wire format."""
+
+    # The push has their gradients, if the batch has any.
+    GRADIENTS = 0
+    # The worker trains them itself, so the shard's copy falls behind.
+    WITHHELD = 1
+    # The push is no batch. It has the weights and optimizer state of the layers after training on its spans.
+    PUBLISHED = 2
 
 
 @dataclass(slots=True)
@@ -163,6 +178,7 @@ class Push:
     examples: int = 0
     turn: Turn | None = None
     covered_us: int = 0
+    layers: LayerUpdate = LayerUpdate.GRADIENTS
 
 
 @dataclass(slots=True)
@@ -171,11 +187,13 @@ class PulledWeights:
 
     rows: float32[n, width] by table, in request order.
     versions: The number of gradient pushes that each responding shard had applied.
+    layer_lag: If requested, the offsets of one shard's layers in the partitions in which they are behind its own.
     """
 
     rows: Mapping[str, F32]
     dense: Mapping[str, F32] = field(default_factory=dict)
     versions: tuple[int, ...] = ()
+    layer_lag: Positions | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,8 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, cast
 
+from trilith.base.errors import PositionGapError
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -109,6 +111,30 @@ def current_stream_stage(positions: Mapping[str, int]) -> Stage | None:
 
 # The offsets that a batch covers: one span for each of its partitions, sorted by name.
 Spans = tuple[Span, ...]
+
+
+def is_next_batch(spans: Spans, positions: Mapping[str, int]) -> bool:
+    """Return True if a batch's offsets come right after `positions`, and False if they lie before them.
+
+    Raises PositionGapError in any other case.
+    """
+    is_next = [_is_next_span(span, positions) for span in spans]
+    # A batch is applied as a whole, so it cannot be new in one partition and repeated in another.
+    if any(is_next) and not all(is_next):
+        repeated = spans[is_next.index(False)]
+        reached = positions.get(repeated.partition, 0)
+        raise PositionGapError(repeated.partition, reached, repeated.begin, repeated.end)
+    return any(is_next)
+
+
+def _is_next_span(span: Span, positions: Mapping[str, int]) -> bool:
+    reached = positions.get(span.partition)
+    # A partition's first span may begin at any offset.
+    if reached is None or (span.begin == reached and span.end > reached):
+        return True
+    if span.end <= reached:
+        return False
+    raise PositionGapError(span.partition, reached, span.begin, span.end)
 
 
 def min_positions(positions: Iterable[Mapping[str, int]]) -> Positions:

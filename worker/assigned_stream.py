@@ -8,6 +8,8 @@ every shard applies every record exactly once:
 3. Read the stream from the lowest offset, splitting batches at every shard's offset.
 4. Push in order. A shard ignores the offset ranges that it has already applied.
 
+Layers that lag behind their shard (ps.shard.layer_lag) count as one more shard in steps 2 to 4.
+
 After any failure, the worker restarts at step 1. worker.batch_loop performs steps 3 and 4.
 
 A push is *uncertain* if its learner closed before all shards acknowledged it. Its predictions are kept, and enter the
@@ -57,7 +59,8 @@ class AssignedStream:
 
     event_ts_us: The latest event time that was trained on.
     batches: The number of batches whose results were recorded.
-    states: Each shard's stream offsets, as claim_partitions() read them.
+    states: Each shard's stream offsets, as claim_partitions() read them, followed by those of any lagging layers.
+    layer_positions: The offsets of the layers at that time, or None if they differ between the shards.
     reached: The offsets up to which all shards have applied the stream.
     """
 
@@ -68,6 +71,7 @@ class AssignedStream:
         quarantine: Quarantine,
         *,
         delays_labels: bool = False,
+        may_layers_lag: bool = False,
         before: AssignedStream | None = None,
         on_batch: BatchObserver | None = None,
         on_scored: ScoreObserver | None = None,
@@ -76,6 +80,7 @@ class AssignedStream:
     ) -> None:
         """Create the stream for a new assignment.
 
+        may_layers_lag: Whether a worker of this job can keep the layers.
         before: The worker's previous stream. Its unacknowledged pushes are kept for partitions that are still owned.
         on_batch: Called for every trained batch.
         on_scored: Called for every batch that the metrics score.
@@ -87,7 +92,9 @@ class AssignedStream:
         self.event_ts_us = 0
         self.batches = 0
         self.states: Sequence[Positions] = ()
+        self.layer_positions: Positions | None = None
         self.reached: Positions = {}
+        self._may_layers_lag = may_layers_lag
 
         self.ledger = Ledger(
             new_metrics(settings.metrics),
@@ -187,7 +194,7 @@ class AssignedStream:
             shards, self._partition_names(), self.assignment.generation, suspects
         )
         client = RoutingClient(shards)
-        self.states = client.positions_by_shard()  # step 2
+        self._read_offsets(client)  # step 2
 
         newest = self._max_shard_positions()
         self.reached = min_positions(self.states)
@@ -199,6 +206,17 @@ class AssignedStream:
         if self._frozen is not None:
             self._frozen.reset(shards)
         return client
+
+    def _read_offsets(self, client: RoutingClient) -> None:
+        shard_states = client.positions_by_shard()
+        lags = client.layer_lag_by_shard() if self._may_layers_lag else [{}] * len(shard_states)
+
+        layer_states = [state | lag for state, lag in zip(shard_states, lags, strict=True)]
+        lagging_states = [state for state in layer_states if state not in shard_states]
+        self.states = (*shard_states, *lagging_states)
+
+        are_layers_aligned = all(state == layer_states[0] for state in layer_states)
+        self.layer_positions = layer_states[0] if are_layers_aligned else None
 
     def partition_names_by_pass(self, partition: str) -> list[str]:
         """Return a partition's name in each pass over the data."""

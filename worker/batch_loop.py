@@ -18,6 +18,7 @@ from trilith.ingest.stream.closing import map_stream
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.worker.early_stopping import EarlyStopping, Scan
+from trilith.worker.layers.keeper import ON_SHARDS
 from trilith.worker.learner_factory import LearnerFactory, ModelParts
 from trilith.worker.lookahead import Lookahead, NextBatch, needs_check
 from trilith.worker.pacing import choose_pacing
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.ps.stream import Positions
     from trilith.worker.assigned_stream import AssignedStream
+    from trilith.worker.layers.keeper import LayerKeeper
     from trilith.worker.learning.learners import Learner, Ready
     from trilith.worker.learning.step_runner import StepRunner
     from trilith.worker.metrics.stages import StageTimer
@@ -65,10 +67,12 @@ class BatchLoop:
         open_stream: OpenStream,
         settings: TrainingSettings,
         stages: StageTimer,
+        layers: LayerKeeper = ON_SHARDS,
     ) -> None:
         self.learners = LearnerFactory(model, parts, settings, stages)
         # The IDs whose records the next train() skips.
         self.deletions = NO_DELETIONS
+        self._layers = layers
         self._open_stream = open_stream
         self._parts = parts
         self._settings = settings
@@ -104,8 +108,12 @@ class BatchLoop:
 
         Call this once after each claim_partitions(). Shard errors propagate, and read errors propagate after all
         earlier batches are trained on. Raises UnusableDataError if too many records are unusable.
-        only_uneven: Train only on the records that some shards have applied and others have not.
+        only_uneven: Train only on the records that some shards have applied and others have not. The result is
+            then False. The same happens once if the layers need it.
         """
+        client = self._layers.route(stream, client)
+        only_uneven = only_uneven or self._layers.needs_catch_up(stream)
+
         train = partial(self._train_stream, stream, client, only_uneven=only_uneven)
         if not self._settings.stops_early:
             return train(interruption)
@@ -204,9 +212,9 @@ class BatchLoop:
             stream, only_uneven=only_uneven, is_over=is_over_when_idle, pacing=pacing, until=until
         )
         train = partial(self._train_passes, stream, request, interruption, stop_reading)
-        return pacing.run(
-            client, train, interruption
-        )  # the pacing supplies the last argument, a client
+        with self._layers.keep(stream, client):
+            # The pacing supplies the last argument of `train`, a client.
+            return pacing.run(client, train, interruption)
 
     def _train_passes(
         self,

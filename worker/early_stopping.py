@@ -26,7 +26,7 @@ from trilith.ingest.sources.ordering.passes import partition_name_in_pass, pass_
 from trilith.ingest.stream.prefetch import IDLE, Idle
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
-from trilith.ps.messages import Push
+from trilith.ps.messages import LayerUpdate, Push
 from trilith.ps.stream import Positions, Span, parse_stage_partition
 from trilith.worker.accounting.state import PassProgress
 from trilith.worker.assigned_stream import AssignedStream
@@ -236,11 +236,14 @@ class EarlyStopping:
     def _skip_to(self, ends: Positions) -> None:
         """Advance each shard to these offsets with an empty push."""
         stream = self._stream
-        for shard in self._client.shards:
+        generation = stream.assignment.generation
+        for shard, lag in zip(self._client.shards, self._client.layer_lag_by_shard(), strict=True):
+            # Lagging layers cannot skip, because they still need the records before these.
+            layers = LayerUpdate.WITHHELD if lag else LayerUpdate.GRADIENTS
             offsets = shard.positions()
             spans = [Span(name, offsets.get(name, 0), end) for name, end in ends.items()]
             if ahead := tuple(span for span in spans if span.begin < span.end):
-                shard.push(Push(ahead, event_ts_us=0, generation=stream.assignment.generation))
+                shard.push(Push(ahead, event_ts_us=0, generation=generation, layers=layers))
         # Claiming the partitions again reads the shards' new offsets.
         stream.claim_partitions(self._client.shards, suspects=[])
 

@@ -74,7 +74,7 @@ class Lookahead:
         self._learners = learners
         self._age = stream.ledger.examples  # the examples trained on, as far as the worker knows
         self._sample_size = _LARGE_MODEL_EXAMPLES if learners.has_large_layers else _SAMPLE_EXAMPLES
-        self._client = RoutingClient(client.shards)  # the learner's may be used by a second thread
+        self._client = client.clone()  # the learner's may be used by a second thread
         # If the pacing uses windows, the reader thread waits for training. Waiting for upcoming batches would deadlock.
         self._may_wait = not pacing.cuts_batches
         # The batch that waits for upcoming batches, and how long it has waited.

@@ -28,6 +28,8 @@ from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.connections import LeaderConnections
+from trilith.worker.layers.choice import choose_layer_keeper
+from trilith.worker.layers.keeper import ON_SHARDS
 from trilith.worker.learning.frozen_model import FrozenModel
 from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.reporting.heartbeat import BEAT_S
@@ -115,7 +117,9 @@ class WorkerLoop:
         self._state_every_s = state_every_s
         self._clock = clock
         self._stages = stages
-        self._batch_loop = BatchLoop(make_model(), parts, open_stream, settings, stages)
+        model = make_model()
+        self._layers = choose_layer_keeper(model, parts.shards)
+        self._batch_loop = BatchLoop(model, parts, open_stream, settings, stages, self._layers)
         self._quarantine = Quarantine(settings.quarantine)
         self._on_batch = on_batch
         self._on_scored = on_scored
@@ -124,7 +128,7 @@ class WorkerLoop:
         share = settings.metrics.frozen_share
         self._frozen = None
         if frozen_s is not None:
-            self._frozen = FrozenModel(frozen_s, make_model(), layout, share)
+            self._frozen = FrozenModel(frozen_s, make_model(), layout, share, self._layers)
         self._observer = None
         if guard is not None:
             from trilith.worker.guard.observation import ObservedColumns
@@ -167,8 +171,9 @@ class WorkerLoop:
         # The stream's batch count at that report, and at the latest report of the example count.
         self._reported_batches = -1
         self._counted_batches = -1
-        # The latest DesiredWorkerState.state_request that has been answered.
+        # The latest DesiredWorkerState.state_request that has been answered, and the time of that answer.
         self._responded_request = 0
+        self._responded_s = clock.monotonic_s()
         # The latest instructions that required no interruption. _check_interruption() does not examine them again.
         self._unchanged: DesiredWorkerState | None = None
 
@@ -199,19 +204,39 @@ class WorkerLoop:
         """Return the coordinator's latest instructions, or None if there are none yet.
 
         If a checkpoint has requested this worker's state, report it first. Block while the instructions say to wait.
+        During training, this raises the shard errors of publishing the layers.
         """
+        has_paused = False
         while True:
             seen = self._heartbeats.received
             desired = self._heartbeats.desired_state
             if desired is None:
                 return None
             if desired.state_request != self._responded_request:
-                self._responded_request = desired.state_request
-                self._snapshot_state()
-                self._heartbeats.ack_state_request(desired.state_request)
-            if not desired.wait or desired.stop or stop.is_set():
+                is_next_cut = has_paused and desired.wait_limit_s is not None
+                if is_next_cut:
+                    return desired  # take a step first, or frequent cuts could stop all training
+                self._answer_state_request(desired)
+
+            if not self._must_wait(desired) or stop.is_set():
                 return desired
+            has_paused = True
             self._wait_for_instructions(seen, _POLL_S)
+
+    def _answer_state_request(self, desired: DesiredWorkerState) -> None:
+        if desired.wait:  # the shards are about to cut a model version
+            self._layers.publish()
+        self._snapshot_state()
+
+        self._responded_request = desired.state_request
+        self._responded_s = self._clock.monotonic_s()
+        self._heartbeats.ack_state_request(desired.state_request)
+
+    def _must_wait(self, desired: DesiredWorkerState) -> bool:
+        if not desired.wait or desired.stop:
+            return False
+        limit_s = desired.wait_limit_s
+        return limit_s is None or self._clock.monotonic_s() - self._responded_s < limit_s
 
     def _reconcile(self, desired: DesiredWorkerState, stop: threading.Event) -> None:
         """Take one step toward the desired state."""
@@ -310,6 +335,7 @@ class WorkerLoop:
             self._settings,
             self._quarantine,
             delays_labels=self._settings.waiting is not None,
+            may_layers_lag=self._layers is not ON_SHARDS,
             before=before,
             on_batch=self._on_batch,
             on_scored=self._on_scored,
@@ -409,7 +435,8 @@ class WorkerLoop:
         if stop.is_set():
             return "land"
         latest = self._heartbeats.desired_state
-        if latest is desired or latest is self._unchanged:
+        is_known = latest is desired or latest is self._unchanged
+        if is_known and latest is not None and latest.state_request == self._responded_request:
             return None
 
         # The instructions have changed. This call answers a checkpoint's request, and blocks while they say to wait.
@@ -417,6 +444,7 @@ class WorkerLoop:
         if stop.is_set() or latest is None or latest.stop:
             return "land"
         if latest.routing_table.leaders != desired.routing_table.leaders:
+            self._layers.discard()
             return "drop"
         is_reassigned = _generation(latest.assignment) != _generation(desired.assignment)
         if is_reassigned or latest.barrier != desired.barrier:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, cast
 
 from trilith.model.recommender.exposure import Exposure
 from trilith.model.recommender.retrieval_logs import UserItemLog, retrieval_logs, retrieval_updates
-from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learning.enrichment import EnrichmentStep, supervised_steps
 from trilith.worker.learning.item_sampling import ItemSamplingStep
@@ -28,7 +27,7 @@ def retrieval_steps(features: FeatureSpec, context: StepContext) -> list[BatchSt
     The steps fill in stateful features, record the positive examples, count views for the selection rules,
     compute recommendations for the top-k metrics, and sample items for a retrieval loss.
     """
-    client = RoutingClient(context.client.shards)
+    client = context.client.clone()
     # Only a model with a retrieval loss has a stride. Its last step samples items, and then builds the lookups.
     if features.stride is not None:
         context = context._replace(needs_lookups=False)

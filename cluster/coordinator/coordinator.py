@@ -54,6 +54,7 @@ from trilith.cluster.coordinator.stream_state import (
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.job.recipe.delay import delayed_examples_folder
+from trilith.ps.shard.layer_sync import keepable_layers
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.deletions import read_deletions
@@ -332,10 +333,12 @@ class Coordinator:
             threads["commit"] = partial(self.schedule.checkpoint_loop, lambda: unsaved.size_bytes)
             threads["lease"] = self.schedule.lease_loop
         # Replicas and standbys need regular model versions. Without such readers, the versions that checkpoints
-        # create are enough. A job with neither readers nor a store still seals, but at a slower pace.
+        # create are enough. A job with neither readers nor a store still seals, but at a slower pace. So does one
+        # whose worker can fail alone with the layers, because a seal makes it publish them.
+        may_lose_layers = keepable_layers(job.layout.specs) and not job.fleet.stops_at_checkpoints
         if job.fleet.replicas or job.has_standbys:
             threads["seal"] = self.schedule.run_seal_loop
-        elif self.plan.store is None:
+        elif self.plan.store is None or may_lose_layers:
             threads["seal"] = partial(self.schedule.run_seal_loop, UNREAD_INTERVALS)
         if job.fleet.replicas and self.plan.serve.sync_interval_s > LONG_SYNC_INTERVAL_S:
             threads["milestones"] = partial(self.schedule.milestone_loop, self._milestone)

@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
+# A worker resumes this long after it has paused for a cut, because the coordinator may have died in between.
+_LONGEST_CUT_S = 30.0
+
 
 class HeartbeatHandler:
     """A thread-safe heartbeat handler. A process that gets no response keeps its last instructions."""
@@ -74,7 +77,13 @@ class HeartbeatHandler:
 
         barrier = job.barrier.request_id
         # A barrier stops training too, and a waiting worker could not confirm it.
-        waits_for_save = self._supervisor.unsaved.pauses_training and barrier is None
+        # A save that waits for a replay needs the workers. The replay only repeats changes that had room before.
+        may_wait = barrier is None and not self._checkpoints.awaits_layers
+        waits_for_save = self._supervisor.unsaved.pauses_training and may_wait
+
+        # Read the request first. A cut sets its flag first, so its request never arrives without the order to wait.
+        state_request = self._checkpoints.cutter.state_request
+        is_cutting = self._checkpoints.cutter.is_cutting
 
         return DesiredWorkerState(
             routing_table,
@@ -82,8 +91,9 @@ class HeartbeatHandler:
             barrier=barrier,
             # Read these after the barrier. A worker that leaves the pause of a purge then knows the purged IDs.
             deletions=job.deletions.current,
-            state_request=self._checkpoints.state_request,
-            wait=self._checkpoints.is_cutting or waits_for_save,
+            state_request=state_request,
+            wait=is_cutting or waits_for_save,
+            wait_limit_s=_LONGEST_CUT_S if is_cutting and not waits_for_save else None,
             beat_s=heartbeat_interval_s(job.fleet.workers),
             stop=self.ending,
         )

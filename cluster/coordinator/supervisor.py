@@ -199,7 +199,7 @@ class Supervisor:
         """Record the leaders' count of examples and their progress, if all current leaders have responded.
 
         This also reports the partitions in which their offsets differ. A worker then gets such a partition even if
-        the source has deleted it, so that the leader which is behind can catch up.
+        the source has deleted it, so that a leader or the layers that are behind can catch up.
         """
         routing_version = self._job.leaders.routing_table.version
         leaders = []
@@ -213,6 +213,9 @@ class Supervisor:
             self._job.members.record_applied(max(status.examples for status in leaders), polled_s)
             self.replay.observe(routing_version, leaders)
             reached = [status.positions for status in leaders]
+            reached += [
+                status.positions | status.layer_lag for status in leaders if status.layer_lag
+            ]
             self._job.ownership.record_offset_mismatch(misaligned_partitions(reached))
 
     def _check_leader_health(self) -> None:

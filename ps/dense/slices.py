@@ -58,6 +58,17 @@ class Slice(NamedTuple):
         state = np.concatenate([*by_element[:, self.flat_range], shared])
         return DenseDelta(whole.weights.reshape(-1)[self.flat_range].copy(), state)
 
+    def extract_words(self, whole: F32) -> F32:
+        """Return a copy of this slice's words, which are its flat weights followed by its optimizer state."""
+        by_element, shared = _split_words(whole, math.prod(self.shape))
+        return np.concatenate([*by_element[:, self.flat_range], shared])
+
+    def insert_words(self, words: F32, whole: F32) -> None:
+        """Write this slice's words into those of the whole variable. This is the inverse of extract_words()."""
+        by_element, shared = _split_words(whole, math.prod(self.shape))
+        target = by_element[:, self.flat_range]
+        target[:], shared[:] = _split_words(words, target.shape[1])
+
 
 def is_large_enough_to_slice(size: int) -> bool:
     """Return whether a dense variable with `size` elements is large enough to be split across shards."""
@@ -218,6 +229,10 @@ def _split_optimizer_state(value: DenseDelta) -> tuple[F32, F32]:
     The flat state is k arrays of the weights' size, followed by a few shared values such as Adam's step count. Every
     slice has its own copy of the shared values.
     """
-    size = value.weights.size
-    k = value.state.size // size
-    return value.state[: k * size].reshape(k, size), value.state[k * size :]
+    return _split_words(value.state, value.weights.size)
+
+
+def _split_words(words: F32, size: int) -> tuple[F32, F32]:
+    """Return views of the leading arrays of `size` elements, as float32[k, size], and of the values after them."""
+    k = words.size // size
+    return words[: k * size].reshape(k, size), words[k * size :]

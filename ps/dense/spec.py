@@ -10,6 +10,7 @@ from trilith.base.errors import SpecError
 from trilith.ps.dense.slices import parse_slice_key
 from trilith.ps.optimizers import Optimizer, RunningMean
 from trilith.ps.optimizers.initializers import Initializer
+from trilith.ps.optimizers.kalman import LINEAR
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -61,6 +62,19 @@ class DenseSpec:
     def size(self) -> int:
         """The number of elements in the variable, which is 1 for a scalar."""
         return math.prod(self.shape)
+
+    @property
+    def word_count(self) -> int:
+        """The number of floats in the variable's weights and optimizer state."""
+        return self.size + self.optimizer.state_width(self.size)
+
+    @property
+    def is_layer(self) -> bool:
+        """Whether only gradients train the variable, so that a worker can do that in place of the shards.
+
+        Statistics have no weight decay, not even 0. The linear weights may be trained with the rows, per example.
+        """
+        return self.weight_decay is not None and self.name != LINEAR
 
     @property
     def key(self) -> str:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast, get_args
 from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.messages import (
     Arrival,
+    LayerUpdate,
     Origin,
     PulledWeights,
     Push,
@@ -54,6 +55,8 @@ _LONGEST_TURN_WAIT_MS = 1_000
 _NO_VERSION = (-1,)
 _NO_ORIGIN = (0, 0, 0.0)
 _NO_TURN = Turn(after=0, token=0, wait_ms=0)
+# A pull request has the index of its mode in this list. "views" arrives as True, because only copies can be sent.
+_PULL_MODES: tuple[DensePull, ...] = (False, True, "small", "no_layers", "layers", "layer_lag")
 
 
 class TargetShard(NamedTuple):
@@ -99,28 +102,32 @@ def decode_open_response(data: bytes) -> tuple[int, bytes]:
 
 def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: DensePull) -> Packed:
     """Encode a pull request for uint64[n] feature IDs by table. Raises ShapeError."""
-    return pack_message(MessageKind.PULL, (bool(dense), dense == "small"), (fids,))
+    mode = _PULL_MODES.index(True if dense == "views" else dense)
+    return pack_message(MessageKind.PULL, (mode,), (fids,))
 
 
 def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], DensePull]:
     _expect_kind(message, MessageKind.PULL)
-    has_dense, is_small = message.numbers
-    fids = message.groups[0]
-    return fids, ("small" if is_small else bool(has_dense))
+    [mode] = message.numbers
+    if not 0 <= mode < len(_PULL_MODES):
+        raise CorruptMessageError(f"a pull has the unknown mode {mode}")
+    return message.groups[0], _PULL_MODES[mode]
 
 
 def encode_pull_response(pulled: PulledWeights) -> Packed:
     """Encode the weights that one shard returns to a worker. Raises ShapeError."""
-    return pack_message(
-        MessageKind.PULLED, pulled.versions or _NO_VERSION, (pulled.rows, pulled.dense)
-    )
+    lag = pulled.layer_lag or {}
+    numbers = (*(pulled.versions or _NO_VERSION), *lag.values())
+    return pack_message(MessageKind.PULLED, numbers, (pulled.rows, pulled.dense), tuple(lag))
 
 
 def decode_pull_response(message: ArrayMessage) -> PulledWeights:
     _expect_kind(message, MessageKind.PULLED)
     rows, dense = message.groups
-    has_version = message.numbers[0] >= 0  # _NO_VERSION is negative
-    return PulledWeights(rows, dense, message.numbers if has_version else ())
+    version, *lagging_offsets = message.numbers
+    versions = (version,) if version >= 0 else ()  # _NO_VERSION is negative
+    lag = dict(zip(message.labels, lagging_offsets, strict=True)) if lagging_offsets else None
+    return PulledWeights(rows, dense, versions, lag)
 
 
 def encode_push_request(push: Push) -> Packed:
@@ -161,7 +168,7 @@ def encode_push_request(push: Push) -> Packed:
         push.generation,
     ]
     numbers += (origin.versions[0], origin.fields, origin.weight) if origin else _NO_ORIGIN
-    numbers += push.examples, *(push.turn or _NO_TURN), push.covered_us
+    numbers += push.examples, *(push.turn or _NO_TURN), push.covered_us, push.layers
     for span in push.spans:
         numbers += span.begin, span.end
 
@@ -175,7 +182,7 @@ def decode_push_request(message: ArrayMessage) -> Push:
     """Decode a push. The shard checks the shapes of its arrays."""
     _expect_kind(message, MessageKind.PUSH)
     event_ts_us, has_ingest, ingest_us, generation, version, fields, weight = message.numbers[:7]
-    examples, after, token, wait_ms, covered_us, *span_bounds = message.numbers[7:]
+    examples, after, token, wait_ms, covered_us, layers, *span_bounds = message.numbers[7:]
     fids, grads, counts, projections, dense, state_fids, state, occurrences = message.groups
 
     is_origin_valid = version >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
@@ -192,6 +199,7 @@ def decode_push_request(message: ArrayMessage) -> Push:
     ends = span_bounds[1::2]
     try:
         spans = tuple(map(Span, message.labels, begins, ends))
+        layer_update = LayerUpdate(layers)
     except ValueError as error:
         raise CorruptMessageError(f"invalid push message: {error}") from error
 
@@ -220,6 +228,7 @@ def decode_push_request(message: ArrayMessage) -> Push:
         examples,
         turn,
         covered_us,
+        layer_update,
     )
 
 

@@ -111,14 +111,18 @@ _DENSE = _ArrayGroup("dense variable", np.dtype("<f4"), rank=None)
 
 # The encoders in ps.net.messages name the numbers of each kind.
 _FORMATS: dict[int, _MessageFormat] = {
-    MessageKind.PULL: _MessageFormat("2q", groups=(_FIDS,)),
+    MessageKind.PULL: _MessageFormat("q", groups=(_FIDS,)),
     MessageKind.PUSH: _MessageFormat(
-        "6qd5q",
+        "6qd6q",
         per_label="2q",  # the first and the end offset in a partition
         # The second _FIDS and _ROWS are the updates of state tables.
         groups=(_FIDS, _GRADIENTS, _COUNTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS, _OCCURRENCES),
     ),
-    MessageKind.PULLED: _MessageFormat("q", groups=(_ROWS, _DENSE)),
+    MessageKind.PULLED: _MessageFormat(
+        "q",
+        per_label="q",  # the offset of the layers in a partition in which they lag
+        groups=(_ROWS, _DENSE),
+    ),
     MessageKind.RECEIPT: _MessageFormat("4q"),
     MessageKind.REJECTION: _MessageFormat(""),
 }

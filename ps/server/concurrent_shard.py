@@ -74,12 +74,14 @@ class RecentShardStatus:
     """A recent copy of a shard's model version, stream offsets and status.
 
     rolled_back_at: The generation of the latest rollback, or 0.
+    layer_lag: See Shard.layer_lag().
     """
 
     cursor: Cursor
     positions: Positions
     status: ShardStatus
     rolled_back_at: int
+    layer_lag: Positions
     examples: int = 0
 
 
@@ -581,7 +583,7 @@ class ConcurrentShard:
 
     def _check_positions(self, positions: Positions) -> None:
         applied = self._shard.positions()
-        if applied != dict(positions):
+        if applied != dict(positions) or self._shard.layer_lag():
             raise SpecError(
                 f"{self._where}: shard {self.number} has trained up to the offsets {applied}, but the "
                 f"newest checkpoint is at {dict(positions)}; pause the workers and save a checkpoint "
@@ -646,4 +648,5 @@ def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
             refilled_us=0 if gap is None else gap.refilled_us,
         ),
         rolled_back_at=shard.owners().get(_ROLLBACK, 0),
+        layer_lag=shard.layer_lag(),
     )

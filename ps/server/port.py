@@ -40,6 +40,7 @@ class ShardServerStatus:
     unsaved_bytes: The memory that the changes since the last checkpoint need, in addition to the block log.
     examples: The number of examples that the shard has been trained on.
     waiting_epoch: The newest model version that a standby has received, but cannot apply until its layers arrive, or 0.
+    layer_lag: The offsets of the layers in the partitions in which they are behind `positions`.
     """
 
     process: str
@@ -59,6 +60,7 @@ class ShardServerStatus:
     unsaved_bytes: int = field(default=0, compare=False)
     examples: int = 0
     waiting_epoch: int = 0
+    layer_lag: Positions = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,8 +134,11 @@ class ShardPort(Protocol):
         """Allocate memory for the next model version while training continues. seal() also does this."""
         ...
 
-    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> None:
-        """Close the current model version to further pushes; seal() publishes it. Raises NotLeadingError."""
+    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> bool:
+        """Close the current model version to further pushes; seal() publishes it. Raises NotLeadingError.
+
+        Returns whether the shard's layers lag, in which case the version lacks them.
+        """
         ...
 
     def seal(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> Cursor:

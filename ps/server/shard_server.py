@@ -129,6 +129,7 @@ class ShardServer(ShardAccess):
             unsaved_bytes=0 if held is None else held.unsaved_bytes(),
             examples=0 if poll is None else poll.examples,
             waiting_epoch=0 if following is None else following.waiting_epoch,
+            layer_lag={} if poll is None else poll.layer_lag,
         )
 
     def restore(
@@ -231,9 +232,12 @@ class ShardServer(ShardAccess):
         self._accept_term(term)
         self._get_shard("sealing an epoch").prepare_seal()
 
-    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> None:
+    def cut(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> bool:
         self._accept_term(term)
-        self._get_shard("sealing an epoch").close_epoch(epoch, sealed_us, layers=layers)
+        self._seal_requested_s = self._clock.monotonic_s()
+        held = self._get_shard("sealing an epoch")
+        held.close_epoch(epoch, sealed_us, layers=layers)
+        return bool(held.call_under_lock(lambda shard: shard.layer_lag()))
 
     def seal(self, term: int, epoch: int, sealed_us: int, layers: Layers | None = None) -> Cursor:
         self._accept_term(term)

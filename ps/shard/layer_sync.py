@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from enum import Flag, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.shard.spec import ShardSpec
 
 # Smaller layers, which include those of the default models, are part of every model version.
@@ -38,6 +40,14 @@ def layer_bytes(specs: Sequence[ShardSpec]) -> int:
 def has_large_layers(specs: Sequence[ShardSpec]) -> bool:
     """Return whether a model has more than about a million dense weights."""
     return layer_bytes(specs) >= _LEAST_PACED_BYTES
+
+
+def keepable_layers(specs: Sequence[ShardSpec]) -> list[DenseSpec]:
+    """Return the whole layers that a job's only worker may keep, or none if they are small."""
+    layers = {dense.name: dense for spec in specs for dense in spec.dense if dense.is_layer}
+    if 4 * sum(layer.size for layer in layers.values()) < _LEAST_PACED_BYTES:
+        return []
+    return [replace(layer, held=None) for layer in layers.values()]
 
 
 def layer_interval_s(specs: Sequence[ShardSpec], setting_s: float | None) -> float | None:

@@ -7,14 +7,15 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from trilith.base.errors import PositionGapError, SpecError, StaleGenerationError
+from trilith.base.errors import SpecError, StaleGenerationError
 from trilith.ps.block.block import Cursor
+from trilith.ps.stream import is_next_batch
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.ps.block.block import Block
-    from trilith.ps.stream import Positions, Span, Spans
+    from trilith.ps.stream import Positions, Spans
 
 _MICROSECONDS = 1_000_000
 # Rows store their last-seen time in 32 bits, so the clock saturates instead of wrapping.
@@ -62,32 +63,15 @@ class Progress:
 
         Raises PositionGapError in any other case, and StaleGenerationError if the sender has been replaced.
         """
+        self.check_owner(spans, generation)
+        return not is_next_batch(spans, self.positions)
+
+    def check_owner(self, spans: Spans, generation: int) -> None:
+        """Raise StaleGenerationError if a worker with a higher fencing token owns one of the partitions."""
         for span in spans:
             owner = self.owners.get(span.partition, generation)
             if generation < owner:
                 raise StaleGenerationError(span.partition, owner, generation)
-
-        is_next = [*map(self._is_next_offset_range, spans)]
-        # A batch is applied as a whole, so it cannot be new in one partition and repeated in another.
-        if any(is_next) and not all(is_next):
-            repeated = spans[is_next.index(False)]
-            raise PositionGapError(
-                repeated.partition,
-                self.positions.get(repeated.partition, 0),
-                repeated.begin,
-                repeated.end,
-            )
-        return not any(is_next)
-
-    def _is_next_offset_range(self, span: Span) -> bool:
-        """Return True if a batch's offsets come next, or False if already applied. Raises on a gap."""
-        reached = self.positions.get(span.partition)
-        # A partition's first span may begin at any offset.
-        if reached is None or (span.begin == reached and span.end > reached):
-            return True
-        if span.end <= reached:
-            return False
-        raise PositionGapError(span.partition, reached, span.begin, span.end)
 
     def advance(
         self, spans: Spans, generation: int, event_ts_us: int, ingest_us: int | None

@@ -4,6 +4,7 @@ They compute on the CPU. As with CUDA, operations cannot mix devices, each devic
 thread has a current device, CUDA_VISIBLE_DEVICES limits their number, and autograd starts a thread.
 """
 
+import atexit
 import json
 import os
 import threading
@@ -15,6 +16,8 @@ from torch.utils import _pytree, backend_registration
 from torch.utils._python_dispatch import return_and_correct_aliasing
 
 aten = torch.ops.aten
+# The number of elements of each tensor that has moved to or from a device, with "to" or "from".
+transfers = []
 
 
 class Backend(backend_registration._DummyBackendModule):
@@ -68,10 +71,13 @@ def run_on_host(operator, args, kwargs):
     devices = {tensor.device for tensor in tensors if tensor.ndim or not tensor.is_cpu}
     values, options = _pytree.tree_map_only(GpuTensor, lambda tensor: tensor.host, (args, kwargs))
     if operator is aten.copy_.default:
+        record_transfer(args[1], args[0].device)
         operator(*values)
         return args[0]
     assert len(devices) <= 1, f"{operator} mixes {devices}"
     device = options.pop("device", None) or devices.pop()
+    if operator is aten._to_copy.default:
+        record_transfer(args[0], device)
     if operator is aten.bernoulli_.float:
         options["generator"] = torch.gpu.generators[device.index]
     result = operator(*values, **options)
@@ -79,6 +85,11 @@ def run_on_host(operator, args, kwargs):
         return result
     result = _pytree.tree_map_only(torch.Tensor, lambda host: GpuTensor(host, device), result)
     return return_and_correct_aliasing(operator, args, kwargs, result)
+
+
+def record_transfer(source, device):
+    if source.device.type != device.type:
+        transfers.append(("from" if device.type == "cpu" else "to", source.numel()))
 
 
 def register_factory(operator):
@@ -123,3 +134,27 @@ class Ranker(nn.Module):
 
     def loss(self, logits, labels, weights):
         return (weights * (nn.functional.softplus(logits) - logits * labels)).sum()
+
+
+class LargeRanker(nn.Module):
+    """Has a million weights. At exit, it writes the transfers of large tensors to the file `log`, with the batches."""
+
+    def __init__(self, shapes, log):
+        super().__init__()
+        self.layers = nn.Sequential(
+            nn.Linear(shapes.dim, 1_024), nn.Tanh(), nn.Linear(1_024, 1_024), nn.Tanh()
+        )
+        self.out = nn.Linear(1_024, 1)
+        self.log = log
+
+    def forward(self, x):
+        if self.training and not x.linear.is_cpu and len(x.linear) > 8:
+            if self.log:
+                atexit.register(write_transfers, self.log)
+                self.log = None
+            transfers.append(("batch", 1 << 20))
+        return x.linear + self.out(self.layers(x.ids.sum(1)))[:, 0]
+
+
+def write_transfers(log):
+    Path(log).write_text(json.dumps([event for event, size in transfers if size >= 1 << 20]))

@@ -284,7 +284,10 @@ class Checker:
     def is_fenced(self, shard: ConcurrentShard, push: Push) -> bool:
         """Return whether the shard has acknowledged a fence against the sender."""
         return any(
-            push.generation < self._fences.get((shard, span.partition), 0) for span in push.spans
+            push.generation < self._fences.get((shard, span.partition), 0)
+            for span in push.spans
+            if span.begin
+            < span.end  # a publication also lists the partitions that it has not trained on
         )
 
 
@@ -321,6 +324,8 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, ShardClient, "begin_push", checker.on_send)
         _observe(patch, Shard, "begin_seal", checker.layers.on_seal)
         _observe(patch, Shard, "snapshot_header", checker.layers.on_seal)
+        _observe(patch, Shard, "_load_published_layers", checker.layers.on_publication)
+        _observe(patch, Shard, "_replay_on_layers", checker.layers.on_replay)
         _observe(patch, Shard, "apply", checker.layers.on_standby_update)
         _observe(patch, Replica, "_publish", checker.layers.on_publish)
         for owner, name, after in (

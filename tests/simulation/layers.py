@@ -3,31 +3,48 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 import numpy as np
+import pytest
 
 from trilith.model.batch import Gradients
 from trilith.model.models.counting import Counting
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import Sgd
+from trilith.ps.shard import layer_sync
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
     from tests.simulation.invariants import Checker
     from tests.simulation.scheduler import Scheduler
+    from tests.simulation.settings import Setup
     from trilith.base.arrays import F32
     from trilith.ps.shard.shard import Shard
     from trilith.ps.store.manifest import Manifest, Skips
     from trilith.serving.replica.replica import Replica
 
 MATCH_OFFSETS = "a shard's layers match its offsets"
+SAVED_TOGETHER = "a checkpoint has layers of one version"
 NO_MIX = "a replica serves layers of one version"
 
 # There are enough layers for every shard to own some. A frozen one is missing from most updates.
 _TRAINED = tuple(f"layer.{number}" for number in range(8))
-LAYERS = tuple(DenseSpec(name, (1,), Sgd(learning_rate=1.0)) for name in (*_TRAINED, "frozen"))
+LAYERS = tuple(
+    DenseSpec(name, (1,), Sgd(learning_rate=1.0), weight_decay=0.0)
+    for name in (*_TRAINED, "frozen")
+)
+
+
+@contextmanager
+def counted_as_large(setup: Setup) -> Iterator[None]:
+    """Make the product treat these few weights as large layers, if the setup has such layers."""
+    with pytest.MonkeyPatch.context() as patch:
+        if setup.has_large_layers:
+            patch.setattr(layer_sync, "_LEAST_PACED_BYTES", 1)
+        yield
 
 
 class CountingWithLayers(Counting):
@@ -45,21 +62,35 @@ class LayerChecker:
     """Compares the layers of shards with their offsets, and those of replicas with the sealed versions.
 
     lagging: how often a replica served embeddings that were newer than its layers.
+    publications, replays: how often a shard got a worker's layers, and how often it trained only its own.
     """
 
     def __init__(self, scheduler: Scheduler, checker: Checker) -> None:
         self.lagging = 0
+        self.publications = 0
+        self.replays = 0
         self._scheduler = scheduler
         self._checker = checker
         self._versions: dict[object, set[tuple[str, int]]] = defaultdict(set)
         self._first_sealed_us: dict[frozenset[tuple[str, int]], int] = {}
 
     def on_checkpoint(self, manifest: Manifest, shards: Sequence[Shard]) -> None:
+        saved: set[tuple[str, int]] = set()
         for shard in shards:
-            self._versions[manifest.at] |= layer_counts(shard.pull_dense())
+            saved |= layer_counts(shard.pull_dense())
             self._check_offsets(shard, [manifest.skips], f"checkpoint {manifest.at}")
+        if not self._is_one_version(saved):
+            self._scheduler.fail(SAVED_TOGETHER, f"checkpoint {manifest.at} has {sorted(saved)}")
+
+    def on_publication(self, *_: object) -> None:
+        self.publications += 1
+
+    def on_replay(self, *_: object) -> None:
+        self.replays += 1
 
     def on_seal(self, shard: Shard, sealed_us: int, *_: object) -> None:
+        if shard.layer_lag():
+            return  # these layers are not those of this version
         counts = layer_counts(shard.pull_dense())
         first_us = self._first_sealed_us.setdefault(frozenset(counts), sealed_us)
         self._versions[sealed_us] |= counts
@@ -83,9 +114,12 @@ class LayerChecker:
             return
         self.lagging += replica.layers_age_s() > replica.staleness_s()
         served = layer_counts(replica.read({}).dense)
-        is_uniform = len({count for _, count in served}) == 1
-        if not is_uniform and not any(served <= sealed for sealed in self._versions.values()):
+        if not self._is_one_version(served):
             self._scheduler.fail(NO_MIX, f"no version has the layers {sorted(served)}")
+
+    def _is_one_version(self, counts: set[tuple[str, int]]) -> bool:
+        is_uniform = len({count for _, count in counts}) <= 1
+        return is_uniform or any(counts <= sealed for sealed in self._versions.values())
 
     def _check_offsets(self, shard: Shard, skips: Iterable[Skips], where: str) -> None:
         positions = shard.positions()

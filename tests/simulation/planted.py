@@ -123,6 +123,12 @@ BUGS = {
         "if not block.lacks_layers:",
         "if True:",
     ),
+    "lost-publication": Bug(
+        "a worker drops the layers that it has not published, but the shards count them as published",
+        Shard.fence,
+        "self._progress.fence(owners)",
+        "self._progress.fence(owners); self._lag.offsets.clear()",
+    ),
     "mixed-layers": Bug(
         "a replica serves each shard's layers as they arrive",
         LayerVersions.receive,

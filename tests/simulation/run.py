@@ -14,6 +14,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.files import FILES, Files
 from tests.simulation.invariants import BARRIER, CONVERGES, COUNTED, FINISHED, PROGRESS, checked
 from tests.simulation.item_calls import ItemCalls
+from tests.simulation.layers import counted_as_large
 from tests.simulation.operations import Operator
 from tests.simulation.scheduler import InvariantError
 from tests.simulation.served import HELD
@@ -56,8 +57,11 @@ def run(seed: int) -> Outcome:
     counts: Counter[str] = Counter()
     setup, violation = _setup(random.Random(seed)), None  # noqa: S311
     setup = draw_autoscaling(setup, seed)
+    if setup.layer_sync_interval_s is not None and seed % 5 != 0:
+        setup = replace(setup, has_large_layers=True)
     try:
         with (
+            counted_as_large(setup),
             simulated_cluster(setup, seed) as cluster,
             checked(cluster) as checker,
             checked_autoscaling(cluster, counts) as autoscaling,
@@ -78,6 +82,8 @@ def run(seed: int) -> Outcome:
             "checkpoints restored": checker.checkpoints,
             "served versions checked": checker.served.checks,
             "versions served with lagging layers": checker.layers.lagging,
+            "publications of layers": checker.layers.publications,
+            "batches replayed on the shards' layers": checker.layers.replays,
             "messages lost": cluster.network.lost,
             "messages delayed": cluster.network.delayed,
             "store operations failed": cluster.store.errors,

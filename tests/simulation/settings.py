@@ -21,6 +21,7 @@ class Setup:
     is_capacity: whether an evicting limit is the table's capacity instead of the shard's memory.
     saves_early: whether the memory limit leaves almost nothing for unsaved changes.
     layer_sync_interval_s: if set, the model has layers, which sync at this interval.
+    has_large_layers: whether those layers count as large, so that a job's only worker keeps them.
     """
 
     shards: int = 2
@@ -55,3 +56,4 @@ class Setup:
     is_capacity: bool = False
     saves_early: bool = False
     layer_sync_interval_s: float | None = None
+    has_large_layers: bool = False

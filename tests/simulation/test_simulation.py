@@ -28,6 +28,7 @@ def test_no_seed_violates_an_invariant(group):
     expected = {"kill", "hang", "messages lost", "store operations failed", "rollback", "reshard"}
     expected |= {"scale", "pause", "alarm", "promote", "compact files", "full disk", "item call"}
     expected |= {"versions served with lagging layers", "autoscaling: add"}
+    expected |= {"publications of layers", "batches replayed on the shards' layers"}
     assert expected | {"withdraw", "forget", "served versions checked"} <= counts.keys()
 
 

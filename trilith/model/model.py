@@ -6,11 +6,12 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol, runtime_checkable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Gradients, Inputs
-    from trilith.ps.dense.spec import Parts
+    from trilith.ps.dense.layer_store import LayerStore
+    from trilith.ps.dense.spec import DenseSpec, Parts
     from trilith.ps.optimizers import Optimizer
 
 # Dense variables with this name prefix are pushed as values, not as gradients.
@@ -132,6 +133,10 @@ class ModuleCore(Protocol):
 
     def training_warnings(self) -> tuple[str, ...]:
         """Return warnings about weights that can never train."""
+        ...
+
+    def device_store_factory(self, layers: Sequence[DenseSpec]) -> Callable[[], LayerStore] | None:
+        """Return the function that creates a store of the layers on the training device, or None for the host."""
         ...
 
     def export_for_servers(self, store: str) -> None:

@@ -7,6 +7,7 @@ import numpy as np
 from trilith.base.arrays import F32
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.model import Model
+from trilith.ps.dense.device import sum_of_squares
 from trilith.ps.dense.spec import WARM_UP
 from trilith.ps.messages import STEP_SCALES
 
@@ -47,5 +48,5 @@ class StepScaler:
             self._trained = [name for name, shape in shapes.items() if not shape.optimizer]
 
         trained = (gradients.dense[name] for name in self._trained if name in gradients.dense)
-        norm: float = sum(float(np.vdot(gradient, gradient)) for gradient in trained) ** 0.5
+        norm: float = sum(map(sum_of_squares, trained)) ** 0.5
         return norm

@@ -14,6 +14,7 @@ import numpy as np
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.model import BUFFER
 from trilith.model.pipeline import STAGES
+from trilith.ps.dense.device import sum_of_squares
 from trilith.ps.dense.spec import WARM_UP
 from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
 from trilith.ps.optimizers import BASE_RATE
@@ -419,10 +420,10 @@ def _first_fids(column: FidColumn, rows: I64) -> U64:
 
 def _gradient_norm(gradients: Mapping[str, F32]) -> float:
     """Return the norm of a push's dense gradients, without the pushed values that are statistics, buffers or settings."""
-    flat = (
-        gradient.reshape(-1)
+    squares = (
+        sum_of_squares(gradient)
         for name, gradient in gradients.items()
         if name.partition(":")[0] not in _STATISTICS
         and not name.startswith((_OF_LABELS, BUFFER, BATCH_SHARE, STEP_SCALES, WARM_UP.name))
     )
-    return float(np.sqrt(sum(float(gradient @ gradient) for gradient in flat)))
+    return float(np.sqrt(sum(squares)))

@@ -19,7 +19,6 @@ from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
-from trilith.ps.client import RoutingClient
 from trilith.worker.learning.served_values import ServedValues
 from trilith.worker.learning.step import predict_batch
 from trilith.worker.stream.waiting_folder import SEGMENT_RECORDS
@@ -32,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureLayout
     from trilith.model.features.enricher import Enricher
     from trilith.model.model import Model
+    from trilith.ps.client import RoutingClient
     from trilith.ps.stream import Span
     from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.delayed import Arrivals
@@ -57,7 +57,7 @@ class DelayedLabels:
         self._model = model
         self._loss = Pipeline.from_model(model).loss
         self._folder = folder
-        self._client = RoutingClient(client.shards)
+        self._client = client.clone()
         self._lookups = LookupBuilder(layout.tables)
         self._values = ServedValues(folder, layout, enrichers, self._loss.heads)
         # Saved values are stored in numbered segment files. This maps each partition of labels to a pair: the oldest
@@ -115,7 +115,9 @@ class DelayedLabels:
 
         predictions = np.empty(0, np.float32)
         if batch.size:
-            predictions = predict_batch(self._model, self._client, self._lookups, batch)
+            predictions = predict_batch(
+                self._model, self._client, self._lookups, batch, self._client.training_pull
+            )
         batch = replace(batch, served=predictions)
 
         for span, rows in _group_by_partition(arrivals, labels=False):

@@ -24,7 +24,6 @@ from trilith.model.features.enricher import Enrichment, Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.features.rows import InputRows
 from trilith.model.record_kinds import Effect
-from trilith.ps.client import RoutingClient
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learning.learners import PendingUpdate, Ready
 from trilith.worker.learning.step import BatchState, id_string_updates
@@ -65,7 +64,7 @@ class EnrichmentStep:
     def __init__(self, context: StepContext) -> None:
         enrichers = context.enrichers
         waiting = context.waiting
-        self._client = RoutingClient(context.client.shards)
+        self._client = context.client.clone()
         self._enrichers = enrichers
         self._enrichment = Enrichment(enrichers)
         self._changes_ids = any(enricher.id_columns for enricher in enrichers)

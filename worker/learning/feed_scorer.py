@@ -68,7 +68,7 @@ class ScorerTraining:
 
         lookups = self._lookups.build(batch)
         fids = {table: lookup.fids for table, lookup in lookups.items()}
-        pulled = self._client.begin_pull(fids, dense=True).result()
+        pulled = self._client.begin_pull(fids, dense=self._client.training_pull).result()
         shown = _impressions(batch)
 
         # Fill in the logits that the server did not log, with those of the current weights.

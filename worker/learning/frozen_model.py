@@ -2,7 +2,7 @@
 
 The weights are copied from the shards, held until they are old enough in event time, used for a while, and
 then replaced. The cost is budgeted in trained examples and rows, not in seconds, so a job compares the same
-examples in every run. This module never modifies a shard.
+examples in every run. This module never trains a shard.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.pipeline import Pipeline
 from trilith.ps.shard.handle import WeightsShard
+from trilith.ps.shard.layer_sync import has_large_layers, layer_bytes
 from trilith.ps.shard.weights import FrozenWeights, create_empty_tables
+from trilith.worker.layers.keeper import ON_SHARDS
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.table import Table
+    from trilith.worker.layers.keeper import LayerKeeper
 
 # A copy is only worth making if the budget allows this many predictions.
 _LEAST_EXAMPLES = 64
@@ -40,6 +43,8 @@ _ROWS_PER_FID = 0.1
 _FIDS_PER_BATCH = 150
 # The fixed cost of a copy, in rows.
 _ROWS_PER_COPY = 2_000
+# Copying this many bytes of large layers takes about as long as copying one row.
+_LAYER_BYTES_PER_ROW = 512
 # Copying more rows would block the shard for too long and use too much memory.
 _MOST_ROWS = 2_000_000
 
@@ -55,12 +60,19 @@ class FrozenModel:
     """An older copy of the model, to compare with the live model on one worker's data. Not thread-safe."""
 
     def __init__(
-        self, frozen_s: float, model: Model, layout: FeatureLayout, share: float = 0.02
+        self,
+        frozen_s: float,
+        model: Model,
+        layout: FeatureLayout,
+        share: float = 0.02,
+        layers: LayerKeeper = ON_SHARDS,
     ) -> None:
         """Create a model copy that lags by `frozen_s` seconds of event time. `model` must not be shared.
 
         share: The fraction of examples to predict again. A prediction costs about a third of training.
+        layers: The keeper that brings the shards' layers up to date before each copy.
         """
+        self._layers = layers
         self._share = share
         self._delay_us = round(frozen_s * 1e6)
         self._model = model
@@ -120,6 +132,7 @@ class FrozenModel:
 
     def freeze(self) -> None:
         """Copy the current weights. If the model is too large to copy, disable the frozen model."""
+        self._layers.publish()
         most_rows = _MOST_ROWS // max(1, len(self._shards))
         # A shard returns None if it has more rows than that.
         results = [shard.copy_weights(most_rows) for shard in self._shards]
@@ -135,6 +148,9 @@ class FrozenModel:
         self._rows_copied = sum(
             len(fids) for snapshot in copies for fids, _ in snapshot.tables.values()
         )
+        specs = [copy.spec for copy in copies]
+        if has_large_layers(specs):
+            self._rows_copied += layer_bytes(specs) // _LAYER_BYTES_PER_ROW
         self._frozen_us = self._clock_us
 
     def predict(self, batch: Batch) -> F32:

@@ -117,7 +117,7 @@ class PipelinedLearner(CloseOnExit):
             self._start_push()
             if ready.prepared.batch.size:
                 fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
-                flight.pull = self._client.begin_pull(fids, dense=True)
+                flight.pull = self._client.begin_pull(fids, dense=self._client.training_pull)
 
     def train_next(self) -> None:
         """Wait for the next batch's rows, and compute its push. Requires `has_next`."""

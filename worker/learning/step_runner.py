@@ -33,7 +33,7 @@ class StepContext(NamedTuple):
     waiting: The folder that keeps served features and predictions until their labels arrive, or None.
     top_k: The number of recommendations that the metrics judge.
     client: The learner's client. It is not thread-safe, and a pipelined learner also uses it in a second thread.
-        A step that may run with pipelining therefore needs its own RoutingClient.
+        A step that may run with pipelining therefore needs a clone().
     needs_lookups: Whether the learner takes batches with deduplicated feature IDs.
     in_flight: The earlier batches that the shards have not acknowledged yet, oldest first.
     sampler: Computes recommendations for the top-k metrics. It is set for a supervised job with serve.recommend.

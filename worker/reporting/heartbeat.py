@@ -132,8 +132,9 @@ class DesiredWorkerState:
     assignment: The partitions to read, if any.
     barrier: If set, pause with no call in flight and report this number.
     state_request: When this increases, report the current state for a checkpoint.
-    wait: After that report, pause until this is cleared, so that the checkpoint falls between two batches.
-        It is also set while a shard has no memory for more unsaved changes.
+    wait: Publish any kept layers before that report, and then pause until this is cleared, so that a model version
+        falls between two batches. It is also set while a shard has no memory for more unsaved changes.
+    wait_limit_s: If set, that pause ends at the latest this long after the report.
     beat_s: If set, the heartbeat interval for the current number of workers.
     deletions: The IDs whose records to skip.
     """
@@ -146,6 +147,7 @@ class DesiredWorkerState:
     stop: bool = False
     beat_s: float | None = None
     deletions: Deletions = NO_DELETIONS
+    wait_limit_s: float | None = None
 
 
 class WorkerCoordination(Protocol):

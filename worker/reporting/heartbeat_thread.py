@@ -305,7 +305,10 @@ class HeartbeatThread:
                 self._on_change()
                 # A checkpoint's state request does not change the phase of a finished or paused worker.
                 needs_action = known is None or desired != replace(
-                    known, state_request=desired.state_request, wait=desired.wait
+                    known,
+                    state_request=desired.state_request,
+                    wait=desired.wait,
+                    wait_limit_s=desired.wait_limit_s,
                 )
                 if needs_action and self._state.phase in ("finished", "held"):
                     self._state = replace(self._state, phase="waiting", barrier=None)

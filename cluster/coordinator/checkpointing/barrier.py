@@ -10,10 +10,11 @@ from trilith.base.errors import JobBusyError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.ps.server.port import ShardServerStatus
 
 # Time for workers to retrain what a replaced shard has lost, before they are paused again.
 _RETRAIN_S = 0.5
@@ -29,7 +30,7 @@ def paused_workers(
 
     1. Tell the workers to pause.
     2. Wait until every live worker confirms.
-    3. If the shards' offsets differ, a replaced shard is behind: let the workers resend the missing updates,
+    3. If the offsets differ, a replaced shard or the layers are behind: let the workers resend the missing updates,
        and start over. Workers that an operator paused also resend them, but train no further.
     4. Resume the workers, even after an error.
 
@@ -114,16 +115,28 @@ def _are_offsets_aligned(
         reporter.report_waiting("every shard to have a leader")
 
     polled_s = job.clock.monotonic_s()
+    statuses = poll_leaders(job)
+    if statuses is None:
+        return False
+
+    examples = max((status.examples for status in statuses), default=0)
+    job.members.record_applied(examples, polled_s, is_paused=True)
+    return have_equal_offsets(statuses)
+
+
+def poll_leaders(job: CoordinatorContext) -> list[ShardServerStatus] | None:
+    """Return the current status of the shards' leaders, or None if one does not respond."""
     responses = job.fanout.call_all(
         "report its position",
         job.leaders.by_shard(),
         lambda _, led: led.instance.port.hello(),
         _CALL_TIMEOUT_S,
     )
-    if responses.errors:
-        return False
+    return None if responses.errors else list(responses.results.values())
 
-    examples = max((status.examples for status in responses.results.values()), default=0)
-    job.members.record_applied(examples, polled_s, is_paused=True)
-    positions = [status.positions for status in responses.results.values()]
-    return all(position == positions[0] for position in positions)
+
+def have_equal_offsets(statuses: Sequence[ShardServerStatus]) -> bool:
+    """Return whether all shards and their layers have trained up to the same offsets."""
+    return all(
+        status.positions == statuses[0].positions and not status.layer_lag for status in statuses
+    )

@@ -1,13 +1,14 @@
 """Create model versions and checkpoints. Shard leaders save their changes, then the coordinator commits.
 
-A checkpoint needs worker state (offsets and metrics) that matches its weights. To request that state, the coordinator
-increments `state_request`, and each worker echoes the number as `responded` in a heartbeat. If the fleet
-`stops_at_checkpoints`, workers also pause while `is_cutting` is set, and the shards end the epoch during that pause.
-This is called a *cut*. Otherwise training continues, and the commit waits for the metrics to catch up.
+A checkpoint needs worker state (offsets and metrics) that matches its weights. If the fleet `stops_at_checkpoints`, a
+cut (cuts.py) gives that state. Otherwise training continues, and the commit waits for the metrics to catch up.
 
 Large dense layers are part of only some model versions. `Layers` flags name their readers: SERVED for replicas, SAVED
 for standbys and the store, and OMITTED for neither. None in place of the flags means that every version has the
-layers. `whole` means that a checkpoint must include every shard.
+layers. A worker may keep such layers, so a version that needs them is cut after that worker has published them. They
+are saved only if all shards have them in one version.
+
+`whole` means that a checkpoint must include every shard.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
@@ -30,7 +31,13 @@ from trilith.base.errors import (
     StoreError,
     error_signature,
 )
+from trilith.cluster.coordinator.checkpointing.barrier import have_equal_offsets, poll_leaders
+from trilith.cluster.coordinator.checkpointing.cuts import Cut, Cutter
 from trilith.cluster.coordinator.checkpointing.layer_schedule import LayerSchedule
+from trilith.cluster.coordinator.checkpointing.layer_versions import (
+    find_layer_keeper,
+    is_one_version,
+)
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, is_throttled
 from trilith.cluster.coordinator.state.leaders import make_deadline_extender
@@ -48,19 +55,15 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.coordinator.state.leaders import ShardLeader
     from trilith.engine.checkpoint_store import CheckpointStore
-    from trilith.ps.block.block import Block
+    from trilith.ps.block.block import Block, Cursor
     from trilith.ps.server.port import SavedBlock
     from trilith.ps.store.manifest import Manifest, Skips
-    from trilith.worker.accounting.state import WorkerState
 
 # How long sealing and saving may go without progress.
 _SEAL_S = 10.0
 _SAVE_S = 120.0
 # How long a checkpoint waits for the workers to report their metrics for it.
 _COUNTED_S = 2.0
-# Number and length of the waits for in-process workers to pause. A batch may be large.
-_STOP_LOOKS = 200
-_PAUSE_POLL_S = 0.05
 # How often a caller that waits for another checkpoint reports the wait.
 _POLL_S = 0.1
 # After a checkpoint of this size, an extra call makes the leaders free its blocks. Otherwise their next save does.
@@ -71,18 +74,25 @@ _RELEASE_BYTES = 16 << 20
 class _SavedBlocks:
     """The model updates that the shard leaders saved for one checkpoint, by shard.
 
-    is_cut: Whether the workers were paused for the checkpoint. If so, `worker_state` is their state at the time.
+    sealed: The version that each leader has sealed for the checkpoint.
     """
 
     epoch: int
     leaders: dict[int, ShardLeader]
+    sealed: dict[int, Cursor] = field(default_factory=dict)
     blocks: dict[int, SavedBlock] = field(default_factory=dict)
-    is_cut: bool = False
-    worker_state: WorkerState | None = None
+    cut: Cut = field(default_factory=Cut)
 
     def heads(self) -> dict[int, Block]:
         """Return the block header of each shard that had changes to save."""
         return {shard: saved.head for shard, saved in self.blocks.items() if not saved.quiet}
+
+
+class _LayerSync(NamedTuple):
+    """The readers that get the layers with a version, and whether the schedule wants them even without readers."""
+
+    readers: Layers | None
+    is_due: bool = False
 
 
 class Checkpoints:
@@ -119,10 +129,9 @@ class Checkpoints:
         self._last_errors: dict[int, str] = {}
         # The signature of the error with which seals are failing, or None.
         self._last_seal_error: str | None = None
-        # A counter that is incremented to ask the workers to report their state for a checkpoint.
-        self.state_request = 0
-        # Whether workers must pause between two batches.
-        self.is_cutting = False
+        self.cutter = Cutter(job)
+        # Whether the last checkpoint was left out, because a shard or its layers must first catch up.
+        self.awaits_layers = False
         # The number of seals so far, and the monotonic time of the last one.
         self.seals = 0
         self.sealed_s = job.clock.monotonic_s()
@@ -154,12 +163,14 @@ class Checkpoints:
         layers: The readers that get large layers even if they are not due.
         """
         with self._sealing_lock():
-            readers = self._add_due_layers(layers)
+            sync = self._add_due_layers(layers)
+            readers = sync.readers
             has_large_layers = readers is not None and readers != Layers.OMITTED
             if has_large_layers:  # they take longer to seal
                 deadline_s = max(deadline_s, _SEAL_S)
             epoch = self._job.epochs.next_epoch()
             try:
+                self._cut_if_needed(epoch, sync, stops_workers=False)
                 self._seal_shards("seal", deadline_s, epoch, readers)
             except Exception as error:
                 self._log_failed_seal(error)
@@ -174,24 +185,39 @@ class Checkpoints:
             self._last_seal_error = error_signature(fault)
             self._job.notify(f"no new model version was created; will retry: {fault}")
 
-    def _add_due_layers(self, layers: Layers) -> Layers | None:
-        """Return the readers that get the layers with the next version, or None if every version has them."""
+    def _add_due_layers(self, layers: Layers) -> _LayerSync:
+        """Decide who gets the layers with the next version, besides the readers `layers`."""
         job = self._job
         if self._layers is None:
-            return None
+            return _LayerSync(readers=None)
 
         milestone = self._milestone()
         is_due = False
         if milestone is not None:  # None means that replicas must wait for the layers
             now_s = job.clock.monotonic_s()
-            examples, _ = job.members.progress()
+            # Only readers need the frequent syncs of a young model.
+            has_readers = job.fleet.replicas or job.has_standbys
+            examples = job.members.progress()[0] if has_readers else 0
             is_due = self._layers.begin_if_due(now_s, examples, milestone)
         if is_due:
             layers |= Layers.SERVED
             if job.has_standbys:
                 layers |= Layers.SAVED
         # Without replicas, drop SERVED.
-        return layers if job.fleet.replicas else layers & Layers.SAVED
+        return _LayerSync(layers if job.fleet.replicas else layers & Layers.SAVED, is_due)
+
+    def _cut_if_needed(self, epoch: int, sync: _LayerSync, *, stops_workers: bool) -> Cut:
+        """Cut a version if `stops_workers` is set, or if a worker may keep layers that must be published now."""
+        # Without readers, a publication still limits the training that a failure of the worker loses.
+        needs_layers = bool(sync.readers) or sync.is_due
+        keeper = find_layer_keeper(self._job) if needs_layers else None
+        if keeper is None and not stops_workers:
+            return Cut()
+
+        cut = self.cutter.cut(epoch, sync.readers, keeper)
+        if cut.lacks_layers and self._layers is not None:
+            self._layers.record_failure(self._job.clock.monotonic_s())
+        return cut
 
     def commit(
         self,
@@ -209,14 +235,17 @@ class Checkpoints:
         4. Commit under the store's lock. A crash or cancellation before this leaves only unreferenced files.
 
         whole: Raise a shard's error, such as ShardUnavailableError. Otherwise that shard keeps its stored state.
+            If the model has large layers, all shards then do.
         is_served: Give replicas the large layers at once.
         is_wanted: Called after step 3, with whether the metrics arrived in time.
 
-        Returns None if nothing changed or `is_wanted` returns False. Raises FencedError, StaleTermError, StoreError,
+        Returns None if nothing changed, the shards have no common version of large layers, or `is_wanted` returns False. Raises FencedError, StaleTermError, StoreError,
         OperationCancelledError.
         """
         with self.block_checkpoints(requested), self._store.timed_call():
             saved = self._seal_and_save(whole=whole, requested=requested, is_served=is_served)
+            if not self._has_usable_layers(saved, whole=whole):
+                return None
             # If the outcome of the previous commit is unknown, commit even without changes.
             if not saved.heads() and not self._store.is_in_doubt:
                 return None
@@ -226,6 +255,8 @@ class Checkpoints:
                 return None
 
             self._drop_replaced_blocks(saved, whole=whole)
+            if not self._has_usable_layers(saved, whole=whole):
+                return None
             crash_point("checkpoint.commit")
             return self._commit(saved, worker_state, self._job.ownership.skips)
 
@@ -244,6 +275,7 @@ class Checkpoints:
         with self.block_checkpoints(requested):
             job = self._job
             saved = self._seal_and_save(whole=True, requested=requested, is_served=is_served)
+            self._has_usable_layers(saved, whole=True)
             if worker is None:
                 worker, _ = self._worker_state_for(saved)
             self._drop_replaced_blocks(saved, whole=True)
@@ -275,85 +307,59 @@ class Checkpoints:
         job = self._job
         with self._sealing_lock():
             epoch = job.epochs.next_epoch()
-            is_cut = False
-            worker_state = None
-            layers = self._add_due_layers(
+            routing_version = job.leaders.routing_table.version
+            if self._is_shard_replaying():
+                self.awaits_layers = True
+                return _SavedBlocks(epoch, leaders={})
+
+            sync = self._add_due_layers(
                 Layers.SAVED | (Layers.SERVED if is_served else Layers.OMITTED)
             )
-            if job.fleet.stops_at_checkpoints:
-                is_cut, worker_state = self._seal_between_batches(epoch, layers)
+            cut = self._cut_if_needed(epoch, sync, stops_workers=job.fleet.stops_at_checkpoints)
             crash_point("checkpoint.seal")
             saved = self._seal_shards(
-                "seal a checkpoint", _SEAL_S, epoch, layers, whole=whole, requested=requested
+                "seal a checkpoint", _SEAL_S, epoch, sync.readers, whole=whole, requested=requested
             )
-        saved.is_cut = is_cut
-        saved.worker_state = worker_state
+        saved.cut = cut
+
+        # A leader that is new since the check above may be replaying too.
+        has_new_leader = routing_version != job.leaders.routing_table.version
+        self.awaits_layers = self.paces_layers and (cut.lacks_layers or has_new_leader)
+        if self.awaits_layers:
+            return saved
 
         crash_point("checkpoint.save")
         self._save_shards(saved, whole=whole, requested=requested)
         job.sample.save_if_due(is_stopping=job.ownership.is_stopping)
         return saved
 
+    def _is_shard_replaying(self) -> bool:
+        """Return whether a new leader's large layers may still be older than those of the other shards."""
+        if not self.paces_layers or self._milestone() is not None:
+            return False
+        # The milestone follows the regular polls, which can be older than the catch-up.
+        statuses = poll_leaders(self._job)
+        return statuses is None or not have_equal_offsets(statuses)
+
+    def _has_usable_layers(self, saved: _SavedBlocks, *, whole: bool) -> bool:
+        """Return whether the blocks hold large layers in one version, if the model has any. With `whole`, they must."""
+        heads = {shard: block.head for shard, block in saved.blocks.items()}
+        if not self.paces_layers or is_one_version(heads, saved.sealed, self._job.shard_count):
+            return True
+        if whole:
+            raise ShardUnavailableError("a shard", "its layers have not caught up with the others")
+        return False
+
     def _sealing_lock(self) -> AbstractContextManager[object]:
-        """Return a lock that serializes model version creation, or a no-op if workers never pause."""
-        return self._seal_lock if self._job.fleet.stops_at_checkpoints else nullcontext()
-
-    def _seal_between_batches(
-        self, epoch: int, layers: Layers | None
-    ) -> tuple[bool, WorkerState | None]:
-        """Create a model version on all shards while the workers are paused between batches.
-
-        Returns (True, the workers' state), or (False, None) if a worker takes too long to pause.
-        """
-        job = self._job
-        # Errors of this call and of the cut are ignored, because they recur when the epoch is sealed.
-        job.fanout.call_all(
-            "allocate memory for a checkpoint",
-            job.leaders.by_shard(),
-            lambda _, leader: leader.instance.port.prepare_seal(job.term),
-            _SEAL_S,
-        )
-
-        now_us = job.clock.now_us()
-        self.state_request += 1
-        self.is_cutting = True
-        job.fleet.request_heartbeat()
-        try:
-            for _ in range(_STOP_LOOKS):
-                if job.members.wait_for(self._are_workers_paused, _PAUSE_POLL_S):
-                    break
-            else:
-                return False, None
-            job.fanout.call_all(
-                "cut",
-                job.leaders.by_shard(),
-                lambda _, leader: leader.instance.port.cut(job.term, epoch, now_us, layers),
-                _SEAL_S,
-            )
-            return True, job.members.merged_state()
-        finally:
-            self.is_cutting = False
-            job.fleet.request_heartbeat()
-
-    def _are_workers_paused(self) -> bool:
-        """Return whether every live worker is paused between two batches and has reported its state."""
-        job = self._job
-        for worker in range(job.fleet.workers):
-            process = job.fleet.worker_process(worker)
-            heartbeat = job.members.last_heartbeat(worker)
-            if process is None:
-                continue
-            if heartbeat is None or heartbeat.process != process:
-                return False
-            if heartbeat.responded != self.state_request:
-                return False
-        return True
+        """Return a lock that serializes model version creation, or a no-op if no version is ever cut."""
+        is_needed = self._job.fleet.stops_at_checkpoints or self.paces_layers
+        return self._seal_lock if is_needed else nullcontext()
 
     def _worker_state_for(self, saved: _SavedBlocks) -> tuple[bytes | None, bool]:
         """Return the encoded worker state, and whether its metrics cover the saved blocks."""
-        if saved.is_cut:
-            encoded = None if saved.worker_state is None else saved.worker_state.encode()
-            return encoded, True
+        if saved.cut.is_exact:
+            state = saved.cut.worker_state
+            return None if state is None else state.encode(), True
         crash_point("checkpoint.wait_for_metrics")
         has_metrics = self._wait_for_worker_state(saved.heads())
         return self._current_worker_state(), has_metrics
@@ -448,18 +454,23 @@ class Checkpoints:
         self._handle_leader_errors(responses.errors)
         if whole:
             responses.raise_first_error()
-        return _SavedBlocks(epoch, {shard: leaders[shard] for shard in responses.results})
+        sealed = dict(responses.results)
+        return _SavedBlocks(epoch, {shard: leaders[shard] for shard in sealed}, sealed)
 
     def _save_shards(self, saved: _SavedBlocks, *, whole: bool, requested: WaitReporter) -> None:
         """Have each leader write its changes since its stored cursor, and record the results in `saved`."""
         job = self._job
         after = {chain.shard: chain.cursor for chain in self._store.chains}
-        # After a cut, save no later epoch, because the worker state describes exactly this one.
-        upto = saved.epoch if saved.is_cut else None
+        # Save no later version if the worker state or the other shards' layers belong to exactly this one.
+        upto: dict[int, int] = {}
+        if saved.cut.is_exact or self.paces_layers:
+            upto = {shard: cursor.epoch for shard, cursor in saved.sealed.items()}
         responses = job.saving.call_all(
             "save",
             saved.leaders,
-            lambda shard, leader: leader.instance.port.save(job.term, after[shard], upto),
+            lambda shard, leader: leader.instance.port.save(
+                job.term, after[shard], upto.get(shard)
+            ),
             _SAVE_S,
             requested,
             make_deadline_extender("save"),
@@ -548,8 +559,8 @@ class Checkpoints:
         sharing_workers = job.ownership.taking_turns() if awaited else ()
         if sharing_workers:
             # One worker's offsets do not show that the others have reported their batches.
-            self.state_request += 1
-            request = self.state_request
+            self.cutter.state_request += 1
+            request = self.cutter.state_request
 
             def have_all_responded() -> bool:
                 heartbeats = map(job.members.last_heartbeat, sharing_workers)
@@ -560,7 +571,7 @@ class Checkpoints:
         # In a large job, a request would cost an extra heartbeat from every worker. Wait for the regular ones first.
         if job.members.wait_for_metrics(awaited, 2 * heartbeat_s):
             return True
-        self.state_request += 1
+        self.cutter.state_request += 1
         return job.members.wait_for_metrics(awaited, _COUNTED_S + heartbeat_s)
 
 

@@ -130,7 +130,7 @@ class LastCheckpoint:
             if job.plan.store is None:
                 checkpoints.seal(layers=Layers.SAVED | Layers.SERVED)
             elif checkpoints.commit(whole=whole, is_served=whole) is None:
-                checkpoints.commit_latest_metrics()
+                self._finish_without_changes()
         except (ShardUnavailableError, NotLeadingError, BlockGapError):
             if not whole:
                 raise
@@ -141,3 +141,13 @@ class LastCheckpoint:
             if not job.lifecycle.stop_if_replaced(error):
                 raise
         return True
+
+    def _finish_without_changes(self) -> None:
+        """Save the latest metrics if the newest checkpoint has all training, and otherwise report what it lacks."""
+        if self._checkpoints.awaits_layers:
+            self._job.notify(
+                "the training since the last checkpoint is not saved, because the shards do not have one "
+                "version of the layers; the next run repeats it"
+            )
+        else:
+            self._checkpoints.commit_latest_metrics()

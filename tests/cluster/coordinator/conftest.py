@@ -11,6 +11,7 @@ from tests.cluster.coordinator.world import World
 from tests.simulation.cluster import simulated_cluster
 from tests.simulation.environment import simulation
 from tests.simulation.invariants import checked
+from tests.simulation.layers import counted_as_large
 from tests.simulation.settings import Setup
 
 if TYPE_CHECKING:
@@ -40,7 +41,9 @@ def make_world() -> Iterator[Callable[..., World]]:
     with ExitStack() as stack:
 
         def make(**settings: Any) -> World:
-            cluster = stack.enter_context(simulated_cluster(Setup(**_DEFAULTS | settings), _SEED))
+            setup = Setup(**_DEFAULTS | settings)
+            stack.enter_context(counted_as_large(setup))
+            cluster = stack.enter_context(simulated_cluster(setup, _SEED))
             stack.callback(lambda: print(*cluster.scheduler.events, sep="\n"))
             return World(cluster, stack.enter_context(checked(cluster)))
 

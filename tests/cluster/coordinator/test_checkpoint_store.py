@@ -119,7 +119,7 @@ def test_checkpoint_waits_briefly_for_the_counts_of_live_workers(
     job.send_heartbeat(generation=1, counted=counted)
     checkpoints = Saving(job, saved, stood).checkpoints
     assert virtual_duration_s(scheduler, checkpoints.commit) == seconds
-    assert checkpoints.state_request == (seconds > 0)
+    assert checkpoints.cutter.state_request == (seconds > 0)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_checkpoint_is_taken_between_batches_unless_pausing_times_out(
     assert virtual_duration_s(scheduler, saving.checkpoints.commit) == (0 if is_cut else 10)
     [port] = saving.ports
     assert (port.cut.called, port.save.call_args.args[2]) == (is_cut, 1 if is_cut else None)
-    assert not saving.checkpoints.is_cutting
+    assert not saving.checkpoints.cutter.is_cutting
 
 
 @pytest.mark.parametrize(("call", "seconds"), [("seal", 10), ("save", 120)])

@@ -235,7 +235,9 @@ def test_a_run_is_not_saved_while_its_first_metrics_are_late():
 
 
 def heartbeats_of(job):
-    supervisor, checkpoints = Mock(), SimpleNamespace(state_request=3, is_cutting=False)
+    supervisor = Mock()
+    cutter = SimpleNamespace(state_request=3, is_cutting=False)
+    checkpoints = SimpleNamespace(cutter=cutter, awaits_layers=False)
     return HeartbeatHandler(job, supervisor, checkpoints, Mock(), Mock()), supervisor
 
 

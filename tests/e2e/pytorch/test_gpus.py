@@ -6,11 +6,16 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 from tests.e2e.jobs import write_job
 from tests.e2e.shop import BEFORE, ITEM, USER, records, shop_job
 from trilith.model.models.pytorch.device import Placement
+from trilith.ps.dense.slices import join_weights
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.reading.whole_shard import read_shard_pieces
 
 torch = pytest.importorskip("torch", reason="the extra torch is not installed")
 SOURCE = {"format": "synthetic", "records": 600, "partitions": 2}
@@ -84,6 +89,42 @@ def test_trials_use_different_gpus_and_learn_the_model_of_the_cpu(tmp_path):
     ]
     assert digests[0]
     assert digests == digests[:1] * 4
+
+
+@pytest.mark.system
+def test_large_layers_stay_on_the_gpu_and_learn_the_weights_of_the_cpu(tmp_path):
+    log = tmp_path / "transfers.json"
+    weights = {}
+    for device in ("gpu", "cpu"):
+        model = gpu_model(tmp_path, device)
+        model |= {"module": "simulated_gpu:LargeRanker", "arguments": {"log": str(log)}}
+        job = write_job(
+            tmp_path,
+            source=SOURCE,
+            model=model,
+            dense={"optimizer": {"kind": "adam"}, "clip_norm": 0.1, "warm_up_steps": 3},
+            train={"batch_size": 60, "shards": 2},
+            store={"url": str(tmp_path / device), "checkpoint_every": "10m"},
+        )
+        run_command(tmp_path, "train", job)
+        weights[device] = stored_dense_weights(tmp_path / device)
+
+    events = json.loads(log.read_text())
+    training = events[events.index("batch") :]
+    assert training == ["batch"] * 10 + ["from"]  # the only publication is at the end
+
+    for name, on_cpu in weights["cpu"].items():
+        np.testing.assert_allclose(weights["gpu"][name], on_cpu, atol=1e-5, rtol=1e-4, err_msg=name)
+
+
+def stored_dense_weights(store):
+    location = open_location(str(store))
+    manifest = CheckpointCatalog(location).newest_intact()
+    held = {}
+    for chain in manifest.shards:
+        for piece in read_shard_pieces(location, manifest, chain):
+            held |= {key: delta.weights.copy() for key, delta in piece.dense.items()}
+    return join_weights(held)
 
 
 @pytest.mark.more

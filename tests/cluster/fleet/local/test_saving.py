@@ -14,7 +14,7 @@ from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import FencedError, StoreUnavailableError
-from trilith.cluster.coordinator.checkpointing import checkpoints
+from trilith.cluster.coordinator.checkpointing import checkpoints, cuts
 from trilith.cluster.coordinator.schedule import IntervalTimer
 from trilith.cluster.errors import UnsavedError
 from trilith.cluster.fleet.local.run import LocalRun
@@ -217,7 +217,7 @@ def test_last_checkpoint_includes_all_counted_examples(
 ) -> None:
     """Though the one before it could not wait for the last batch to be counted."""
     monkeypatch.setattr(checkpoints, "_COUNTED_S", 0.01)
-    monkeypatch.setattr(checkpoints, "_STOP_LOOKS", 1)
+    monkeypatch.setattr(cuts, "_PAUSE_POLLS", 1)
     job = Job("fm", store=tmp_path / "store", commit_every_s=3_600.0)
     batches = 0
 

@@ -25,6 +25,7 @@ from trilith.model.models.pytorch.arrays import InputArrays, examples_agree, his
 from trilith.model.models.pytorch.batch_norm import streaming_batch_norm
 from trilith.model.models.pytorch.checks import validate_spec
 from trilith.model.models.pytorch.device import allowed_threads, current_placement
+from trilith.model.models.pytorch.device_layers import DEVICE_OPTIMIZERS, DeviceLayers, DeviceTensor
 from trilith.model.models.pytorch.export import Runtime, inputs_by_name
 from trilith.model.models.pytorch.inputs import ModuleInputs, ModuleItems
 from trilith.model.models.pytorch.loss import ModuleLoss, Targets, warn_once
@@ -61,6 +62,8 @@ if TYPE_CHECKING:
     from trilith.model.graph import GraphInputs, Value
     from trilith.model.models.pytorch.checked_runtime import CheckedRuntime
     from trilith.model.models.pytorch.module import Arrays, RunOptions
+    from trilith.ps.dense.layer_store import LayerStore
+    from trilith.ps.dense.spec import DenseSpec
 
 # The work (examples * parameters) that justifies one more thread. With less, threads mostly wait.
 _WORK_OF_A_THREAD = 1 << 25
@@ -119,7 +122,7 @@ class ModuleModel:
 
         self._cpu_count = available_cpus()
         self._placement = current_placement()
-        # The first training batch chooses the device, so a model that only predicts uses no GPU.
+        # Only training chooses the device, so a model that only predicts uses no GPU.
         self._device: Any = None
         self._recurrent = [
             layer for layer in self._module.modules() if isinstance(layer, self._torch.nn.RNNBase)
@@ -160,6 +163,22 @@ class ModuleModel:
     def training_warnings(self) -> tuple[str, ...]:
         """Return warnings about weights that can never train."""
         return describe_untrainable(self._spec)
+
+    def device_store_factory(self, layers: Sequence[DenseSpec]) -> Callable[[], LayerStore] | None:
+        """Return the function that creates a store of the layers on the training device, or None for the host."""
+        self._choose_device()
+        if self._device.type == "cpu":
+            return None
+
+        for layer in layers:
+            if not isinstance(layer.optimizer, DEVICE_OPTIMIZERS):
+                names = ", ".join(optimizer.name for optimizer in DEVICE_OPTIMIZERS)
+                warn_once(
+                    f"the optimizer {layer.optimizer.name} runs only on the CPU, so every batch copies the layers "
+                    f"to {self._device} and back. To avoid that, set dense.optimizer to one of {names}"
+                )
+                return None
+        return partial(DeviceLayers, layers, self._device)
 
     def copy_module(self, dense: Mapping[str, F32]) -> nn.Module:
         """Return a new module in eval() mode, with a copy of these weights."""
@@ -242,7 +261,8 @@ class ModuleModel:
                 rows[table] += grads
 
         for gradient in dense.values():
-            gradient.flags.writeable = False  # lets a push to a remote shard skip its copy
+            if isinstance(gradient, np.ndarray):
+                gradient.flags.writeable = False  # lets a push to a remote shard skip its copy
         for grads in rows.values():
             grads *= np.float32(len(dlogits))
 
@@ -293,14 +313,18 @@ class ModuleModel:
         inputs = inputs_by_name([*values, *weights, *self.variables.state_arrays(given.dense)])
         return given.numbers.graph.inline_model(onnx_graph(spec), inputs)
 
-    def _forward_training(self, inputs: Inputs, state: list[Any]) -> F32:
-        batch = inputs.batch
+    def _choose_device(self) -> None:
+        """Choose the training device and move the module there, unless that has been done."""
         if self._device is None:
             name = self._options.device
             with self._spec.translate_errors(f"cannot be moved to device {name or 'cuda'}"):
                 device = self._placement.choose_device(self._torch, name, warn_once)
                 self._weights.move_to(device)
             self._device = device
+
+    def _forward_training(self, inputs: Inputs, state: list[Any]) -> F32:
+        batch = inputs.batch
+        self._choose_device()
 
         useful_threads = max(batch.size * self._weights.size // _WORK_OF_A_THREAD, 1)
         self._set_thread_count(self._options.threads or min(useful_threads, self._cpu_count))
@@ -392,7 +416,8 @@ class ModuleModel:
         chunks = self._arrays.chunks(inputs, self._chunk_size(method, state), method.spec.context)
 
         runtime = method.runtime
-        if runtime is None or runtime.is_rejected or is_warming_up():
+        is_on_device = any(isinstance(values, DeviceTensor) for values in state)
+        if runtime is None or runtime.is_rejected or is_on_device or is_warming_up():
             return self._evaluate(method, state, chunks, is_synthetic=is_warming_up())
 
         run_torch = partial(self._evaluate_chunk, method, state)

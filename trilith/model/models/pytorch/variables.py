@@ -14,6 +14,7 @@ from trilith.model.models.pytorch.buffers import (
 )
 from trilith.model.models.pytorch.changes.conversion import ModuleConverter
 from trilith.model.models.pytorch.changes.recording import record_trace
+from trilith.ps.dense.device import DeviceArray
 from trilith.ps.store.description import describe_model
 
 if TYPE_CHECKING:
@@ -71,11 +72,13 @@ class ModuleVariables:
         return replace(shard, model=model, revision=revision)
 
     def state_arrays(self, dense: Mapping[str, F32]) -> list[NDArray[Any]]:
-        """Return the values of all parameters, followed by all buffers."""
+        """Return the values of all parameters, followed by all buffers. A DeviceArray is returned as it is."""
         arrays = []
         for name, initial in self._parameters.items():
-            values = dense[name].reshape(initial.shape) if initial.size else initial
-            arrays.append(values.astype(initial.dtype, copy=False))
+            values: Any = dense[name] if initial.size else initial
+            if not isinstance(values, DeviceArray):
+                values = values.reshape(initial.shape).astype(initial.dtype, copy=False)
+            arrays.append(values)
         return arrays + [self.buffer_value(name, dense) for name in self._buffers]
 
     def buffer_value(self, name: str, dense: Mapping[str, F32]) -> NDArray[Any]:

@@ -16,6 +16,7 @@ from xxhash import xxh3_128_digest
 
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.arrays import as_kernel_input
+from trilith.model.models.pytorch.device_layers import DeviceTensor
 from trilith.model.models.pytorch.module import import_torch, intercept_calls
 
 if TYPE_CHECKING:
@@ -56,6 +57,8 @@ class ModuleWeights:
         # The parameter that borrowed each address. An entry stays when _move_view() copies its parameter, so that
         # writes to other views of that address are guarded too. Each load() and release() rebuilds this map.
         self._borrowers: dict[int, str] = {}
+        # The names of the parameters that the last load() took from the device. Their gradients stay there too.
+        self._on_device: set[str] = set()
 
         self.initial: dict[str, F32] = {}
         for name, parameter in self._parameters.items():
@@ -76,7 +79,11 @@ class ModuleWeights:
 
     def load(self, arrays: Sequence[F32]) -> None:
         """Set the parameters, in the order of `initial`. The arrays must not change until release()."""
-        self._set_parameters(zip(self._parameters, arrays, strict=True))
+        by_name = dict(zip(self._parameters, arrays, strict=True))
+        self._on_device = {
+            name for name, array in by_name.items() if isinstance(array, DeviceTensor)
+        }
+        self._set_parameters(by_name.items())
 
     def is_trained(self, arrays: Sequence[F32]) -> bool:
         """Return whether some trainable parameter differs from its initial value, or the module has none.
@@ -117,9 +124,15 @@ class ModuleWeights:
         with self.guard():
             gradients = autograd.grad(ends[:1], ends[1:], allow_unused=True)
 
-        arrays = []
+        arrays: list[Any] = []
         used_addresses = set()
-        for tensor, gradient in zip(tensors, gradients, strict=True):
+        names = [*(None for _ in leaves), *trained]
+        for name, tensor, gradient in zip(names, tensors, gradients, strict=True):
+            if name in self._on_device:
+                dense = self._torch.zeros_like(tensor) if gradient is None else gradient.to_dense()
+                arrays.append(DeviceTensor(dense.detach().float()))
+                continue
+
             dense = self._torch.zeros(tensor.shape) if gradient is None else gradient.to_dense()
             dense = dense.contiguous().cpu()
             if _address(dense) in used_addresses:  # the terms of a sum share one gradient
@@ -128,10 +141,15 @@ class ModuleWeights:
             arrays.append(np.atleast_1d(dense.numpy(force=True)))
         return arrays[: len(leaves)], dict(zip(trained, arrays[len(leaves) :], strict=True))
 
-    def _set_parameters(self, arrays: Iterable[tuple[str, F32]]) -> None:
+    def _set_parameters(self, arrays: Iterable[tuple[str, F32 | DeviceTensor]]) -> None:
         """Point the borrowed parameters at their arrays, and copy the arrays of the other parameters."""
         self._borrowers = {}
         for name, array in arrays:
+            if isinstance(array, DeviceTensor):
+                parameter = self._parameters[name]
+                parameter.detach().copy_(array.tensor.reshape(parameter.shape))
+                continue
+
             values = self._torch.from_numpy(as_kernel_input(array))
             if name in self._borrowed:
                 self._parameters[name].data = values
