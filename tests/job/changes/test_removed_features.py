@@ -80,6 +80,24 @@ def test_a_feature_with_information_still_needs_consent(tmp_path) -> None:
         train(version.without("item"), tmp_path / "changed", trained)
 
 
+def test_a_feature_is_not_replaced_by_its_latest_value(tmp_path) -> None:
+    """All recent examples are from the last day, so they cannot show that the day matters."""
+    rng = np.random.default_rng(0)
+    day = np.repeat([0, 1, 2], [500, 500, 5_000])
+    click = (rng.random(len(day)) < np.where(day == 2, 0.9, 0.1)).astype(int)
+    log = RECORDS.drop_columns("click").append_column("click", [click]).append_column("day", [day])
+    log = log.append_column("time", [1_700_000_000 + 86_400 * day])
+
+    version = version_of("logistic", event_time={"column": "time", "unit": "s"})
+    version = replace(version, features=("item", "day"))
+    trained = version.write(tmp_path / "trained", log=log)
+    trilith.Job(trained).train()
+
+    changed = version.without("day").write(tmp_path / "changed", after=trained, log=log)
+    with pytest.raises(IncompatibleModelError, match="--accept-change"):
+        trilith.Job(changed).train()
+
+
 def test_weights_that_ftrl_would_recompute_are_not_shifted(tmp_path) -> None:
     version = version_of(
         "logistic", tables={"default": {"optimizer": {"kind": "ftrl", "alpha": 1}}}

@@ -114,11 +114,14 @@ class _Scorer:
         predictions = loss.predictions(logits if loss.heads else logits.ravel())
         return _Outputs(logits, predictions.reshape(logits.shape))
 
-    def plan_centering(self, excerpt: Block, changed: _Scorer) -> Centering | None:
+    def plan_centering(
+        self, location: Location, manifest: Manifest, excerpt: Block, changed: _Scorer
+    ) -> Centering | None:
         """Plan how this model takes over the mean effect of the features that the changed one lacks."""
         weights = excerpt_weights(excerpt, self._spec.shards)
         layout = changed._model.spec.layout
-        return plan_centering(self._model, weights, self._batch, layout, changed._spec.shards)
+        shards = changed._spec.shards
+        return plan_centering(location, manifest, self._model, weights, self._batch, layout, shards)
 
 
 def compare_models(
@@ -215,7 +218,7 @@ class _Comparer:
         centering = None
         is_harmful = any(label.has_clearly_risen for label in labels)
         if self.may_center and is_harmful and stored is not None and before is not None:
-            planned = stored.plan_centering(excerpt, changed)
+            planned = stored.plan_centering(location, self.manifest, excerpt, changed)
             centered = labels if planned is None else compare_with(planned)
             if _total_loss(centered) < _total_loss(labels):
                 labels = centered

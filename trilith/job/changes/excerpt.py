@@ -10,6 +10,7 @@ import numpy as np
 
 from trilith.model.batch import Inputs
 from trilith.model.features.lookup import LookupBuilder
+from trilith.model.fids import IDENTITY_BITS
 from trilith.ps.deletions import is_among
 from trilith.ps.dense.slices import join_deltas
 from trilith.ps.dense.store import DenseStore
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.model.batch import Batch
+    from trilith.model.features import FidField
     from trilith.model.pipeline import Pipeline
     from trilith.ps.block.block import Block, DenseDelta, TableDelta
     from trilith.ps.shard.spec import ShardSpec
@@ -61,6 +63,25 @@ def read_excerpt(
 
 def _select_ids(rows: TableDelta, fids: U64) -> TableDelta:
     return select_rows(rows, is_among(rows.fids, fids), is_among(rows.removed, fids))
+
+
+def read_stored_ids(
+    location: Location, manifest: Manifest, fields: Sequence[FidField], most: int
+) -> dict[str, U64]:
+    """Return at most `most` distinct IDs that each field has in a checkpoint's files, even if they have since expired.
+
+    Raises StoreError.
+    """
+    stored_ids = {field.name: np.empty(0, np.uint64) for field in fields}
+    for chain in manifest.shards:
+        for piece in read_shard_pieces(location, manifest, chain):
+            for field in fields:
+                rows = piece.tables.get(field.table)
+                if rows is None or len(stored_ids[field.name]) == most:
+                    continue
+                fids = rows.fids[rows.fids >> np.uint64(IDENTITY_BITS) == field.slot]
+                stored_ids[field.name] = np.union1d(stored_ids[field.name], fids)[:most]
+    return stored_ids
 
 
 def excerpt_weights(excerpt: Block, shards: Sequence[ShardSpec]) -> FrozenWeights:

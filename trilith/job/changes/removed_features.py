@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.job.changes.excerpt import read_stored_ids
 from trilith.model.model import FactorizedModel
 from trilith.ps.optimizers.ftrl import FtrlProximal
 from trilith.ps.store.changes.centering import Centering, RowShift
@@ -24,9 +25,13 @@ if TYPE_CHECKING:
     from trilith.model.pipeline import Pipeline
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.shard.weights import FrozenWeights
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.manifest import Manifest
 
 
 def plan_centering(
+    location: Location,
+    manifest: Manifest,
     stored: Pipeline,
     weights: FrozenWeights,
     batch: Batch,
@@ -37,6 +42,7 @@ def plan_centering(
 
     stored, weights, batch: The checkpoint's model, its weights, and recent examples in its layout.
     layout, shards: Those of the changed job.
+    Raises StoreError.
     """
     core = stored.core
     removed = _removed_fields(stored.spec.layout, layout)
@@ -44,7 +50,11 @@ def plan_centering(
     if not (removed and has_one_width and isinstance(core, FactorizedModel)):
         return None
 
-    means = {field.name: _mean_row(field, weights, batch) for field in removed}
+    sampled = _well_sampled_fields(location, manifest, removed, batch)
+    if not sampled:
+        return None
+
+    means = {field.name: _mean_row(field, weights, batch) for field in sampled}
     rows = _row_shifts(stored.spec.layout, means)
     dense = core.absorb_rows(means, weights.pull({}).dense)
 
@@ -61,6 +71,26 @@ def _removed_fields(stored: FeatureLayout, layout: FeatureLayout) -> list[FidFie
         for field, place in zip(stored.fields, places, strict=True)
         if field.pooling is None and place not in kept and places.count(place) == 1
     ]
+
+
+def _well_sampled_fields(
+    location: Location, manifest: Manifest, fields: Sequence[FidField], batch: Batch
+) -> list[FidField]:
+    """Return the fields of whose stored IDs the examples have more than half.
+
+    Another field may only seem constant, as the hour does in the latest examples. Its mean row would then be that of
+    its current value, and a comparison on the same examples would not show that all other values get worse.
+    """
+    # The examples cannot have more than half of this many IDs, so further IDs do not affect the result.
+    most = 2 * batch.size
+    stored_ids = read_stored_ids(location, manifest, fields, most)
+
+    sampled = []
+    for field in fields:
+        is_in_examples = np.isin(stored_ids[field.name], batch.columns[field.name].fids)
+        if 2 * np.count_nonzero(is_in_examples) > len(is_in_examples):
+            sampled.append(field)
+    return sampled
 
 
 def _mean_row(field: FidField, weights: FrozenWeights, batch: Batch) -> F32:
