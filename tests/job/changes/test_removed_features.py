@@ -73,6 +73,18 @@ def test_a_feature_that_is_added_back_does_not_count_twice(tmp_path) -> None:
     np.testing.assert_allclose(predict(restored), predict(trained), rtol=1e-4)
 
 
+def test_features_that_were_removed_in_turn_can_be_added_back(tmp_path) -> None:
+    version = version_of("fm")
+    trained = train(version, tmp_path / "trained")
+    with pytest.warns(DataWarning, match="log loss"):
+        first = train(version.without("user"), tmp_path / "first", trained, accept_change=True)
+    second = train(replace(version, features=("item",)), tmp_path / "second", first)
+
+    with pytest.warns(DataWarning, match="starts with trained embeddings"):
+        restored = train(version, tmp_path / "restored", second)
+    np.testing.assert_allclose(predict(restored), predict(trained), rtol=1e-4)
+
+
 def test_a_feature_with_information_still_needs_consent(tmp_path) -> None:
     version = version_of("fm")
     trained = train(version, tmp_path / "trained")

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from trilith.model.pipeline import Pipeline
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.shard.weights import FrozenWeights
+    from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
@@ -55,7 +56,7 @@ def plan_centering(
         return None
 
     means = {field.name: _mean_row(field, weights, batch) for field in sampled}
-    rows = _row_shifts(stored.spec.layout, means)
+    rows = _row_shifts(manifest.description, stored.spec.layout, means)
     dense = core.absorb_rows(means, weights.pull({}).dense)
 
     centering = Centering(tuple(means), rows, dense)
@@ -100,12 +101,22 @@ def _mean_row(field: FidField, weights: FrozenWeights, batch: Batch) -> F32:
     return mean
 
 
-def _row_shifts(layout: FeatureLayout, means: Mapping[str, F32]) -> dict[str, dict[int, RowShift]]:
+def _row_shifts(
+    description: ModelDescription, layout: FeatureLayout, means: Mapping[str, F32]
+) -> dict[str, dict[int, RowShift]]:
     """Return the shifts with which a factorization machine predicts the same, given the removed fields' mean rows."""
     total = np.sum([*means.values()], axis=0)
     shifts: dict[str, dict[int, RowShift]] = defaultdict(dict)
+    no_mean = np.zeros_like(total)
+
+    # A feature that was removed earlier keeps its rows, which must fit the others if it is added back.
+    tables = {name for name, table in description.tables.items() if table.width == len(total)}
+    for feature in description.features or ():
+        if not feature.in_use and feature.table in tables and feature.slot is not None:
+            shifts[feature.table][feature.slot] = RowShift(no_mean, partner=total[1:])
+
     for field in layout.fields:
-        mean = means.get(field.name, np.zeros_like(total))
+        mean = means.get(field.name, no_mean)
         shifts[field.table][field.slot] = RowShift(mean, partner=(total - mean)[1:])
     return dict(shifts)
 
