@@ -6,7 +6,7 @@ writes. A replica is *complete* once it has all shards and dense variables. It b
 
 Every change of the served shards goes through _publish(). It returns the callbacks that wait for readiness, and the
 caller runs them after it has released the lock. *Layers* are the dense variables. If only some updates have them,
-`_layers` holds them back until all shards have sent the same version.
+`_layers` holds them back until all shards have sent the same version. Only serve_checkpoint_layers() overrides that.
 """
 
 from __future__ import annotations
@@ -191,14 +191,11 @@ class Replica:
     def record_catch_up(self, *, is_current: bool) -> None:
         """Record whether the replica has caught up with training, which makes it ready.
 
-        A fully loaded replica also becomes ready after a timeout, because old weights are better than none.
+        A complete replica also becomes ready after a timeout, because old weights are better than none.
         """
         with self._apply_lock:
             if self._complete_since_s is None or not self._awaits_catch_up:
                 return
-            # The replica is not current until all shards have sent layers of one version.
-            if self._layers is not None and self._layers.sealed_us is None:
-                is_current = False
             if not is_current:
                 waited_s = self._clock.monotonic_s() - self._complete_since_s
                 if waited_s < _CATCH_UP_TIMEOUT_S:
@@ -244,14 +241,23 @@ class Replica:
         """A count that increases whenever the replica needs the layers before their next regular sync."""
         return 0 if self._layers is None else self._layers.requests
 
-    def serve_checkpoint_layers(self) -> None:
-        """Serve each shard's newest layers, because all shards have reached one checkpoint."""
+    @property
+    def is_holding_back_layers(self) -> bool:
+        """Whether the replica has received layers that it does not serve, because they match no others."""
         with self._apply_lock:
-            before = self._published.shards
-            if self.ready and self._layers is not None:
-                shards = self._layers.serve_received(before)
-                if shards is not before:
-                    self._publish(shards)
+            return self._layers is not None and self._layers.is_holding_back
+
+    def serve_checkpoint_layers(self) -> None:
+        """Serve each shard's newest layers, whatever their versions. All shards must be at one checkpoint.
+
+        Earlier releases stored checkpoints whose shards have different versions, and no later one may follow.
+        """
+        with self._apply_lock:
+            if self._layers is None or not self._layers.is_holding_back:
+                return
+            ready_callbacks = self._publish(self._layers.serve_received(self._published.shards))
+        for callback in ready_callbacks:
+            callback()
 
     def staleness_by_shard(self) -> dict[int, float]:
         """Return each shard's latest delay in seconds from reading an example to serving its update."""
@@ -335,9 +341,10 @@ class Replica:
         return self._apply_block(header, lambda shards: shards.with_shard(loaded))
 
     def reshard(self, bases: Sequence[Iterable[Block]]) -> None:
-        """Load and serve a new set of shards. See load() and switch()."""
+        """Load the shards of one checkpoint, and serve them as they are. See load() and switch()."""
         for shards in self.load(bases, self.store_factories):
             self.switch(shards)
+        self.serve_checkpoint_layers()
 
     def verify_snapshots(
         self, bases: Callable[[], Sequence[Iterable[Block]]]
@@ -389,6 +396,7 @@ class Replica:
         """Atomically replace the served shards with a loaded set.
 
         A partly loaded set replaces only rows, which frees old shards early. Stop applying updates first.
+        If the new shards' layers are of different versions, the previous layers stay in service.
         """
         with self._apply_lock:
             # A shard is None until it has loaded. A partial set can be served only if a complete old set supplies the
@@ -396,7 +404,7 @@ class Replica:
             if all(shards.shards):
                 self._awaits_catch_up = False
                 if self._layers is not None:
-                    self._layers.reset(shards)
+                    shards = self._layers.reset(shards)
             elif all(self._published.shards.shards):
                 shards = self._published.shards.with_reloaded_shards(shards)
             else:
@@ -428,7 +436,8 @@ class Replica:
         # A large variable is stored as slices on several shards, which are joined when it is first read.
         slices = {key: weights for shard in present for key, weights in shard.dense.items()}
         dense = join_weights_lazily(slices, before.dense)
-        is_complete = len(present) == len(shards) and self._needed <= dense.keys()
+        has_layers = self._layers is None or self._layers.sealed_us is not None
+        is_complete = len(present) == len(shards) and has_layers and self._needed <= dense.keys()
         if is_complete and self._complete_since_s is None:
             self._complete_since_s = self._clock.monotonic_s()
 

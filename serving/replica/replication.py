@@ -247,6 +247,8 @@ class LeaderReplication:
             if not all(shards.shards):  # a shard is None until it has loaded
                 return
 
+            if change.receiver is None:
+                self._replica.serve_checkpoint_layers()
             self._receiver = change.receiver
             self._changeover = None
             self._replica.held_at = self._held_at

@@ -8,7 +8,7 @@ loaded answer for the low buckets, and the remaining old shards for the rest.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -27,10 +27,19 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U64
     from trilith.ps.block.block import Block
+    from trilith.ps.stream import Positions
     from trilith.serving.replica.row_store import StoreFactory
 
     # Maps fids (uint64[n]) to the numbers of the shards that own them.
     Owner = Callable[[U64], npt.NDArray[np.integer[Any]]]
+
+
+class SnapshotOrigin(NamedTuple):
+    """The fields of a base snapshot's header that identify the version of its layers. See Block."""
+
+    sealed_us: int
+    positions: Positions
+    lacks_layers: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,11 +47,13 @@ class ReplicaShard:
     """A replica's copy of one shard. `dense` belongs to `version`, unless the layers have their own pace.
 
     tables: The embedding tables. They are writable (ShardTables) only in the process that applies updates.
+    origin: Set by load_shard(), and None once an update has been applied.
     """
 
     tables: TableReaders
     dense: Mapping[str, F32]
     version: ShardVersion
+    origin: SnapshotOrigin | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,7 +234,8 @@ def load_shard(
 
     trim_heap()  # release the memory used to read the pieces
     # `piece` is the last piece, which has the dense weights and the version.
-    shard = ReplicaShard(tables, _copy_dense(piece), ShardVersion.from_block(piece))
+    origin = SnapshotOrigin(piece.sealed_us, piece.positions, piece.lacks_layers)
+    shard = ReplicaShard(tables, _copy_dense(piece), ShardVersion.from_block(piece), origin)
     return shard, replace(piece, base=True)
 
 

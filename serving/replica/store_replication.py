@@ -84,13 +84,45 @@ class StoreReplication:
                 "its features have changed; in that case, remove the model and add it again"
             )
 
-        if not self._replica.has_shard_count(shards):
-            stored = _StoreReceiver(self._replica, self._stored, shards)
-            replica.reshard(replica.verify_snapshots(lambda: list(map(stored.base, range(shards)))))
+        if not replica.has_shard_count(shards):
+            self._load_all_shards(shards)
         applied_count = self._follower.catch_up()
-        if not applied_count:
-            # A checkpoint can hold its shards at different versions, and no later one may follow.
+        if not replica.is_holding_back_layers:
+            return
+
+        # If a file is damaged, the store falls back to an older checkpoint, which some shards have already passed.
+        if not applied_count and not replica.ready:
+            self._load_all_shards(shards)
+        if self._is_at_one_checkpoint():
             replica.serve_checkpoint_layers()
+        elif not applied_count and replica.is_holding_back_layers:
+            raise NoCheckpointError(
+                "the shards were read from different checkpoints, so their layers are not served; "
+                "check the store for damaged files"
+            )
+
+    def _load_all_shards(self, shards: int) -> None:
+        """Replace all shards with their newest snapshots, which may come from different checkpoints."""
+        replica = self._replica
+        stored = _StoreReceiver(replica, self._stored, shards)
+        bases = replica.verify_snapshots(lambda: list(map(stored.base, range(shards))))
+        for loaded in replica.load(bases, replica.store_factories):
+            replica.switch(loaded)
+
+    def _is_at_one_checkpoint(self) -> bool:
+        """Return whether every shard of the replica has exactly its version in the store's newest checkpoint."""
+        shards = self._replica.shard_count
+        versions = self._replica.version().shards
+
+        def is_stored_beyond(shard: int, epoch: int, generation: int) -> bool:
+            # This reads only the manifest, because the snapshot's pieces are lazy.
+            return self._stored.base(shard, shards, beyond=Cursor(epoch, generation)) is not None
+
+        # A checkpoint may be committed between any two calls. In this order, that can only make the result False.
+        is_none_ahead = all(is_stored_beyond(v.shard, v.epoch - 1, v.generation) for v in versions)
+        is_any_behind = any(is_stored_beyond(v.shard, v.epoch, v.generation) for v in versions)
+        has_all_shards = len(versions) == self._stored.shard_count()
+        return is_none_ahead and not is_any_behind and has_all_shards
 
     def _run_loop(self) -> None:
         failures = 0
@@ -130,8 +162,8 @@ class _StoreReceiver:
         return blocks
 
     def base(self, shard: int) -> Iterator[Block]:
-        """Yield the shard's newest base snapshot. Raises NoCheckpointError if there is none."""
+        """Return the shard's newest base snapshot. Raises NoCheckpointError if there is none."""
         pieces = self._stored.base(shard, self._shards or self._replica.shard_count)
         if pieces is None:
             raise NoCheckpointError(f"the store has no complete checkpoint of shard {shard}")
-        yield from pieces
+        return pieces

@@ -155,7 +155,12 @@ class ModelSet:
         if model.shares_replica:
             return self._share_own_replica(model)
 
-        replica = build_replica(model.specs, self._clock, make_model=model.make_model)
+        replica = build_replica(
+            model.specs,
+            self._clock,
+            make_model=model.make_model,
+            layer_sync_interval_s=model.layer_sync_interval_s,
+        )
         replica.forget(model.features, wanted.deletions)
         predictor = Predictor(
             model.features, model.make_model, replica, self._clock, name=model.name

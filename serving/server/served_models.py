@@ -25,7 +25,7 @@ class FollowedModel:
     name: The job's name. store: Its URL. features, make_model, specs: As recorded in the store.
     added: The ServedModels version that added it, which distinguishes a re-added model.
     shares_replica: Whether it is the serving job's own model with another value, which needs no store.
-    recommend: Its own serve.recommend.
+    recommend, layer_sync_interval_s: Its own serve.recommend and serve.layer_sync_interval.
     """
 
     name: str
@@ -36,6 +36,7 @@ class FollowedModel:
     added: int = 0
     shares_replica: bool = False
     recommend: RecommendSettings | None = None
+    layer_sync_interval_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -400,7 +400,7 @@ def test_replica_adopts_the_shard_count_of_the_store(replica):
     StoreReplication(replica, stored).catch_up()
     assert (replica.shard_count, replica.ready) == (2, True)
     stored.shard_count.return_value = 3
-    with pytest.raises(NoCheckpointError, match="no complete checkpoint of shard 1"):
+    with pytest.raises(NoCheckpointError, match="no complete checkpoint of shard 0"):
         StoreReplication(replica, stored).catch_up()
     assert replica.has_shard_count(2)
 
