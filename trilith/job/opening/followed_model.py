@@ -126,6 +126,7 @@ def describe_followed_model(
         specs=tuple(replace(shard, model=manifest.model) for shard in specs),
         added=source.added,
         recommend=recommend,
+        layer_sync_interval_s=job.settings.serve.layer_sync_interval_s,
     )
 
 
