@@ -5,27 +5,25 @@ Autograd sees a table as one scalar parameter, its *handle* (trilith.torch.handl
 - Lookup.backward() passes each lookup's gradient to Accumulator.add(), and passes zero to the handle.
 - The handle's tensor hook, finish_backward_pass(), runs after all lookups of the pass.
 - Its post-accumulation hook, accumulate_gradient(), sums them by key and exposes the sum as `handle.grad`.
-- A hook before every optimizer's step calls prepare_step() and step() for the handles in that optimizer.
+- A hook before every optimizer's step calls prepare_step() and step() for its handles (trilith.torch.step_hooks).
 """
 
 from __future__ import annotations
 
 import functools
-import inspect
 import warnings
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.ps.gradients import check_gradient
 from trilith.torch.hinted import GradientTotal, add_gradient_totals, sum_gradients
 from trilith.torch.optimizers import clamp_rate, matching_optimizer
-from trilith.torch.torch_private import as_plain_tensors, clear_grad, step_pre_hooks, was_modified
+from trilith.torch.torch_private import as_plain_tensors, clear_grad, was_modified
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
@@ -63,6 +61,12 @@ class _Step(NamedTuple):
     optimizer: Optimizer
     l2: float = 0.0
     shrink: float = 0.0
+
+
+def count_optimizer_step() -> None:
+    """Record that a PyTorch optimizer has begun a step."""
+    global _optimizer_steps  # noqa: PLW0603
+    _optimizer_steps += 1
 
 
 def unsupported_error(operation: str) -> SpecError:
@@ -322,77 +326,3 @@ def _grad_to_rows(grad: torch.Tensor) -> F32:
 def _is_nonzero(grads: F32) -> bool:
     # The first row usually decides, which saves a scan of all rows.
     return bool(np.count_nonzero(grads[:1]) or grads.any())
-
-
-def _param_groups_by_table(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
-    """Return the parameter group of each handle in an optimizer, by the handle's accumulator."""
-    return {
-        parameter.table_gradient: group
-        for group in optimizer.param_groups
-        for parameter in group["params"]
-        if hasattr(parameter, "table_gradient")
-    }
-
-
-@torch.compiler.disable  # type: ignore[untyped-decorator]
-def _schedule_step(optimizer: Any, *_: Any) -> None:
-    """Arrange for _before_step() to run in this step, if the optimizer has any tables.
-
-    PyTorch calls this global hook before the optimizer's own hooks, which may still change the gradients. So
-    _before_step() becomes the last of those hooks. If a subclass overrides step(), it runs in super().step() instead.
-    """
-    global _optimizer_steps  # noqa: PLW0603
-    _optimizer_steps += 1
-    if _param_groups_by_table(optimizer) and not _patch_base_class_step(optimizer.__class__):
-        hooks = step_pre_hooks(optimizer)
-        hooks[__name__] = hooks.pop(__name__, _before_step)  # adds it, or moves it to the end
-
-
-@functools.cache
-def _patch_base_class_step(kind: Any) -> bool:
-    """If a class overrides the step of a built-in optimizer, make that step update the class's tables.
-
-    Returns whether it patched the built-in step. The cache ensures that this happens once for each class.
-    """
-    base = next(cls for cls in kind.__mro__ if cls.__module__.startswith("torch.optim."))
-    if base is torch.optim.Optimizer or inspect.unwrap(kind.step) is inspect.unwrap(base.step):
-        return False
-
-    inner = base.step
-
-    @functools.wraps(inner)
-    def step(*args: Any, **kwargs: Any) -> Any:
-        if type(args[0]) is kind:
-            args, kwargs = _before_step(args[0], args, kwargs)
-        return inner(*args, **kwargs)
-
-    base.step = step
-    return True
-
-
-@torch.compiler.disable  # type: ignore[untyped-decorator]
-def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
-    """Update the tables before the other parameters, but after the step's closure if it has one."""
-    # `args` are those of optimizer.step(), and start with the optimizer. A closure is replaced by step() below.
-    closure = args[1] if len(args) > 1 else kwargs.get("closure")
-
-    def step(*closure_args: Any, **closure_kwargs: Any) -> Any:
-        loss = closure(*closure_args, **closure_kwargs) if callable(closure) else None
-        # Validate all tables before changing one.
-        steps = {
-            accumulator: accumulator.prepare_step(optimizer, group)
-            for accumulator, group in _param_groups_by_table(optimizer).items()
-        }
-        for accumulator, prepared in steps.items():
-            accumulator.step(prepared)
-        return loss
-
-    if not callable(closure):
-        step()
-        return args, kwargs
-    if len(args) > 1:
-        return (args[0], step, *args[2:]), kwargs
-    return args, {**kwargs, "closure": step}
-
-
-register_optimizer_step_pre_hook(_schedule_step)

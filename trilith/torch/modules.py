@@ -25,6 +25,7 @@ from trilith.torch.gradients import Accumulator, Lookup, unsupported_error
 from trilith.torch.handle import bind
 from trilith.torch.ids import common_id_type, parse_ids
 from trilith.torch.optimizers import build_optimizer
+from trilith.torch.step_hooks import install_step_hook
 from trilith.torch.storage import STATE_KEYS, Settings, Storage
 from trilith.torch.torch_private import as_plain_tensors
 
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import Bool
     from trilith.torch.ids import Ids
+
+install_step_hook()
 
 
 class _TableModule(nn.Module):
