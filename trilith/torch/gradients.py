@@ -5,6 +5,7 @@ Autograd sees a table as one scalar parameter, its *handle* (trilith.torch.handl
 - Lookup.backward() passes each lookup's gradient to Accumulator.add(), and passes zero to the handle.
 - The handle's tensor hook, finish_backward_pass(), runs after all lookups of the pass.
 - Its post-accumulation hook, accumulate_gradient(), sums them by key and exposes the sum as `handle.grad`.
+- Under DistributedDataParallel, trilith.torch.table_sync then replaces local_gradient() with the mean of all ranks.
 - A hook before every optimizer's step calls prepare_step() and step() for its handles (trilith.torch.step_hooks).
 """
 
@@ -21,12 +22,17 @@ import torch
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.ps.gradients import check_gradient
-from trilith.torch.hinted import GradientTotal, add_gradient_totals, sum_gradients
+from trilith.torch.hinted import (
+    GradientTotal,
+    add_gradient_totals,
+    subtract_gradient_total,
+    sum_gradients,
+)
 from trilith.torch.optimizers import clamp_rate, matching_optimizer
 from trilith.torch.torch_private import as_plain_tensors, clear_grad, was_modified
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.optimizers import Optimizer
     from trilith.torch.ids import Ids
     from trilith.torch.storage import Storage
@@ -48,6 +54,15 @@ class _LookupGradient(NamedTuple):
     keys: U64  # [n], which may repeat
     hints: I64  # [n] see trilith.torch.hinted
     grads: F32  # [n, dim]
+    strings: dict[int, str]  # the string IDs by key
+
+
+class PartialGradient(NamedTuple):
+    """The part of a table's gradient that one rank has computed, for n unique keys."""
+
+    keys: U64  # [n]
+    grads: F32  # [n, dim]
+    counts: U32  # [n] the occurrences of each key
     strings: dict[int, str]  # the string IDs by key
 
 
@@ -103,6 +118,13 @@ class Accumulator:
         self._was_nonzero = False  # to recognize a zero_grad() that keeps the tensor
         # This scalar shares its version counter with the results of track_weight_copy().
         self.copies: torch.Tensor | None = None
+
+        # The state for DistributedDataParallel (trilith.torch.ddp).
+        self.ddp_wrappers = 0  # the number of wrappers that synchronize this table
+        self.was_looked_up = False  # since a wrapper began its forward pass
+        self._has_local_gradient = False  # whether _total has a part that the other ranks lack
+        self._shared: GradientTotal | None = None  # if so, the remaining part of _total
+        self._shared_time_s: int | None = None  # the table's time when the ranks last communicated
 
         # The state of the warnings about a table that is not updated.
         self._dropped_in_eval = (
@@ -183,24 +205,21 @@ class Accumulator:
             if changed is not None:
                 total.grads[:] = _grad_to_rows(changed)
 
+        if self.ddp_wrappers and not self._has_local_gradient:
+            self._shared = self._total
+        self._has_local_gradient = True
+
         if self._total is not None:
             total = self._align_gradient_rows(add_gradient_totals(self._total, total))
         for lookup in lookups:
             self._strings.update(lookup.strings)
-        self._total = total
-        self._was_nonzero = _is_nonzero(total.grads)
-        self.grad = torch.from_numpy(total.grads).to(device) if total.keys.size else None
+        self._set_total(total, device)
 
         if self._expects_first_step:
-            distributed = torch.distributed
-            if (
-                distributed.is_available()
-                and distributed.is_initialized()
-                and distributed.get_world_size() > 1
-            ):
+            if not self.ddp_wrappers and _has_other_ranks():
                 _warn(
-                    "trilith.torch embeddings are not synchronized between processes; keep them out of "
-                    "DistributedDataParallel and FSDP, or train with a Trilith job"
+                    "a trilith.torch embedding is not synchronized, so each process trains its own; "
+                    "to share it, wrap its model in DistributedDataParallel"
                 )
 
             has_other_optimizer_stepped = self._last_optimizer_step != _optimizer_steps
@@ -210,6 +229,62 @@ class Accumulator:
             self._last_optimizer_step = _optimizer_steps
             if self._passes >= _MOST_PASSES or self._missed_steps >= _MOST_MISSED_STEPS:
                 self.warn_if_never_stepped()
+
+    def local_gradient(self) -> PartialGradient | None:
+        """Return the part of the gradient that the other ranks lack, or None if there is none."""
+        self._sync_from_grad()
+        local = self._total
+        if local is None or not self._has_local_gradient:
+            return None
+
+        if self._shared is not None:
+            local = subtract_gradient_total(local, self._shared)
+        strings = {key: self._strings[key] for key in local.keys.tolist()} if self._strings else {}
+        return PartialGradient(local.keys, local.grads, local.counts, strings)
+
+    def replace_local_gradient(
+        self, mean: GradientTotal | None, strings: dict[int, str], device: torch.device
+    ) -> None:
+        """Replace local_gradient() with its mean over all ranks, which is None if no rank has one."""
+        self._shared_time_s = self.storage.time_s
+        if mean is None:
+            return
+
+        shared = self._shared if self._has_local_gradient else self._total
+        total = mean if shared is None else add_gradient_totals(shared, mean)
+        # _align_gradient_rows() depends on the expired rows that are not yet freed, which may differ between ranks.
+        # Another order would round the gradient's norm differently, so the rows are always sorted.
+        self._set_total(_sort_by_key(total), device)
+        self._strings.update(strings)
+        self._has_local_gradient = False
+        self._shared = None
+
+    def _check_same_step_on_all_ranks(self) -> None:
+        if self._has_local_gradient:
+            raise SpecError(
+                "DistributedDataParallel has not synchronized the gradient of a trilith.torch "
+                "embedding. Before optimizer.step(), call the wrapper as model(...) outside "
+                "no_sync(), and then call backward() once. If a parameter can get no gradient, pass "
+                "find_unused_parameters=True. To train without the other ranks, delete the wrapper"
+            )
+        if self.storage.time_s != self._shared_time_s:
+            raise SpecError(
+                "the time of a trilith.torch embedding has changed between backward() and "
+                "optimizer.step(), so it may differ between the ranks; call set_time() before the "
+                "forward pass"
+            )
+
+    def _set_total(self, total: GradientTotal, device: torch.device) -> None:
+        self._total = total
+        self._was_nonzero = _is_nonzero(total.grads)
+        self.grad = torch.from_numpy(total.grads).to(device) if total.keys.size else None
+
+    def _clear_total(self) -> None:
+        self.grad = None
+        self._total = None
+        self._strings = {}
+        self._has_local_gradient = False
+        self._shared = None
 
     def warn_if_never_stepped(self) -> None:
         """Warn once if the table has received gradients, but no optimizer has ever applied one."""
@@ -228,8 +303,7 @@ class Accumulator:
         """
         if total.keys.size != len(self.storage.table):
             return total
-        order = np.argsort(total.keys)
-        return GradientTotal._make(column[order] for column in total)
+        return _sort_by_key(total)
 
     def _sync_from_grad(self) -> None:
         """Apply to the total what zero_grad(), clipping or other code did to `grad`."""
@@ -245,9 +319,7 @@ class Accumulator:
                 return
 
         # zero_grad() has set the gradient to None or to zeros.
-        self.grad = None
-        self._total = None
-        self._strings = {}
+        self._clear_total()
 
     def prepare_step(self, source: torch.optim.Optimizer, group: dict[str, Any]) -> _Step | None:
         """Validate the next step without changing the table. Return None if there is nothing to apply."""
@@ -266,6 +338,8 @@ class Accumulator:
         if total is None or getattr(source, "found_inf", False):
             return None
         self._expects_first_step = False
+        if self.ddp_wrappers and _has_other_ranks():
+            self._check_same_step_on_all_ranks()
 
         sign = -1.0 if group.get("maximize") else 1.0
         factor = sign / float(getattr(source, "grad_scale", None) or 1.0)
@@ -297,26 +371,19 @@ class Accumulator:
         """Apply a prepared step. Clear the handle's gradient, so that the PyTorch optimizer skips the handle."""
         if prepared is not None:
             self.storage.step(self._strings, *prepared)
-        self.grad = None
-        self._total = None
-        self._strings = {}
+        self._clear_total()
         self._running = []
 
 
-class Lookup(torch.autograd.Function):
-    """Makes looked-up rows depend on the handle, and passes their gradient to the accumulator."""
+def _has_other_ranks() -> bool:
+    distributed = torch.distributed
+    has_group = distributed.is_available() and distributed.is_initialized()
+    return has_group and distributed.get_world_size() > 1
 
-    @staticmethod
-    def forward(ctx: Any, handle: torch.Tensor, lookup: tuple[Any, ...]) -> torch.Tensor:
-        # The fields between the accumulator and the looked-up rows are the arguments of Accumulator.add().
-        ctx.accumulator, ctx.ids, ctx.hints, ctx.kept, rows = lookup
-        ctx.zero = torch.zeros_like(handle)
-        return rows  # type: ignore[no-any-return]
 
-    @staticmethod
-    def backward(ctx: Any, grad: torch.Tensor) -> tuple[torch.Tensor, None]:
-        ctx.accumulator.add(ctx.ids, ctx.hints, ctx.kept, grad)
-        return ctx.zero, None
+def _sort_by_key(total: GradientTotal) -> GradientTotal:
+    order = np.argsort(total.keys)
+    return GradientTotal._make(column[order] for column in total)
 
 
 def _grad_to_rows(grad: torch.Tensor) -> F32:

@@ -76,9 +76,8 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     )
 
 
-def add_gradient_totals(first: GradientTotal, second: GradientTotal) -> GradientTotal:
-    """Return the sum of two totals."""
-    totals = (first, second)
+def add_gradient_totals(*totals: GradientTotal) -> GradientTotal:
+    """Return the sum of some totals, with its keys in order of first occurrence. A total may repeat a key."""
     summed = sum_gradients([(total.keys, total.hints, total.grads) for total in totals])
 
     # Add the counts by treating them as gradients of width 1.
@@ -86,6 +85,21 @@ def add_gradient_totals(first: GradientTotal, second: GradientTotal) -> Gradient
         [(total.keys, total.hints, total.counts[:, None].astype(np.float32)) for total in totals]
     )
     return summed._replace(counts=counts.grads[:, 0].astype(np.uint32))
+
+
+def subtract_gradient_total(total: GradientTotal, part: GradientTotal) -> GradientTotal:
+    """Return what was added to `part` to give `total`, without the keys to which nothing was added."""
+    order = np.argsort(total.keys)
+    part_rows = order[np.searchsorted(total.keys, part.keys, sorter=order)]
+
+    grads = total.grads.copy()
+    counts = total.counts.copy()
+    with np.errstate(invalid="ignore"):  # with loss scaling, both gradients can be infinite
+        grads[part_rows] -= part.grads
+    counts[part_rows] -= part.counts
+
+    changed = (counts > 0) | grads.any(axis=1)
+    return GradientTotal(total.keys[changed], total.hints[changed], grads[changed], counts[changed])
 
 
 def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float) -> int:

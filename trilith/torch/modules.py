@@ -21,7 +21,9 @@ from torch.nn import functional
 from trilith.base.errors import PsError, SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
 from trilith.torch import hinted
-from trilith.torch.gradients import Accumulator, Lookup, unsupported_error
+from trilith.torch.autograd import Lookup
+from trilith.torch.ddp import install_ddp_hook
+from trilith.torch.gradients import Accumulator, unsupported_error
 from trilith.torch.handle import bind
 from trilith.torch.ids import common_id_type, parse_ids
 from trilith.torch.optimizers import build_optimizer
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from trilith.torch.ids import Ids
 
 install_step_hook()
+install_ddp_hook()
 
 
 class _TableModule(nn.Module):
@@ -223,6 +226,7 @@ class _TableModule(nn.Module):
 
         handle = self.handle
         accumulator = self._accumulator
+        accumulator.was_looked_up = True
         accumulator.check_copies_unmodified()
         if getattr(handle, "table_gradient", None) is not accumulator:
             raise unsupported_error("replacing its parameter")
@@ -272,6 +276,7 @@ class Embedding(_TableModule):
 
     `optimizer.step()` updates the embeddings and adds the new IDs, if the optimizer has this module's
     `parameters()`. An ID without an embedding reads as its initial value, or as zeros if `min_count` is set.
+    Under `DistributedDataParallel`, every rank holds the whole table, and all ranks apply the same updates.
 
     Args:
         padding_idx: An ID that reads as zeros and is never trained.

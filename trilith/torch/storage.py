@@ -85,6 +85,8 @@ class Storage:
     """
 
     first_lr: float | None = None  # the first fixed learning rate
+    # Whether anything but a step may have changed the table since it was last known to equal those of the other ranks.
+    was_edited = True
 
     def __init__(
         self, settings: Settings, optimizer: Optimizer | None, id_type: IdType | None
@@ -102,6 +104,12 @@ class Storage:
     def __len__(self) -> int:
         # The table's clock never moves backward, so the time 0 stands for its current time.
         return len(self.table) - self.table.count_expired(now_s=0)
+
+    @property
+    def time_s(self) -> int | None:
+        """The latest time from set_time(), or None if there is none."""
+        has_time = self._has_time and self.settings.ttl_s is not None
+        return self.table.clock_s if has_time else None
 
     def set_time(self, now_s: float) -> None:
         if self.settings.ttl_s is None:
@@ -171,12 +179,14 @@ class Storage:
         )
         self._strings.update(ids.strings)
         self.id_type = id_type
+        self.was_edited = True
 
     def interpolate_toward(self, source: Storage, weight: float) -> None:
         """Interpolate by ID like Tensor.lerp_(). Adopt the source's IDs and expiry, but no optimizer state."""
         if replace(source.settings, seed=self.settings.seed) != self.settings:
             raise SpecError("to average or copy two embeddings, create them with the same options")
         self.id_type = common_id_type(self.id_type, source.id_type)
+        self.was_edited = True
 
         table = self.table
         rows = table.export()
@@ -299,6 +309,7 @@ class Storage:
         self.id_type = metadata["id_type"]
         self.steps = metadata["steps"]
         self._has_time = metadata["has_time"]
+        self.was_edited = True
 
         is_same_optimizer = (
             self.optimizer is None or self.optimizer.name == table.spec.update_rule_id

@@ -1,12 +1,39 @@
-"""The private PyTorch APIs that the embedding modules use. They have no fallback, so importing checks them."""
+"""The private PyTorch APIs that the embedding modules use.
+
+Importing checks the APIs that every embedding needs. check_ddp_apis() checks those for DistributedDataParallel (DDP),
+so a version of PyTorch that lacks one of them can still train in one process.
+"""
 
 # ruff: noqa: SLF001
 
+import operator
 from collections import OrderedDict
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
+
+from trilith.base.errors import SpecError
+
+_DDP_APIS_OF_TORCH = (
+    "_C._current_autograd_node",
+    "_C._current_graph_task_id",
+    "autograd.Variable._execution_engine.queue_callback",
+    "distributed.Reducer._check_reducer_finalized",
+    "utils._pytree.tree_map_only",
+)
+# DDP's constructor sets these before it stores the model.
+_DDP_APIS_OF_WRAPPER = (
+    "process_group",
+    "parameters_to_ignore",
+    "_active_ddp_module",
+    "_delay_all_reduce_params",
+    "_join_config.enable",
+    "_join_config.throw_on_early_termination",
+    "_use_python_reducer",
+)
 
 
 def as_plain_tensors() -> Any:
@@ -27,6 +54,79 @@ def clear_grad(tensor: torch.Tensor) -> None:
 def step_pre_hooks(optimizer: torch.optim.Optimizer) -> Any:
     """Return the ordered mapping of the hooks that run before an optimizer's step."""
     return optimizer._optimizer_step_pre_hooks
+
+
+def map_tensors(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
+    """Apply a function to each tensor in nested tuples, lists and dicts."""
+    return torch.utils._pytree.tree_map_only(torch.Tensor, function, value)
+
+
+def current_backward_id() -> int:
+    """Return a number that identifies the running backward pass."""
+    return torch._C._current_graph_task_id()
+
+
+def call_last_in_backward(callback: Callable[[], None]) -> None:
+    """Run a callback at the end of the running backward pass, after the callback in which DDP waits for its reduction."""
+    queue = torch.autograd.Variable._execution_engine.queue_callback
+    # DDP may queue its callback after this call. One that is queued by a callback follows all that the pass has queued.
+    queue(lambda: queue(callback))
+
+
+def is_in_nested_backward() -> bool:
+    """Return whether the pass that is ending was started by another pass. Call this from call_last_in_backward()."""
+    return torch._C._current_autograd_node() is not None
+
+
+def ignored_parameter_names(wrapper: DistributedDataParallel) -> set[str]:
+    """Return the names of the parameters that DDP was told not to synchronize."""
+    return wrapper.parameters_to_ignore
+
+
+def is_sync_enabled(wrapper: DistributedDataParallel) -> bool:
+    """Return whether the wrapper is outside no_sync()."""
+    return wrapper.require_backward_grad_sync
+
+
+def is_in_forward(wrapper: DistributedDataParallel) -> bool:
+    """Return whether the wrapper's forward() is running."""
+    return wrapper._active_ddp_module is wrapper
+
+
+def has_finished_reduction(wrapper: DistributedDataParallel) -> bool:
+    """Return False if DDP has begun to reduce the gradients, and still waits for those of some parameters."""
+    try:
+        wrapper.reducer._check_reducer_finalized()
+    except RuntimeError:
+        return False
+    return True
+
+
+def allows_uneven_inputs(wrapper: DistributedDataParallel) -> bool:
+    """Return whether Join lets the other ranks continue after one has run out of inputs."""
+    join = wrapper._join_config
+    return join.enable and not join.throw_on_early_termination
+
+
+def reduction_bypass(wrapper: DistributedDataParallel) -> str | None:
+    """Return the name of a setting with which gradients bypass DDP's usual reduction, if one is set."""
+    if wrapper._use_python_reducer:
+        return 'optimize_ddp="python_reducer"'
+    if wrapper._delay_all_reduce_params:
+        return "delay_all_reduce_named_params"
+    return None
+
+
+def check_ddp_apis(wrapper: DistributedDataParallel) -> None:
+    """Raise SpecError if this version of PyTorch lacks one of the APIs for DDP."""
+    try:
+        operator.attrgetter(*_DDP_APIS_OF_TORCH)(torch)
+        operator.attrgetter(*_DDP_APIS_OF_WRAPPER)(wrapper)
+    except AttributeError as error:
+        raise SpecError(
+            f"trilith.torch does not support DistributedDataParallel in PyTorch {torch.__version__} "
+            f"({error}); install the version of the 'torch' extra, or train in one process"
+        ) from error
 
 
 def check_private_apis() -> None:

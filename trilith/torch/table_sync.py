@@ -1,0 +1,165 @@
+"""Keep the ranks' copies of some tables equal (docs/design/library.md#embeddings-under-ddp).
+
+The copies start equal, and each step applies the same gradient at the same time of the table's clock. Admission, expiry
+and capacity depend on nothing else, so they need no messages.
+
+All ranks decide from the same gathered values. An error is therefore raised on every rank, and leaves none waiting.
+"""
+
+from __future__ import annotations
+
+import functools
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from xxhash import xxh3_64
+
+from trilith.base.errors import SpecError
+from trilith.torch import hinted
+from trilith.torch.ids import common_id_type
+from trilith.torch.optimizers import optimizer_settings
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from trilith.torch.collectives import Ranks
+    from trilith.torch.gradients import Accumulator, PartialGradient
+    from trilith.torch.handle import Handle
+    from trilith.torch.ids import IdType
+    from trilith.torch.storage import Storage
+
+    # The handles of a model's tables, by the names of their modules.
+    Tables = Mapping[str, Handle]
+
+
+class _Report(NamedTuple):
+    """One rank's message about one table at the end of a backward pass."""
+
+    gradient: PartialGradient | None
+    id_type: IdType | None
+    time_s: int | None  # the time from set_time(), if there is one
+    last_step: dict[str, Any]  # the number of steps, and the optimizer settings of the latest
+    was_edited: bool  # see Storage.was_edited
+
+
+def copy_from_first_rank(tables: Tables, ranks: Ranks) -> None:
+    """Replace each table with that of the first rank. Raises SpecError if the ranks created them with different options."""
+    _check_same_options(tables, ranks)
+
+    for handle in tables.values():
+        storage = handle.table_gradient.storage
+        state = ranks.broadcast(storage.state() if ranks.is_first else {})
+        if not ranks.is_first:
+            storage.load(state)
+        # load() may keep this rank's own learning rate.
+        storage.lr, storage.first_lr = ranks.gather((storage.lr, storage.first_lr))[0]
+        storage.was_edited = False
+
+
+def average_gradients(tables: Tables, ranks: Ranks) -> None:
+    """Give each table the mean of the ranks' gradients. Raises SpecError if the ranks' tables differ."""
+    reports_by_rank = ranks.gather([_report(handle.table_gradient) for handle in tables.values()])
+
+    for index, (name, handle) in enumerate(tables.items()):
+        reports = [rank_reports[index] for rank_reports in reports_by_rank]
+        storage = handle.table_gradient.storage
+        _check_same_steps(name, reports)
+        _merge_id_types_and_times(storage, reports)
+        if any(report.was_edited for report in reports):
+            _check_same_contents(name, storage, ranks)
+
+        gradients = [report.gradient for report in reports if report.gradient is not None]
+        strings = {key: text for gradient in gradients for key, text in gradient.strings.items()}
+        mean = _mean(storage, gradients, len(reports)) if gradients else None
+        handle.table_gradient.replace_local_gradient(mean, strings, handle.device)
+
+
+def _report(accumulator: Accumulator) -> _Report:
+    storage = accumulator.storage
+    return _Report(
+        gradient=accumulator.local_gradient(),
+        id_type=storage.id_type,
+        time_s=storage.time_s,
+        last_step={"steps": storage.steps, **optimizer_settings(storage.table.spec.optimizer)},
+        was_edited=storage.was_edited,
+    )
+
+
+def _merge_id_types_and_times(storage: Storage, reports: Sequence[_Report]) -> None:
+    """Adopt the type that covers the IDs of all ranks, and the latest time of any rank."""
+    storage.id_type = functools.reduce(common_id_type, [report.id_type for report in reports])
+    for report in reports:
+        if report.time_s is not None:
+            storage.set_time(report.time_s)
+
+
+def _mean(
+    storage: Storage, gradients: Sequence[PartialGradient], rank_count: int
+) -> hinted.GradientTotal:
+    """Average the gradients, and sum the occurrences. Every rank adds in the same order, so all get the same bits."""
+    keys = np.concatenate([gradient.keys for gradient in gradients])
+    grads = np.concatenate([gradient.grads for gradient in gradients])
+    counts = np.concatenate([gradient.counts for gradient in gradients])
+    grads /= np.float32(rank_count)
+
+    # A key can be in another row on each rank, so hints are never sent.
+    _, hints = hinted.pull_with_hints(storage.table, keys)
+    return hinted.add_gradient_totals(hinted.GradientTotal(keys, hints, grads, counts))
+
+
+def _check_same_options(tables: Tables, ranks: Ranks) -> None:
+    options = {name: _options(handle.table_gradient.storage) for name, handle in tables.items()}
+    options_by_rank = ranks.gather(options)
+
+    names_by_rank = [{"the list of embeddings": list(options)} for options in options_by_rank]
+    if difference := _describe_difference(names_by_rank):
+        raise SpecError(f"{difference}; create the same model on every rank")
+
+    for name in tables:
+        if difference := _describe_difference([options[name] for options in options_by_rank]):
+            raise SpecError(
+                f"the embedding {name!r} differs between the ranks: {difference}; create it with "
+                "the same options on every rank"
+            )
+
+
+def _options(storage: Storage) -> dict[str, Any]:
+    """Return the options of a module that Storage.load() does not replace."""
+    options = asdict(storage.settings)
+    del options["seed"], options["init_std"]
+    return options | {"optimizer": storage.optimizer}
+
+
+def _check_same_steps(name: str, reports: Sequence[_Report]) -> None:
+    if difference := _describe_difference([report.last_step for report in reports]):
+        raise SpecError(
+            f"the embedding {name!r} differs between the ranks: {difference}; call "
+            "optimizer.step() with the same settings on every rank, and load a checkpoint on "
+            "every rank or before you wrap the model in DistributedDataParallel"
+        )
+
+
+def _check_same_contents(name: str, storage: Storage, ranks: Ranks) -> None:
+    """Compare a digest of the whole table."""
+    digest = xxh3_64(repr(storage.settings).encode())
+    for key, array in storage.state().items():
+        if key != "metadata":  # it has the learning rate, which _check_same_steps() covers
+            digest.update(np.ascontiguousarray(array).data)
+
+    if len(set(ranks.gather(digest.intdigest()))) > 1:
+        raise SpecError(
+            f"the embedding {name!r} has different contents on the ranks; call load_state_dict() "
+            "and assign() with the same data on every rank, or before you wrap the model in "
+            "DistributedDataParallel"
+        )
+    storage.was_edited = False
+
+
+def _describe_difference(values_by_rank: Sequence[Mapping[str, Any]]) -> str | None:
+    """Describe the first value that differs from that of rank 0, or return None if there is none."""
+    for rank, values in enumerate(values_by_rank):
+        for key, expected in values_by_rank[0].items():
+            if values.get(key) != expected:
+                return f"{key} is {expected!r} on rank 0, but {values.get(key)!r} on rank {rank}"
+    return None
