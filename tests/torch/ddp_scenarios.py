@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import io
 import warnings
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
 from unittest import mock
@@ -20,7 +20,9 @@ import torch
 import torch.distributed as dist
 from torch import nn, optim
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parallel.distributed import _MixedPrecision
 from torch.utils.checkpoint import checkpoint
 
 from trilith.base.errors import SpecError, TableFullError
@@ -145,10 +147,16 @@ def train(model, optimizer, rank, steps=STEPS):
         optimizer.step()
 
 
-def backward_alone(model, batches):
-    """Run the backward pass of one process that has the batches of all ranks."""
+@contextmanager
+def ignore_unsynchronized_warning():
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "a trilith.torch embedding is not synchronized")
+        yield
+
+
+def backward_alone(model, batches):
+    """Run the backward pass of one process that has the batches of all ranks."""
+    with ignore_unsynchronized_warning():
         (sum(loss_of(model, batch) for batch in batches) / len(batches)).backward()
 
 
@@ -335,6 +343,22 @@ def evaluation_on_one_rank_changes_nothing(group):
             loss_of(run.model, batch).backward()
             run.optimizer.zero_grad()
             run.model.load_state_dict(run.model.state_dict())
+    run.check()
+
+
+@scenario
+def a_lookup_outside_the_wrapper_is_averaged_too(group):
+    run = Run(group)
+    for step in STEPS:
+        batches = [batch_with_skips(step, rank) for rank in range(2)]
+        negatives = [batch.users + 100 for batch in batches]
+        penalty = run.model.users(negatives[run.rank]).square().mean()
+        (loss_of(run.wrapper, batches[run.rank]) + penalty).backward()
+
+        with ignore_unsynchronized_warning():
+            run.reference.users(np.stack(negatives)).square().mean().backward()
+        backward_alone(run.reference, batches)
+        run.step()
     run.check()
 
 
@@ -585,7 +609,18 @@ def join_is_rejected_unless_it_stops_all_ranks(group):
 
 
 @scenario
-def a_delayed_reduction_is_rejected(group):
+def unsupported_settings_are_rejected_by_name(group):
+    run = Run(group)
+    run.wrapper.register_comm_hook(PowerSGDState(group), powerSGD_hook)
+    with rejected("powerSGD_hook"):
+        run.train()
+
+    with rejected("mixed_precision"):
+        Run(group, mixed_precision=_MixedPrecision(param_dtype=torch.bfloat16)).train()
+
+    with torch._dynamo.config.patch(optimize_ddp="python_reducer"), rejected("python_reducer"):
+        wrap(Net(), group)
+
     model = Net()
     with rejected("delay_all_reduce_named_params"):
         wrap(
@@ -599,8 +634,10 @@ def a_delayed_reduction_is_rejected(group):
 @scenario
 @on_all_ranks
 def fsdp_is_rejected(group):
-    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
+    with rejected("which FSDP does"):
+        FullyShardedDataParallel(Net(), device_id=torch.device("cpu"))
     with rejected("doesn't support scalar parameters", ValueError):
         fully_shard(Net(), mesh=dist.init_device_mesh("cpu", (3,)))
 

@@ -40,9 +40,9 @@ def install_ddp_hook() -> None:
     register_module_module_registration_hook(_on_submodule_added)
 
 
-def _on_submodule_added(parent: nn.Module, name: str, model: nn.Module) -> None:
+def _on_submodule_added(parent: nn.Module, name: str, model: nn.Module | None) -> None:
     """If DDP's constructor is storing a model with tables, make the tables equal and hook into the wrapper."""
-    if not isinstance(parent, DistributedDataParallel) or name != "module":
+    if not isinstance(parent, DistributedDataParallel) or name != "module" or model is None:
         return
     has_tables = any(isinstance(parameter, Handle) for parameter in model.parameters())
     if not has_tables or parent in _synchronizers:
@@ -51,7 +51,7 @@ def _on_submodule_added(parent: nn.Module, name: str, model: nn.Module) -> None:
     torch_private.check_ddp_apis(parent)
     if parent.process_group.size() == 1:
         return
-    _reject_reduction_bypass(parent)
+    _reject_setting(torch_private.reduction_bypass(parent))
     if not _named_handles(parent, model):
         return
 
@@ -66,6 +66,8 @@ def _on_submodule_added(parent: nn.Module, name: str, model: nn.Module) -> None:
 def _before_forward(wrapper: DistributedDataParallel, _inputs: Any) -> None:
     if wrapper not in _synchronizers:  # a copied or unpickled wrapper has not run its constructor
         _synchronizers[wrapper] = _Synchronizer(wrapper, wrapper.module)
+    # These can be set after the constructor has stored the model.
+    _reject_setting(torch_private.weight_tensor_setting(wrapper))
     _reject_uneven_inputs(wrapper)
     _synchronizers[wrapper].begin_forward()
 
@@ -105,10 +107,10 @@ def _reject_uneven_inputs(wrapper: DistributedDataParallel) -> None:
         )
 
 
-def _reject_reduction_bypass(wrapper: DistributedDataParallel) -> None:
-    if mode := torch_private.reduction_bypass(wrapper):
+def _reject_setting(setting: str | None) -> None:
+    if setting is not None:
         raise SpecError(
-            f"trilith.torch embeddings do not support DistributedDataParallel with {mode}; remove "
+            f"trilith.torch embeddings do not support DistributedDataParallel with {setting}; remove "
             "that setting"
         )
 

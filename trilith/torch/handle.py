@@ -15,7 +15,7 @@ _IGNORES_VALUES = re.compile(
     r"|dim|ndimension|numel|nelement|stride|data_ptr|(requires_grad|detach)_|grad|backward"
 )
 # The names of the operations that change a tensor, or index it, which allows a change. In-place methods end with "_".
-_WRITES = re.compile(r".*[^_]_|__[gs]etitem__|set data")
+_WRITES = re.compile(r".*[^_]_|__[gs]etitem__")
 # These operations are ignored with a warning, because the table initializes its own rows.
 _INITIALIZERS = ("normal_", "uniform_", "constant_", "zero_", "fill_")
 _CONVERSIONS = ("to", "cpu", "float")
@@ -75,6 +75,8 @@ class Handle(torch.nn.Parameter):
             if name in _INITIALIZERS:
                 warnings.warn(f"trilith.torch ignores {name}; use init_std or assign", stacklevel=2)
                 return first
+            if name == "set data":
+                raise unsupported_error("assigning to its parameter's data, which FSDP does too")
             if _WRITES.fullmatch(name) or kwargs.get("out") is not None:
                 raise unsupported_error(f"{name} on its parameter")
             if name in _CONVERSIONS and func(*args, **kwargs) is first:

@@ -24,7 +24,8 @@ _DDP_APIS_OF_TORCH = (
     "distributed.Reducer._check_reducer_finalized",
     "utils._pytree.tree_map_only",
 )
-# DDP's constructor sets these before it stores the model.
+# DDP's constructor sets these before it stores the model. The few that it sets later raise AttributeError in the first
+# forward pass if they are missing.
 _DDP_APIS_OF_WRAPPER = (
     "process_group",
     "parameters_to_ignore",
@@ -114,6 +115,16 @@ def reduction_bypass(wrapper: DistributedDataParallel) -> str | None:
         return 'optimize_ddp="python_reducer"'
     if wrapper._delay_all_reduce_params:
         return "delay_all_reduce_named_params"
+    return None
+
+
+def weight_tensor_setting(wrapper: DistributedDataParallel) -> str | None:
+    """Return the name of a setting that needs every parameter to be an ordinary weight tensor, if one is set."""
+    if wrapper.mixed_precision is not None:
+        return "mixed_precision"
+    # PyTorch requires a hook to have this attribute.
+    if any(hook.__qualname__ == "powerSGD_hook" for hook, _ in wrapper._comm_hooks):
+        return "powerSGD_hook"
     return None
 
 
