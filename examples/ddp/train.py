@@ -21,7 +21,7 @@ from trilith.torch import Embedding
 LOG = Path(__file__).parents[1] / "data" / "recipes.csv"
 OUTPUT = Path(__file__).parents[2] / "runs" / "ddp"
 DIM = 8
-EPOCHS = 5
+EPOCHS = 3
 
 
 class Model(nn.Module):

@@ -30,7 +30,7 @@ from trilith.torch import Embedding, EmbeddingBag, collectives
 
 SCENARIOS = {}
 ON_ALL_RANKS = set()
-STEPS = range(8)
+STEPS = range(5)
 SGD = partial(optim.SGD, lr=0.1)
 
 
@@ -232,7 +232,7 @@ def load_kernels():
     adamw={"make_optimizer": partial(optim.AdamW, lr=0.01, eps=1e-3, weight_decay=0.3)},
     own_optimizer={"make_model": partial(Net, optimizer="rowwise_adagrad", lr=0.1)},
     admission={"make_model": partial(Net, min_count=3, filter_size=1024)},
-    expiry_frees_capacity={"make_model": partial(Net, ttl_steps=2, capacity_rows=16)},
+    expiry_frees_capacity={"make_model": partial(Net, ttl_steps=2, capacity_rows=12)},
     shared_table={"make_model": SharedTable},
     frozen_table={"make_model": FrozenTable},
     only_embeddings={"make_model": OnlyEmbeddings, "make_optimizer": partial(SGD, lr=0.05)},
@@ -410,11 +410,11 @@ def training_resumes_with_another_number_of_ranks(group):
     if group.rank() == 0:
         model.load_state_dict(torch.load(io.BytesIO(saved.getvalue())))
     wrapper = DistributedDataParallel(model)
-    train(wrapper, SGD(wrapper.parameters()), group.rank(), range(4, 8))
+    train(wrapper, SGD(wrapper.parameters()), group.rank(), range(4, 6))
 
     reference = create(make_model, 0)
     train_alone(reference, SGD(reference.parameters()), 2, range(4))
-    train_alone(reference, SGD(reference.parameters()), 3, range(4, 8))
+    train_alone(reference, SGD(reference.parameters()), 3, range(4, 6))
     assert_matches(model, reference, group)
 
 

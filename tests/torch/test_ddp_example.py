@@ -9,10 +9,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 from tests.conditions import until
 from tests.e2e.processes import start_command
 from tests.ports import free_port
+from trilith.cli.app import app
 from trilith.serving.client import PredictClient
 
 pytest.importorskip("torch")
@@ -36,11 +38,11 @@ def test_a_job_serves_the_prediction_of_the_model_that_torchrun_trained(tmp_path
     probability = float(printed.split()[-1])
 
     job_file = tmp_path / "examples/ddp/job.yaml"
-    log = tmp_path / "trilith.log"
-    importer = start_command(log, "train", job_file, "--max-examples", 0)
-    importer.join()
-    assert importer.exitcode == 0, log.read_text()
+    imported = CliRunner().invoke(app, ["train", str(job_file), "--max-examples", "0"])
+    assert imported.exit_code == 0, imported.output
 
+    log = tmp_path / "server.log"
+    log.touch()
     address = f"127.0.0.1:{free_port()}"
     server = start_command(log, "serve", job_file, "--frozen", "--listen", address, "--plain")
     try:
