@@ -130,7 +130,9 @@ class Checkpoints:
         # The signature of the error with which seals are failing, or None.
         self._last_seal_error: str | None = None
         self.cutter = Cutter(job)
-        # Whether the last checkpoint was left out, because a shard or its layers must first catch up.
+        # Whether the last checkpoint was left out because the shards had no common version of large layers, and
+        # whether only a replay can change that.
+        self.lacks_layers = False
         self.awaits_layers = False
         # The number of seals so far, and the monotonic time of the last one.
         self.seals = 0
@@ -324,11 +326,12 @@ class Checkpoints:
 
         # A leader that is new since the check above may be replaying too.
         has_new_leader = routing_version != job.leaders.routing_table.version
-        self.awaits_layers = self.paces_layers and (cut.lacks_layers or has_new_leader)
-        if self.awaits_layers:
+        if self.paces_layers and (cut.lacks_layers or has_new_leader):
+            self.awaits_layers = True
             return saved
 
         crash_point("checkpoint.save")
+        self.awaits_layers = False
         self._save_shards(saved, whole=whole, requested=requested)
         job.sample.save_if_due(is_stopping=job.ownership.is_stopping)
         return saved
@@ -343,12 +346,18 @@ class Checkpoints:
 
     def _has_usable_layers(self, saved: _SavedBlocks, *, whole: bool) -> bool:
         """Return whether the blocks hold large layers in one version, if the model has any. With `whole`, they must."""
-        heads = {shard: block.head for shard, block in saved.blocks.items()}
-        if not self.paces_layers or is_one_version(heads, saved.sealed, self._job.shard_count):
+        if not self.paces_layers:
             return True
-        if whole:
+
+        heads = {shard: block.head for shard, block in saved.blocks.items()}
+        has_all_shards = len(heads) == self._job.shard_count
+        self.lacks_layers = not has_all_shards or not is_one_version(heads, saved.sealed)
+        if has_all_shards:
+            self.awaits_layers = self.lacks_layers
+
+        if self.lacks_layers and whole:
             raise ShardUnavailableError("a shard", "its layers have not caught up with the others")
-        return False
+        return not self.lacks_layers
 
     def _sealing_lock(self) -> AbstractContextManager[object]:
         """Return a lock that serializes model version creation, or a no-op if no version is ever cut."""

@@ -21,13 +21,13 @@ def find_layer_keeper(job: CoordinatorContext) -> int | None:
     return owners.pop() if len(owners) == 1 else None
 
 
-def is_one_version(heads: Mapping[int, Block], sealed: Mapping[int, Cursor], shards: int) -> bool:
+def is_one_version(heads: Mapping[int, Block], sealed: Mapping[int, Cursor]) -> bool:
     """Return whether every shard has saved the version that was just sealed, at one moment or at equal offsets.
 
     heads: The header of the last version that each shard has saved. It is older if the newest one lacks its layers.
     sealed: The version that each shard has sealed.
     """
-    if len(heads) < shards or any(head.cursor != sealed[shard] for shard, head in heads.items()):
+    if any(head.cursor != sealed[shard] for shard, head in heads.items()):
         return False
 
     first = heads[0]

@@ -80,7 +80,7 @@ def test_memory_for_a_checkpoint_is_allocated_before_the_workers_pause(
     world = make_world(shards=1, is_local=True)
     checkpoints, seen = world.start().checkpoints, []
     world.cluster.network.observers.append(
-        lambda name, _, is_handled: is_handled or seen.append((name, checkpoints.is_cutting))
+        lambda name, _, is_handled: is_handled or seen.append((name, checkpoints.cutter.is_cutting))
     )
     world.until(lambda: [name for name, _ in seen].count("cut") >= 2, "two checkpoints are cut")
     steps = [step for step in seen if step[0] in {"prepare_seal", "cut"}]

@@ -58,7 +58,10 @@ def test_nothing_is_saved_while_the_layers_have_no_keeper(start):
     world = start()
     world.cluster.worker_instances[0].kill()
     assert world.coordinator.checkpoints.commit() is None
+
+    world.coordinator.stop()
     assert world.newest().positions == {"p": 10}
+    assert any("is not saved" in message for message in world.messages)
 
 
 def test_a_publication_that_reaches_one_shard_is_completed_by_a_replay(start):
