@@ -65,7 +65,7 @@ BUGS = {
     ),
     "fencing": Bug(
         "a shard accepts pushes from the former owner of a partition",
-        Progress.is_applied,
+        Progress.check_owner,
         "if generation < owner:",
         "if False:",
     ),

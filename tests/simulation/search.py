@@ -47,6 +47,7 @@ INVARIANTS = {
     "deletion": DELETED,
     "held-deletion": DELETED,
     "lost-layers": MATCH_OFFSETS,
+    "lost-publication": MATCH_OFFSETS,
     "mixed-layers": NO_MIX,
     "retired-offsets": ONCE,
     "pruned-target": None,
