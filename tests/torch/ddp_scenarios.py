@@ -121,6 +121,15 @@ class Checkpointed(Net):
         return checkpoint(self.top, hidden, use_reentrant=True)[:, 0]
 
 
+class CheckpointedFirst(Net):
+    """Its backward pass reaches the last parameter in a nested pass."""
+
+    def forward(self, batch):
+        start = torch.ones(6, 4, requires_grad=True)
+        hidden = checkpoint(lambda x: x + self.users(batch.users), start, use_reentrant=True)
+        return self.top(hidden + self.tags(batch.tags))[:, 0]
+
+
 class FrozenTable(Net):
     def __init__(self):
         super().__init__()
@@ -238,6 +247,7 @@ def load_kernels():
     only_embeddings={"make_model": OnlyEmbeddings, "make_optimizer": partial(SGD, lr=0.05)},
     bucket_views={"gradient_as_bucket_view": True},
     checkpointing={"make_model": Checkpointed},
+    checkpointing_of_the_first_layer={"make_model": CheckpointedFirst},
     checkpointing_with_static_graph={"make_model": Checkpointed, "static_graph": True},
 )
 def training_matches_one_process(group, **options):

@@ -125,7 +125,7 @@ class _Synchronizer:
 
         # This is true from a forward pass outside no_sync() until DDP has reduced its gradients.
         self._expects_reduction = False
-        # The backward pass that has reached one of the parameters, until end_backward() has handled it.
+        # The latest backward pass that has reached one of the parameters, until end_backward() has handled it.
         self._backward_id: int | None = None
 
         # A rank may skip every table, so any parameter's gradient must announce the backward pass.
@@ -172,7 +172,10 @@ class _Synchronizer:
 
     def end_backward(self, wrapper: DistributedDataParallel) -> None:
         """Average the tables' gradients if DDP has reduced the others in the pass that is ending."""
-        if self._backward_id != torch_private.current_backward_id():
+        # The pass may have reached its last parameter in a nested pass, which has a higher ID.
+        ending_id = torch_private.current_backward_id()
+        has_reached_parameter = self._backward_id is not None and self._backward_id >= ending_id
+        if not has_reached_parameter:
             return
         self._backward_id = None
 

@@ -63,7 +63,7 @@ def map_tensors(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
 
 
 def current_backward_id() -> int:
-    """Return a number that identifies the running backward pass."""
+    """Return a number that identifies the running backward pass. A pass that starts later has a higher number."""
     return torch._C._current_graph_task_id()
 
 
