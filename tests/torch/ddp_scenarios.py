@@ -10,6 +10,7 @@ import copy
 import io
 import warnings
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 from unittest import mock
@@ -265,6 +266,29 @@ def ranks_may_skip_tables(group, **options):
     run = Run(group, partial(Net, ttl_steps=3), **options)
     run.train(make_batch=batch_with_skips)
     run.check()
+
+
+@scenario
+def a_model_that_returns_a_dataclass_may_skip_tables(group):
+    @dataclass(frozen=True, slots=True)
+    class Output:
+        scores: dict[str, torch.Tensor]
+
+    class ReturnsDataclass(Net):
+        def forward(self, batch):
+            return Output({"click": super().forward(batch)})
+
+    model = create(ReturnsDataclass, group.rank())
+    wrapper = wrap(model, group)
+    reference = create(Net, 0)
+    for step in STEPS:
+        batches = [batch_with_skips(step, rank) for rank in range(2)]
+        loss_of(lambda batch: wrapper(batch).scores["click"], batches[group.rank()]).backward()
+        backward_alone(reference, batches)
+        for trained in (model, reference):
+            SGD(trained.parameters()).step()
+            trained.zero_grad()
+    assert_matches(model, reference, group)
 
 
 @cases(default={}, find_unused_parameters={"find_unused_parameters": True})
@@ -654,5 +678,5 @@ def fsdp_is_rejected(group):
 
 @scenario
 def a_missing_private_api_is_reported_by_name(group):
-    with mock.patch.object(torch.utils, "_pytree", object()), rejected("tree_map_only"):
+    with mock.patch.object(torch.utils, "_pytree", object()), rejected("tree_map"):
         wrap(Net(), group)

@@ -6,6 +6,8 @@ so a version of PyTorch that lacks one of them can still train in one process.
 
 # ruff: noqa: SLF001
 
+import copy
+import dataclasses
 import operator
 from collections import OrderedDict
 from collections.abc import Callable
@@ -22,7 +24,7 @@ _DDP_APIS_OF_TORCH = (
     "_C._current_graph_task_id",
     "autograd.Variable._execution_engine.queue_callback",
     "distributed.Reducer._check_reducer_finalized",
-    "utils._pytree.tree_map_only",
+    "utils._pytree.tree_map",
 )
 # DDP's constructor sets these before it stores the model. The few that it sets later raise AttributeError in the first
 # forward pass if they are missing.
@@ -58,8 +60,21 @@ def step_pre_hooks(optimizer: torch.optim.Optimizer) -> Any:
 
 
 def map_tensors(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
-    """Apply a function to each tensor in nested tuples, lists and dicts."""
-    return torch.utils._pytree.tree_map_only(torch.Tensor, function, value)
+    """Apply a function to each tensor in nested tuples, lists, dicts and dataclasses. The containers are copied."""
+
+    def map_leaf(leaf: Any) -> Any:
+        if isinstance(leaf, torch.Tensor):
+            return function(leaf)
+        if not dataclasses.is_dataclass(type(leaf)):
+            return leaf
+
+        # Unlike dataclasses.replace(), this does not run __post_init__() again. It also works if the class is frozen.
+        mapped = copy.copy(leaf)
+        for field in dataclasses.fields(leaf):
+            object.__setattr__(mapped, field.name, map_tensors(function, getattr(leaf, field.name)))
+        return mapped
+
+    return torch.utils._pytree.tree_map(map_leaf, value)
 
 
 def current_backward_id() -> int:
