@@ -529,6 +529,26 @@ def tables_outside_a_wrapper_train_independently(group, setup):
 
 
 @scenario
+def a_backward_pass_through_ignored_parameters_sends_nothing(group):
+    def make_model():
+        model = Net()
+        model.local = nn.Linear(1, 1, bias=False)
+        nn.init.ones_(model.local.weight)
+        ignored = ["local.weight"]
+        DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(model, ignored)
+        return model
+
+    run = Run(group, make_model)
+    loss = loss_of(run.wrapper, batch_of(0, run.rank))
+    if run.rank == 0:
+        run.model.local(torch.zeros(1)).backward()
+    loss.backward()
+    run.reference_backward(0)
+    run.step()
+    run.check()
+
+
+@scenario
 def a_full_table_is_reported_on_all_ranks(group):
     wrapper = wrap(Embedding(2, capacity_rows=3), group)
     wrapper([[1, 2], [3, 4]][group.rank()]).sum().backward()

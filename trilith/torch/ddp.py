@@ -88,13 +88,20 @@ def _after_backward() -> None:
         synchronizer.end_backward(wrapper)
 
 
+def _synchronized_parameters(
+    wrapper: DistributedDataParallel, model: nn.Module
+) -> dict[str, nn.Parameter]:
+    """Return the parameters that DDP was not told to ignore, by name."""
+    ignored = torch_private.ignored_parameter_names(wrapper)
+    return {name: parameter for name, parameter in model.named_parameters() if name not in ignored}
+
+
 def _named_handles(wrapper: DistributedDataParallel, model: nn.Module) -> dict[str, Handle]:
     """Return the handles that DDP was not told to ignore, by the names of their modules."""
-    ignored = torch_private.ignored_parameter_names(wrapper)
     return {
         name.removesuffix(".handle"): parameter
-        for name, parameter in model.named_parameters()
-        if isinstance(parameter, Handle) and name not in ignored
+        for name, parameter in _synchronized_parameters(wrapper, model).items()
+        if isinstance(parameter, Handle)
     }
 
 
@@ -128,10 +135,10 @@ class _Synchronizer:
         # The latest backward pass that has reached one of the parameters, until end_backward() has handled it.
         self._backward_id: int | None = None
 
-        # A rank may skip every table, so any parameter's gradient must announce the backward pass.
+        # A rank may skip every table, so any gradient that DDP reduces must announce the backward pass.
         hooks = [
             parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
-            for parameter in model.parameters()
+            for parameter in _synchronized_parameters(wrapper, model).values()
             if parameter.requires_grad
         ]
         for accumulator in self._accumulators:
