@@ -305,6 +305,30 @@ def accumulated_gradients_count_each_id_once(group, **options):
 
 
 @scenario
+@on_all_ranks
+def a_rank_may_have_no_ids(group):
+    class WeightedBags(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.tags = EmbeddingBag(4, mode="sum", init_std=0.3, padding_idx="")
+
+        def forward(self, tags, offsets):
+            weights = torch.arange(1.0, len(tags) + 1)
+            return (self.tags(tags, offsets, weights) - 1).square().sum()
+
+    # These are a full batch, an empty batch, two empty bags, and a bag of padding.
+    batches = [(["a", "", "b", "a"], [0, 3]), ([], []), ([], [0, 0]), ([""], [0])]
+    run = Run(group, WeightedBags)
+    for step in range(len(batches)):
+        by_rank = [batches[(step + rank) % len(batches)] for rank in range(3)]
+        run.wrapper(*by_rank[run.rank]).backward()
+        with ignore_unsynchronized_warning():
+            (sum(run.reference(*batch) for batch in by_rank) / 3).backward()
+        run.step()
+    run.check()
+
+
+@scenario
 def no_sync_sends_nothing(group):
     run = Run(group)
     if run.rank == 0:
