@@ -227,7 +227,7 @@ class TrainingSettings(TrainSection):
         """The batch size after all growth. Growth that needs a dense stream may never occur, so it is left out."""
         if self.growth is None or self.density is not None:
             return self.batch_size
-        return self.batch_size << self.growth.most_doublings
+        return self.growth.largest_size(self.batch_size)
 
     @property
     def density(self) -> DensityLimit | None:

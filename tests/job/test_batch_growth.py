@@ -1,5 +1,6 @@
 """The default batch size grows if that changes no prediction, and with the age and size of a model's layers."""
 
+import json
 from dataclasses import replace
 
 import numpy as np
@@ -105,18 +106,18 @@ LONG = {"name": "seen", "kind": "sequence", "of": "user", "last": 1_000}
     ("changes", "expected"),
     [
         ({"model": {**LARGE, "hidden": [2_048, 1_024]}}, [64] * 5),
-        ({"model": LARGE}, [16] + [128] * 4),
-        ({"model": HUGE}, [16] + [256] * 4),
-        ({"model": HUGE, "train": {"shards": 3}}, [16] + [256] * 4),
+        ({"model": LARGE}, [16, 512, 1_024, 1_024, 1_024]),
+        ({"model": HUGE}, [16, 512, 1_024, 1_024, 1_024]),
+        ({"model": HUGE, "train": {"shards": 3}}, [16, 512, 1_024, 1_024, 1_024]),
         ({"model": HUGE, "train": {"batch_size": 50}}, [50] * 5),
-        ({"model": HUGE, "statistics": "auto"}, [512] * 5),
+        ({"model": HUGE, "statistics": "auto"}, [512, 512, 1_024, 1_024, 1_024]),
         (
             {"model": HUGE, "features": [USER, *({**LONG, "name": n} for n in "abcde")]},
             [16] + [128] * 4,
         ),
         ({"model": {"kind": "deepfm"}, **TWO_LABELS}, [32] * 5),
-        ({"model": {**HUGE, "kind": "deepfm"}, **TWO_LABELS}, [16] + [256] * 4),
-        ({"model": {**LARGE, "kind": "deepfm"}}, [16, 128, 128, 512, 4_096]),
+        ({"model": {**HUGE, "kind": "deepfm"}, **TWO_LABELS}, [16, 512, 1_024, 1_024, 1_024]),
+        ({"model": {**LARGE, "kind": "deepfm"}}, [16, 512, 1_024, 1_024, 4_096]),
     ],
 )
 def test_large_layers_get_larger_default_batches(changes, expected):
@@ -139,8 +140,16 @@ def test_large_layers_of_an_earlier_release_keep_their_batches():
     plan = plan_of(model=HUGE)
     stored = describe_model(plan.shards)
     assert sizes_of(plan.with_stored_model(TrainedModel(stored))) == sizes_of(plan)
-    earlier = replace(stored, recipe=stored.recipe.replace(',"scales_batches":true', ""))
-    assert sizes_of(plan.with_stored_model(TrainedModel(earlier))) == [64] * 5
+
+    def without(*flags):
+        recipe = {
+            key: value for key, value in json.loads(stored.recipe).items() if key not in flags
+        }
+        return plan.with_stored_model(TrainedModel(replace(stored, recipe=json.dumps(recipe))))
+
+    assert sizes_of(without("matures_batches")) == [16] + [256] * 4
+    assert not without("matures_batches").train.growth.spans_passes
+    assert sizes_of(without("matures_batches", "scales_batches")) == [64] * 5
 
 
 def test_batches_with_pair_counts_grow_after_a_million_records():

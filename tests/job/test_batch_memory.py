@@ -42,7 +42,8 @@ class Unmeasurable(Attention):
 @pytest.mark.parametrize(
     ("module", "arguments", "changes", "expected"),
     [
-        ("Attention", {"queries": 1, "weights": 1 << 22}, {}, (16, 128)),
+        ("Attention", {"queries": 1, "weights": 1 << 22}, {}, (16, 1_024)),
+        ("Attention", {"queries": 60, "heads": 2, "weights": 1 << 22}, {}, (16, 256)),
         ("Attention", {"queries": 100, "heads": 5, "weights": 1 << 22}, {}, (64, 64)),
         (
             "Attention",

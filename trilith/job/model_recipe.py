@@ -106,6 +106,7 @@ class ModelRecipe(Struct, frozen=True):
     settling_layers: Whether those narrow layers use AdaGrad instead of Adam, because the labels are delayed.
     batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
     scales_batches: Whether the default batch size depends on the number of dense weights and on a module's memory use.
+    matures_batches: Whether the default batches of large layers grow with the model's age, also across passes.
     checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
     rounds_fractions: Whether the 32-bit and 64-bit forms of a fraction are one value (FractionRules).
     splits_adagrad: Whether a module's embeddings default to split_adagrad instead of adagrad.
@@ -133,6 +134,7 @@ class ModelRecipe(Struct, frozen=True):
     compresses_numbers: bool = False
     item: str | None = None
     scales_batches: bool = False
+    matures_batches: bool = False
     checks_towers: bool = False
     rounds_fractions: bool = False
     splits_adagrad: bool = False

@@ -34,6 +34,9 @@ _RECORDS_AT_ONCE = 8_192
 VALUES_AT_ONCE = 1 << 20
 # The size of the first batches of a schedule that ramps up.
 _RAMP_EXAMPLES = 16
+# A batch of large layers may grow once the model has trained on this many batches of the new size. Earlier growth
+# leaves a young model too few steps (docs/design/models.md#batch-size).
+_MATURE_BATCHES = 64
 
 
 class OffsetSizes(NamedTuple):
@@ -116,6 +119,7 @@ class BatchSizeGrowth(NamedTuple):
     doubled_below: If the size has grown but is still below this number of examples, twice that size is used instead.
     density: If set, this rule keeps batches smaller where the stream has few records per unit of event time.
     ramps_up: Whether the first batches are smaller, and hold at most half as many records as came before them.
+    mature_size: If set, the size is also at least 1 / _MATURE_BATCHES of the records before it, up to this limit.
     """
 
     after: int
@@ -123,15 +127,32 @@ class BatchSizeGrowth(NamedTuple):
     doubled_below: int = 0
     density: DensityLimit | None = None
     ramps_up: bool = False
+    mature_size: int | None = None
+
+    @property
+    def spans_passes(self) -> bool:
+        """Whether the records of earlier passes count. Otherwise, the growth restarts with each pass."""
+        return self.mature_size is not None
+
+    def largest_size(self, batch_size: int) -> int:
+        """Return the size at which the growth ends."""
+        return max(batch_size << self.most_doublings, self.mature_size or 0)
 
     def size_at(self, batch_size: int, place: int) -> int:
         """Return the size of the batch that begins after `place` records."""
+        # This is the largest power of two that is at most `place`, or 0.
+        age = (1 << place.bit_length()) // 2
+        if self.ramps_up and place < 2 * batch_size:
+            return max(_RAMP_EXAMPLES, age // 2)
+
         doublings = min((place >> self.after).bit_length(), self.most_doublings)
         size = batch_size << doublings
-        if self.ramps_up and place < 2 * batch_size:
-            # This is the largest power of two that is at most half of `place`.
-            return max(_RAMP_EXAMPLES, (1 << place.bit_length()) // 4)
-        return 2 * size if batch_size < size < self.doubled_below else size
+        if batch_size < size < self.doubled_below:
+            size *= 2
+
+        if self.mature_size is None:
+            return size
+        return max(size, min(age // _MATURE_BATCHES, self.mature_size))
 
 
 def batches_per_read(batch_size: int, values_per_example: int = 1) -> int:

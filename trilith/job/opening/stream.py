@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -40,6 +40,7 @@ from trilith.ps.stream import min_positions
 from trilith.worker.stream.batching import OffsetSizes, batches_per_read
 from trilith.worker.stream.counts import Counting
 from trilith.worker.stream.delayed import DelayedReader
+from trilith.worker.stream.earlier_passes import EarlierPasses
 from trilith.worker.stream.pacing import ALONE
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.reader import StreamReader, StreamRequest, complete_batches
@@ -71,6 +72,12 @@ _PADDING = 1 / 256
 _PADDING_IF_DIVIDED = 1 / 4
 
 
+class _SizedPass(NamedTuple):
+    number: int
+    batches: Iterator[MicroBatch]
+    size_at: Callable[[int], int]
+
+
 def open_stream(
     plan: Plan, clock: Clock, request: StreamRequest, *, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[PreparedBatch]]]:
@@ -85,8 +92,8 @@ def open_stream(
         reread = partial(_reread_examples, plan, clock, request)
         replay = partial(with_replays, spec=plan.train.replay, read=reread)
 
-    for number, stream in iter_passes(plan, request, unread):
-        size_at = _split_sizes(plan, request, number) if _can_merge_batches(plan, stage) else None
+    for number, stream, pass_sizes in _iter_sized_passes(plan, request, unread):
+        size_at = _split_sizes(plan, pass_sizes) if _can_merge_batches(plan, stage) else None
         repeat = _make_repeat_counting(plan, clock, request).apply_to if has_counts else None
         prepare = partial(
             prepare_batches,
@@ -105,6 +112,14 @@ def iter_passes(
     plan: Plan, request: StreamRequest, unread: ReadFailures | None = None
 ) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
     """Yield (pass number, batches) for each pass, resuming at the shards' offsets. `unread` collects read errors."""
+    for number, stream, _ in _iter_sized_passes(plan, request, unread):
+        yield number, stream
+
+
+def _iter_sized_passes(
+    plan: Plan, request: StreamRequest, unread: ReadFailures | None
+) -> Iterator[_SizedPass]:
+    """Yield each pass with its batch sizes, which may depend on how far the earlier passes were read."""
     partitions = request.partitions
     states = request.states
     pacing = request.pacing
@@ -132,13 +147,18 @@ def iter_passes(
     )
 
     passes = 1 if stage == "live" else plan.train.passes
+    growth = plan.train.growth
+    spans_passes = growth is not None and growth.spans_passes
+    earlier = EarlierPasses(positions) if spans_passes else None
     for number in range(passes):
+        earlier_records = 0 if earlier is None else earlier.records_before(number)
+        size_at = _batch_sizes(plan, request, number, earlier_records)
         skim = _make_skim(plan) if pacing.skips_batches and plan.train.delay is None else None
         reader = _make_stream_reader(
             plan,
             source,
             number,
-            _batch_sizes(plan, request, number),
+            size_at,
             request.is_over,
             unread=unread,
             density=plan.train.density,
@@ -158,13 +178,16 @@ def iter_passes(
             only_uneven=request.only_uneven,
         )
 
+        # Track the batches before select(), so that workers that take turns count the same records.
+        if earlier is not None:
+            stream = earlier.track(stream)
         stream = pacing.select(stream)
         if skim is None:
-            yield number, stream
+            yield _SizedPass(number, stream, size_at)
         else:
             stream = complete_batches(stream, skim)
             with closing(skim.decoding):
-                yield number, stream
+                yield _SizedPass(number, stream, size_at)
 
 
 def _make_skim(plan: Plan) -> Skim:
@@ -183,17 +206,25 @@ def _records_in_pass(positions: Positions, number: int) -> int:
     return sum(offset for name, offset in positions.items() if pass_number(name) == number)
 
 
-def _split_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
+def _split_sizes(plan: Plan, size_at: Callable[[int], int]) -> Callable[[int], int]:
     """Return the sizes into which batches are split after several were prepared as one."""
-    size_at = _batch_sizes(plan, request, number)
     if plan.train.density is not None:
         return lambda _: plan.train.batch_size  # grown batches are read one by one
     return size_at
 
 
-def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[int], int]:
-    """Return a function that gives the batch size after a number of records in pass `number`."""
-    size_at = batch_size_schedule(plan.train, len(request.states))
+def _batch_sizes(
+    plan: Plan, request: StreamRequest, number: int, earlier_records: int = 0
+) -> Callable[[int], int]:
+    """Return a function that gives the batch size after a number of records in pass `number`.
+
+    earlier_records: The records of earlier passes that count toward the growth of batches.
+    """
+    schedule = batch_size_schedule(plan.train, len(request.states))
+
+    def size_at(place: int) -> int:
+        return schedule(earlier_records + place)
+
     first = _records_in_pass(min_positions(request.states), number)
     paced = request.pacing.batch_sizes(size_at, first)
     if paced is not None:
@@ -203,9 +234,10 @@ def _batch_sizes(plan: Plan, request: StreamRequest, number: int) -> Callable[[i
 
     # If weights are repeat counts, each batch is split into smaller ones, so the previous run may have stopped in the
     # middle of a batch. Shorten this run's first batch, so that it ends where the interrupted batch would have ended.
+    # The first batch of a later pass is shortened too, so that every batch ends at a multiple of its size.
     def aligned_size_at(place: int) -> int:
         size = size_at(place)
-        return size - place % size if place == first else size
+        return size - (earlier_records + place) % size if place == first else size
 
     return aligned_size_at
 

@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 # Layers with this many weights get batches of this size, which doubles with each fourfold increase in weights.
 _LARGE_WEIGHTS = 1 << 22
 _LARGE_EXAMPLES = 128
+# The batches of such layers grow to this size as the model ages. A dense step then takes under a tenth of a batch's time.
+_MATURE_EXAMPLES = 1_024
 # This is a constant instead of a share of the machine's memory, so that all workers and restarts cut the same batches.
 _MOST_ACTIVATION_BYTES = 2 << 30
 _NO_GROWTH = BatchSizeGrowth(after=0, most_doublings=0)
@@ -27,29 +29,34 @@ class BatchSizes(NamedTuple):
     reason: str
 
 
-def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> BatchSizes:
-    """Return the `usual` sizes of a model with layers, raised for large layers, and lowered to fit into memory."""
+def scale_batches(
+    usual: BatchSizes, model: Model, values_per_example: int, *, matures: bool
+) -> BatchSizes:
+    """Return the `usual` sizes of a model with layers, raised for large layers, and lowered to fit into memory.
+
+    matures: Whether the batches of large layers also grow with the model's age.
+    """
     # A variable with its own optimizer holds statistics instead of weights.
     shapes = [shape for shape in model.dense_shapes().values() if shape.optimizer is None]
     weights = sum(math.prod(shape.shape) for shape in shapes)
     wanted = _LARGE_EXAMPLES * math.isqrt(weights // _LARGE_WEIGHTS)
 
-    # Double the size toward `wanted`, as long as a batch has at most VALUES_AT_ONCE feature values.
-    size = usual.size
+    size = _double_toward(usual.size, wanted, values_per_example)
     reason = usual.reason
-    while 2 * size <= min(wanted, VALUES_AT_ONCE // values_per_example):
-        size *= 2
+    if size > usual.size:
         reason = f"the default for {weights / 1e6:.0f} million dense weights"
 
-    # `largest` is the size at which growth ends. A PyTorch module's memory use can lower it, even below `size`.
+    # `largest` is the size at which the usual growth ends. A PyTorch module's memory use can lower it, even below `size`.
     growth = usual.growth or _NO_GROWTH
-    largest = max(size, usual.size << growth.most_doublings)
-    if core := find_module_core(model):
-        while largest > 2 and core.activation_bytes(largest) > _MOST_ACTIVATION_BYTES:
-            largest //= 2
+    largest = _halve_to_fit(max(size, growth.largest_size(usual.size)), model)
     if largest < size:
         size = largest
         reason = f"the module would need over {_MOST_ACTIVATION_BYTES >> 30} GiB for larger batches"
+
+    mature_size = None
+    if matures and weights >= _LARGE_WEIGHTS:
+        mature_size = _double_toward(size, _MATURE_EXAMPLES, values_per_example)
+        mature_size = _halve_to_fit(mature_size, model)
 
     # Any further growth begins when the usual schedule has reached `size`. That schedule first doubles after
     # 2 ** `after` records, and again whenever the record count doubles, so each skipped doubling adds 1 to `after`.
@@ -59,5 +66,22 @@ def scale_batches(usual: BatchSizes, model: Model, values_per_example: int) -> B
         after=growth.after + skipped,
         most_doublings=largest.bit_length() - size.bit_length(),
         ramps_up=size > usual.size,
+        mature_size=mature_size,
     )
-    return BatchSizes(size, growth if usual.growth or growth.ramps_up else None, reason)
+    is_fixed = usual.growth is None and not growth.ramps_up and mature_size is None
+    return BatchSizes(size, None if is_fixed else growth, reason)
+
+
+def _double_toward(size: int, wanted: int, values_per_example: int) -> int:
+    """Double a size up to `wanted`, as long as a batch has at most VALUES_AT_ONCE feature values."""
+    while 2 * size <= min(wanted, VALUES_AT_ONCE // values_per_example):
+        size *= 2
+    return size
+
+
+def _halve_to_fit(size: int, model: Model) -> int:
+    """Halve a size until the activations of the model's PyTorch module, if it has one, fit into memory."""
+    if core := find_module_core(model):
+        while size > 2 and core.activation_bytes(size) > _MOST_ACTIVATION_BYTES:
+            size //= 2
+    return size

@@ -85,6 +85,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         compresses_numbers=stored is None or stored.compresses_numbers,
         batches_if_wide=stored is None or stored.batches_if_wide,
         scales_batches=stored is None or stored.scales_batches,
+        matures_batches=stored is None or stored.matures_batches,
         checks_towers=stored is None or stored.checks_towers,
         splits_adagrad=stored is None or stored.splits_adagrad,
         evicts=inputs.is_new or (stored is not None and stored.evicts),

@@ -154,7 +154,9 @@ def _adapt_batches(
 ) -> BatchSizes:
     """Adapt the default batch sizes to the size of the model's layers, and to a retrieval loss."""
     if recipe.scales_batches and job.settings.model.has_layers:
-        sizes = scale_batches(sizes, model, features.layout.values_per_example)
+        # A task with its own batch size, such as a feed, needs that size to keep its counts fresh.
+        matures = recipe.matures_batches and task_of(job).presets.batch_size is None
+        sizes = scale_batches(sizes, model, features.layout.values_per_example, matures=matures)
 
     if features.stride:
         # Only a model with a retrieval loss has a stride. The size counts records, and that loss leaves most of them out.
@@ -166,7 +168,7 @@ def _adapt_batches(
 
 def _explain_batch_size(sizes: BatchSizes) -> Decision[int]:
     reason = sizes.reason
-    if sizes.growth and sizes.growth.most_doublings:
+    if sizes.growth and sizes.growth.largest_size(sizes.size) > sizes.size:
         streams = "long, dense streams" if sizes.growth.density else "long streams"
         reason += f", which grows in {streams}"
     return Decision(sizes.size, reason, "train.batch_size")
