@@ -194,7 +194,7 @@ class Parallelism:
         if train.growth is not None:
             # A recommender's batches grow if the event rate is high. A second worker also needs a high event rate, so
             # assume that the batches have reached their largest size by then.
-            batch = train.batch_size << train.growth.most_doublings
+            batch = train.growth.largest_size(train.batch_size)
 
         if (workers - 1) * batch <= max_lag_s * self._rate:
             return WorkerLimit(workers)
