@@ -8,7 +8,7 @@ import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import NonFiniteGradientError
-from trilith.ps.dense.device import DeviceArray
+from trilith.ps.device_array import DeviceArray
 from trilith.ps.kernels.magnitude import largest_magnitude
 from trilith.ps.messages import WITH_STATE, RowGradients
 

@@ -128,7 +128,7 @@ class WorkerLoop:
         share = settings.metrics.frozen_share
         self._frozen = None
         if frozen_s is not None:
-            self._frozen = FrozenModel(frozen_s, make_model(), layout, share, self._layers)
+            self._frozen = FrozenModel(frozen_s, make_model(), layout, share, self._layers.publish)
         self._observer = None
         if guard is not None:
             from trilith.worker.guard.observation import ObservedColumns

@@ -1,6 +1,6 @@
 """Dense variables, such as the weights of layers.
 
-Interface: `spec.DenseSpec`, `store.DenseStore`, `layer_store.LayerStore`, `device` and `slices`.
+Interface: `spec.DenseSpec`, `store.DenseStore`, `layer_store.LayerStore` and `slices`.
 """
 
 from typing import TYPE_CHECKING

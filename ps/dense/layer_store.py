@@ -15,7 +15,7 @@ class LayerStore(Protocol):
     """Whole dense variables and their optimizers, in the host's memory (DenseStore) or on a device.
 
     A variable's *words* are its flat weights followed by its optimizer state. A store on a device takes gradients and
-    returns views as ps.dense.device.DeviceArray.
+    returns views as ps.device_array.DeviceArray.
     """
 
     def pull(self, mode: DensePull) -> dict[str, F32]:

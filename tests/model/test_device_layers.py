@@ -5,9 +5,9 @@ import pytest
 
 from trilith.base.errors import NonFiniteGradientError
 from trilith.model.models.pytorch.device_layers import DEVICE_OPTIMIZERS, DeviceLayers, DeviceTensor
-from trilith.ps.dense.device import sum_of_squares
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
+from trilith.ps.device_array import sum_of_squares
 from trilith.ps.gradients import check_gradient
 from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
 from trilith.ps.optimizers import AdaGrad, Adam, Momentum, Sgd

@@ -7,8 +7,8 @@ import numpy as np
 from trilith.base.arrays import F32
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.model import Model
-from trilith.ps.dense.device import sum_of_squares
 from trilith.ps.dense.spec import WARM_UP
+from trilith.ps.device_array import sum_of_squares
 from trilith.ps.messages import STEP_SCALES
 
 # The entries of STEP_SCALES.

@@ -14,8 +14,8 @@ import numpy as np
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY
 from trilith.model.model import BUFFER
 from trilith.model.pipeline import STAGES
-from trilith.ps.dense.device import sum_of_squares
 from trilith.ps.dense.spec import WARM_UP
+from trilith.ps.device_array import sum_of_squares
 from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
 from trilith.ps.optimizers import BASE_RATE
 from trilith.worker.guard.observation import (

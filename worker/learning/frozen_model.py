@@ -19,10 +19,9 @@ from trilith.model.pipeline import Pipeline
 from trilith.ps.shard.handle import WeightsShard
 from trilith.ps.shard.layer_sync import has_large_layers, layer_bytes
 from trilith.ps.shard.weights import FrozenWeights, create_empty_tables
-from trilith.worker.layers.keeper import ON_SHARDS
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32, I64
     from trilith.model.batch import Batch
@@ -30,7 +29,6 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.shard.handle import ShardHandle
     from trilith.ps.table import Table
-    from trilith.worker.layers.keeper import LayerKeeper
 
 # A copy is only worth making if the budget allows this many predictions.
 _LEAST_EXAMPLES = 64
@@ -65,14 +63,14 @@ class FrozenModel:
         model: Model,
         layout: FeatureLayout,
         share: float = 0.02,
-        layers: LayerKeeper = ON_SHARDS,
+        publish_layers: Callable[[], None] = lambda: None,
     ) -> None:
         """Create a model copy that lags by `frozen_s` seconds of event time. `model` must not be shared.
 
         share: The fraction of examples to predict again. A prediction costs about a third of training.
-        layers: The keeper that brings the shards' layers up to date before each copy.
+        publish_layers: Brings the shards' layers up to date before a copy, if the worker keeps them.
         """
-        self._layers = layers
+        self._publish_layers = publish_layers
         self._share = share
         self._delay_us = round(frozen_s * 1e6)
         self._model = model
@@ -132,7 +130,7 @@ class FrozenModel:
 
     def freeze(self) -> None:
         """Copy the current weights. If the model is too large to copy, disable the frozen model."""
-        self._layers.publish()
+        self._publish_layers()
         most_rows = _MOST_ROWS // max(1, len(self._shards))
         # A shard returns None if it has more rows than that.
         results = [shard.copy_weights(most_rows) for shard in self._shards]

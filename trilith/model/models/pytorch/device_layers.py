@@ -14,8 +14,8 @@ import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.model.models.pytorch.module import import_torch
-from trilith.ps.dense.device import DeviceArray
 from trilith.ps.dense.store import StepSettings
+from trilith.ps.device_array import DeviceArray
 from trilith.ps.optimizers import AdaGrad, Adam, Momentum, Sgd
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from trilith.model.models.pytorch.buffers import (
 )
 from trilith.model.models.pytorch.changes.conversion import ModuleConverter
 from trilith.model.models.pytorch.changes.recording import record_trace
-from trilith.ps.dense.device import DeviceArray
+from trilith.ps.device_array import DeviceArray
 from trilith.ps.store.description import describe_model
 
 if TYPE_CHECKING:
