@@ -181,6 +181,10 @@ class EarlyStopping:
 
     def _should_stop(self, loss_of: Callable[[Iterable[PreparedBatch]], float]) -> bool:
         """Compute the held-out loss if a check is due, and return whether the extra passes should end."""
+        # Finish a replay first. Lagging layers cannot skip, so they would train on all remaining passes.
+        if self._stream.uneven:
+            return False
+
         progress = self._stream.ledger.passes
         assert progress is not None  # noqa: S101  # _holdout_offsets() has set it
         # After the first pass, a check is due whenever another 1 / _CHECKS_PER_PASS of a pass has begun.

@@ -3,6 +3,7 @@
 import threading
 from collections import Counter
 from copy import deepcopy
+from itertools import count
 from unittest.mock import patch
 
 import numpy as np
@@ -13,13 +14,19 @@ import yaml
 
 from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
+from trilith.base.errors import ShardUnavailableError
+from trilith.cluster.coordinator.checkpointing import checkpoints
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.model.features.pair_counts import PairCounts
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.stacking import StackingStage
+from trilith.ps.messages import LayerUpdate
+from trilith.ps.shard import layer_sync
 from trilith.ps.shard.shard import Shard
+from trilith.worker.layers import choice
+from trilith.worker.learner_factory import LearnerFactory
 from trilith.worker.metrics.verdict import assess_job_quality
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
@@ -196,6 +203,37 @@ def test_shard_that_missed_the_early_stop_also_skips_the_remaining_passes(monkey
     with pytest.raises(MemoryError):
         broken.partial_fit(clicks())
     assert broken.partial_fit(clicks()).digest() == whole.digest()
+
+
+def test_replayed_layers_train_on_no_pass_that_the_embeddings_skip(tmp_path, monkeypatch):
+    # The worker keeps these layers, and publishes them only when it stops training.
+    monkeypatch.setattr(layer_sync, "_LEAST_PACED_BYTES", 1)
+    monkeypatch.setattr(choice, "WeightsShard", type(None))
+    monkeypatch.setattr(checkpoints, "find_layer_keeper", lambda _: None)
+
+    # The loss falls until a failure in the third pass loses the layers, and then it stalls.
+    checks = count(1)
+
+    def compute_loss(*_):
+        check = next(checks)
+        if check == 24:
+            raise ShardUnavailableError("shard 0", "it does not respond")
+        return 1 / min(check, 24)
+
+    records = Counter()
+    push = Shard.push
+
+    def count_records(shard, message):
+        receipt = push(shard, message)
+        if receipt.applied and message.dense:
+            records[message.layers] += sum(span.end - span.begin for span in message.spans)
+        return receipt
+
+    monkeypatch.setattr(LearnerFactory, "compute_loss", compute_loss)
+    monkeypatch.setattr(Shard, "push", count_records)
+    run(tmp_path, train={"grain": "batch"}, model={"kind": "deepfm", "hidden": [4]})
+    assert 2 * ROWS < records[LayerUpdate.WITHHELD] < 5 * ROWS
+    assert records[LayerUpdate.PUBLISHED] == records[LayerUpdate.WITHHELD]
 
 
 def test_backfill_passes_stop_early_and_the_live_stream_follows(tmp_path):
