@@ -35,6 +35,7 @@ from trilith.cluster.coordinator.checkpointing.barrier import have_equal_offsets
 from trilith.cluster.coordinator.checkpointing.cuts import Cut, Cutter
 from trilith.cluster.coordinator.checkpointing.layer_schedule import LayerSchedule
 from trilith.cluster.coordinator.checkpointing.layer_versions import (
+    LeftOutCheckpoints,
     find_layer_keeper,
     is_one_version,
 )
@@ -87,6 +88,10 @@ class _SavedBlocks:
         """Return the block header of each shard that had changes to save."""
         return {shard: saved.head for shard, saved in self.blocks.items() if not saved.quiet}
 
+    def ends_early(self) -> bool:
+        """Return whether some shard has not saved the version that it sealed, because that one lacks its layers."""
+        return any(saved.head.cursor != self.sealed[shard] for shard, saved in self.blocks.items())
+
 
 class _LayerSync(NamedTuple):
     """The readers that get the layers with a version, and whether the schedule wants them even without readers."""
@@ -130,10 +135,9 @@ class Checkpoints:
         # The signature of the error with which seals are failing, or None.
         self._last_seal_error: str | None = None
         self.cutter = Cutter(job)
-        # Whether the last checkpoint was left out because the shards had no common version of large layers, and
-        # whether only a replay can change that.
-        self.lacks_layers = False
+        # Whether the last checkpoint was left out, because a shard or its layers must first catch up.
         self.awaits_layers = False
+        self.left_out = LeftOutCheckpoints(job)
         # The number of seals so far, and the monotonic time of the last one.
         self.seals = 0
         self.sealed_s = job.clock.monotonic_s()
@@ -241,8 +245,8 @@ class Checkpoints:
         is_served: Give replicas the large layers at once.
         is_wanted: Called after step 3, with whether the metrics arrived in time.
 
-        Returns None if nothing changed, the shards have no common version of large layers, or `is_wanted` returns False. Raises FencedError, StaleTermError, StoreError,
-        OperationCancelledError.
+        Returns None if nothing changed, the shards have no common version of large layers, or `is_wanted` returns
+        False. Raises FencedError, StaleTermError, StoreError, OperationCancelledError.
         """
         with self.block_checkpoints(requested), self._store.timed_call():
             saved = self._seal_and_save(whole=whole, requested=requested, is_served=is_served)
@@ -331,8 +335,9 @@ class Checkpoints:
             return saved
 
         crash_point("checkpoint.save")
-        self.awaits_layers = False
         self._save_shards(saved, whole=whole, requested=requested)
+        # Without a cut, as with several workers, only the save shows that the layers lag.
+        self.awaits_layers = self.paces_layers and saved.ends_early()
         job.sample.save_if_due(is_stopping=job.ownership.is_stopping)
         return saved
 
@@ -346,18 +351,15 @@ class Checkpoints:
 
     def _has_usable_layers(self, saved: _SavedBlocks, *, whole: bool) -> bool:
         """Return whether the blocks hold large layers in one version, if the model has any. With `whole`, they must."""
-        if not self.paces_layers:
+        heads = {shard: block.head for shard, block in saved.blocks.items()}
+        if not self.paces_layers or is_one_version(heads, saved.sealed, self._job.shard_count):
+            self.left_out.reset()
             return True
 
-        heads = {shard: block.head for shard, block in saved.blocks.items()}
-        has_all_shards = len(heads) == self._job.shard_count
-        self.lacks_layers = not has_all_shards or not is_one_version(heads, saved.sealed)
-        if has_all_shards:
-            self.awaits_layers = self.lacks_layers
-
-        if self.lacks_layers and whole:
+        self.left_out.record()
+        if whole:
             raise ShardUnavailableError("a shard", "its layers have not caught up with the others")
-        return not self.lacks_layers
+        return False
 
     def _sealing_lock(self) -> AbstractContextManager[object]:
         """Return a lock that serializes model version creation, or a no-op if no version is ever cut."""

@@ -144,7 +144,7 @@ class LastCheckpoint:
 
     def _finish_without_changes(self) -> None:
         """Save the latest metrics if the newest checkpoint has all training, and otherwise report what it lacks."""
-        if self._checkpoints.lacks_layers:
+        if self._checkpoints.left_out.includes_latest:
             self._job.notify(
                 "the training since the last checkpoint is not saved, because the shards do not have one "
                 "version of the layers; the next run repeats it"

@@ -289,7 +289,8 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
     [ShardUnavailableError("a", "b"), NotLeadingError("a", "b", "c"), BlockGapError(0, 1, 2)],
 )
 def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, error):
-    job, checkpoints = Job(scheduler), Mock(lacks_layers=False)
+    job, checkpoints = Job(scheduler), Mock()
+    checkpoints.left_out.includes_latest = False
     training = SimpleNamespace(
         finished_version=job.leaders.routing_table.version,
         failed_heartbeat=None,

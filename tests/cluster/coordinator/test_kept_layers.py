@@ -58,10 +58,7 @@ def test_nothing_is_saved_while_the_layers_have_no_keeper(start):
     world = start()
     world.cluster.worker_instances[0].kill()
     assert world.coordinator.checkpoints.commit() is None
-
-    world.coordinator.stop()
     assert world.newest().positions == {"p": 10}
-    assert any("is not saved" in message for message in world.messages)
 
 
 def test_a_publication_that_reaches_one_shard_is_completed_by_a_replay(start):
@@ -112,3 +109,43 @@ def test_training_resumes_if_the_coordinator_dies_during_a_cut(start):
     world.until(died.is_set, "the coordinator has died")
     world.stream.limit = None
     world.train_past(100)
+
+
+def test_a_checkpoint_without_a_cut_also_waits_for_the_replay(start):
+    world = start()
+    world.cluster.worker_instances[0].kill()
+    world.until(lambda: not world.coordinator.job.ownership.partition_owners(), "it is gone")
+    assert world.coordinator.checkpoints.commit() is None
+    assert world.coordinator.checkpoints.awaits_layers
+
+
+def test_a_stop_reports_the_training_that_it_cannot_save(start):
+    world = start()
+    world.cluster.worker_instances[0].kill()
+    world.scheduler.sleep(30)
+    world.coordinator.stop()
+    assert world.newest().positions == {"p": 10}
+    assert any("is not saved" in text for text in world.messages)
+
+
+def test_a_stop_reports_that_one_shard_prevents_the_checkpoint(start):
+    world = start()
+    world.target.pause("training")
+
+    def fail(name, process, is_handled):
+        if name == "save" and process is world.leader(1).running and not is_handled:
+            raise ShardUnavailableError("shard 1", "the request is lost")
+
+    world.cluster.network.observers.append(fail)
+    world.coordinator.stop()
+    assert world.newest().positions == {"p": 10}
+    assert any("is not saved" in text for text in world.messages)
+
+
+def test_a_long_time_without_checkpoints_is_reported_once(start):
+    world = start()
+    world.cluster.worker_instances[0].kill()
+    for _ in range(4):
+        assert world.coordinator.checkpoints.commit() is None
+        world.scheduler.sleep(40)
+    assert sum("no checkpoint has been saved" in text for text in world.messages) == 1
