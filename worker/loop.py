@@ -224,7 +224,9 @@ class WorkerLoop:
             self._wait_for_instructions(seen, _POLL_S)
 
     def _answer_state_request(self, desired: DesiredWorkerState) -> None:
-        if desired.wait:  # the shards are about to cut a model version
+        # With `wait`, the shards are about to cut a version. During a replay, that version lacks its layers anyway.
+        is_replaying = self._stream is not None and bool(self._stream.uneven)
+        if desired.wait and not is_replaying:
             self._layers.publish()
         self._snapshot_state()
 

@@ -58,7 +58,7 @@ def paused_workers(
         if job.clock.monotonic_s() >= give_up_at_s:
             raise JobBusyError(
                 f"{what}: the shards are still at different stream offsets after {deadline_s:g} s, "
-                "because a replaced shard has not caught up; check the job's status and try again"
+                "because a replaced shard or the layers have not caught up; check the job's status and try again"
             )
         reporter.report_waiting("a replaced shard to catch up")
         if job.lifecycle.stopped.wait(_RETRAIN_S):
