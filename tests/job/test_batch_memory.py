@@ -63,3 +63,27 @@ def test_default_batches_stay_within_the_memory_limit(
     model = {"kind": "torch", "module": f"{__name__}:{module}", "dim": 2, "arguments": arguments}
     sizes = sizes_of(plan_of(model=model, features=[USER, {**LONG, "last": 100}], **changes))
     assert (sizes[0], sizes[-1]) == expected
+
+
+class FeatureAttention(torch.nn.Module):
+    """Has large layers and no sequences. It saves `heads` attention weights for each pair of ID features."""
+
+    def __init__(self, _shapes, heads):
+        super().__init__()
+        self.scales = torch.nn.Parameter(torch.ones(heads, 1, 1))
+        self.layers = torch.nn.Parameter(torch.ones(1 << 22))
+
+    def forward(self, x):
+        ids = x.ids[:, None]
+        shares = (self.scales * ids @ ids.mT).softmax(3)
+        return (shares @ ids).mean((1, 2, 3)) * self.layers[0]
+
+
+@pytest.mark.parametrize(("heads", "largest"), [(1, 1_024), (30, 256), (300, 128)])
+def test_batches_without_sequences_grow_only_within_the_memory_limit(monkeypatch, heads, largest):
+    monkeypatch.setattr(batch_scaling, "_MOST_ACTIVATION_BYTES", 20 << 20)
+    module = f"{__name__}:FeatureAttention"
+    model = {"kind": "torch", "module": module, "dim": 2, "arguments": {"heads": heads}}
+    features = [{**USER, "name": f"id{number}"} for number in range(20)]
+
+    assert sizes_of(plan_of(model=model, features=features))[-1] == largest

@@ -9,6 +9,7 @@ from trilith.model.pipeline import find_module_core
 from trilith.worker.stream.batching import VALUES_AT_ONCE, BatchSizeGrowth
 
 if TYPE_CHECKING:
+    from trilith.model.features import FeatureLayout
     from trilith.model.model import Model
 
 # Layers with this many weights get batches of this size, which doubles with each fourfold increase in weights.
@@ -30,7 +31,7 @@ class BatchSizes(NamedTuple):
 
 
 def scale_batches(
-    usual: BatchSizes, model: Model, values_per_example: int, *, matures: bool
+    usual: BatchSizes, model: Model, layout: FeatureLayout, *, matures: bool
 ) -> BatchSizes:
     """Return the `usual` sizes of a model with layers, raised for large layers, and lowered to fit into memory.
 
@@ -41,14 +42,18 @@ def scale_batches(
     weights = sum(math.prod(shape.shape) for shape in shapes)
     wanted = _LARGE_EXAMPLES * math.isqrt(weights // _LARGE_WEIGHTS)
 
+    values_per_example = layout.values_per_example
     size = _double_toward(usual.size, wanted, values_per_example)
     reason = usual.reason
     if size > usual.size:
         reason = f"the default for {weights / 1e6:.0f} million dense weights"
 
-    # `largest` is the size at which the usual growth ends. A PyTorch module's memory use can lower it, even below `size`.
+    # `largest` is the size at which the usual growth ends. A module with sequences may lower it, even below `size`.
     growth = usual.growth or _NO_GROWTH
-    largest = _halve_to_fit(max(size, growth.largest_size(usual.size)), model)
+    largest = max(size, growth.largest_size(usual.size))
+    has_sequences = any(field.longest is not None for field in layout.fields)
+    if has_sequences:
+        largest = _halve_to_fit(largest, model)
     if largest < size:
         size = largest
         reason = f"the module would need over {_MOST_ACTIVATION_BYTES >> 30} GiB for larger batches"
@@ -56,7 +61,8 @@ def scale_batches(
     mature_size = None
     if matures and weights >= _LARGE_WEIGHTS:
         mature_size = _double_toward(size, _MATURE_EXAMPLES, values_per_example)
-        mature_size = _halve_to_fit(mature_size, model)
+        # A module without sequences may not fit at this size either, for example with attention over many features.
+        mature_size = max(size, _halve_to_fit(mature_size, model))
 
     # Any further growth begins when the usual schedule has reached `size`. That schedule first doubles after
     # 2 ** `after` records, and again whenever the record count doubles, so each skipped doubling adds 1 to `after`.

@@ -156,7 +156,7 @@ def _adapt_batches(
     if recipe.scales_batches and job.settings.model.has_layers:
         # A task with its own batch size, such as a feed, needs that size to keep its counts fresh.
         matures = recipe.matures_batches and task_of(job).presets.batch_size is None
-        sizes = scale_batches(sizes, model, features.layout.values_per_example, matures=matures)
+        sizes = scale_batches(sizes, model, features.layout, matures=matures)
 
     if features.stride:
         # Only a model with a retrieval loss has a stride. The size counts records, and that loss leaves most of them out.

@@ -26,9 +26,7 @@ _UNMEASURED_EXAMPLES = 256
 
 
 def estimate_activation_bytes(spec: ModuleSpec, examples: int) -> float:
-    """Estimate the bytes that autograd saves for a batch with full sequences. A module without sequences counts as 0."""
-    if not spec.history_fields:
-        return 0.0
+    """Estimate the bytes that autograd saves for a batch with full sequences."""
     per_example, per_pair = _measure_growth(spec)
     return per_example * examples + per_pair * examples**2
 
