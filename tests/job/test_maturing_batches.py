@@ -1,6 +1,7 @@
 """The default batches of large layers grow with the model's age, and are the same after a restart or in any worker."""
 
 from itertools import groupby
+from types import SimpleNamespace
 
 import numpy as np
 import pyarrow as pa
@@ -12,6 +13,8 @@ from tests.worker.pacing import EveryNth
 from trilith.base.clock import ManualClock
 from trilith.job.opening.stream import open_stream
 from trilith.job.recipe.training_mode import batch_size_schedule
+from trilith.tools.compare.sent_stream import SentStream
+from trilith.tools.compare.shared_batches import MOST_AHEAD, SharedBatches
 from trilith.worker.stream import batching
 from trilith.worker.stream.reader import StreamRequest
 
@@ -118,3 +121,12 @@ def test_workers_that_take_turns_cut_the_same_batches():
     alone = passes_of(plan)
     for rank in range(3):
         assert passes_of(plan, pacing=EveryNth(3, rank)) == [batches[rank::3] for batches in alone]
+
+
+def test_compared_models_keep_a_limited_number_of_grown_batches_in_memory():
+    plan = plan_of(model=LARGE)
+    batches = SharedBatches(plan, ManualClock(), lambda _: iter(()), followers=2, at_work=None)
+    sent = SentStream(0, SimpleNamespace(plan=plan), ManualClock(), followers=2)
+
+    assert batches._shared._max_ahead * 1_024 == MOST_AHEAD
+    assert sent._shared._max_ahead * sent._batches_at_once * 1_024 == MOST_AHEAD

@@ -10,7 +10,7 @@ from trilith.base.process_channel import SharedPayload
 from trilith.ingest.sources.staged import StagedSource
 from trilith.tools.compare.learner_messages import Batches
 from trilith.tools.compare.packed_batches import pack_batch
-from trilith.tools.compare.shared_batches import MOST_AHEAD
+from trilith.tools.compare.shared_batches import MOST_AHEAD, buffered_batch_size
 from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.reader import StreamRequest
 from trilith.worker.stream.shared_stream import SharedStream
@@ -46,7 +46,7 @@ class SentStream:
         self._open_lock = threading.Lock()
         # The request of the first process that opens the stream. It decides where the one read starts.
         self._opened: Opened | None = None
-        batch_size = stream.plan.train.batch_size
+        batch_size = buffered_batch_size(stream.plan)
         self._batches_at_once = batches_per_read(batch_size)
         self._shared: SharedStream[SharedPayload] = SharedStream(
             self._iter_shared_payloads(),

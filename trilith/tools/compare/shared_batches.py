@@ -33,6 +33,17 @@ if TYPE_CHECKING:
 MOST_AHEAD = 1 << 16
 
 
+def buffered_batch_size(plan: Plan) -> int:
+    """Return the batch size with which to convert MOST_AHEAD to a number of batches.
+
+    The batches of large layers grow early, so their full size counts. Other models keep small batches for much longer,
+    and a short buffer would slow them down.
+    """
+    train = plan.train
+    matures = train.growth is not None and train.growth.mature_size is not None
+    return train.full_batch_size if matures else train.batch_size
+
+
 @dataclass(frozen=True, slots=True)
 class SharedTrialStream:
     """A data stream shared by the models of a comparison.
@@ -89,12 +100,13 @@ class SharedBatches:
         self._open_lock = threading.Lock()
         self._partitions: Sequence[str] | None = None
         self._states: Sequence[Positions] = ()
-        at_once = batches_per_read(plan.train.batch_size)
+        batch_size = buffered_batch_size(plan)
+        at_once = batches_per_read(batch_size)
         # None marks the end of a pass.
         self._shared: SharedStream[PreparedBatch | None] = SharedStream(
             self._read_batches(),
             followers=followers,
-            most_ahead=MOST_AHEAD // plan.train.batch_size,
+            most_ahead=MOST_AHEAD // batch_size,
             at_once=at_once,
             at_work=at_work,
             processor_s=thread_cpu_s,
