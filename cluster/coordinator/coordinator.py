@@ -214,7 +214,11 @@ class Coordinator:
 
         self._training = TrainingState(self.job)
         self._last_checkpoint = LastCheckpoint(
-            self.job, self.checkpoints, self._training, self._heartbeats.request_exit
+            self.job,
+            self.checkpoints,
+            self._training,
+            self._heartbeats.request_exit,
+            lambda: self.holds.is_training_paused,
         )
         self.schedule = Schedule(
             self.job, self.checkpoints, self._training.has_enough_valid_records

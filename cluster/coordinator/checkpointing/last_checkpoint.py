@@ -38,6 +38,7 @@ class LastCheckpoint:
     """The final checkpoint of a job. `holds_all` is whether it covers the whole stream in every shard.
 
     `end_workers` tells workers and replicas to exit. It is called while the workers are paused.
+    `is_training_paused` returns whether an operator has paused training, so that waiting for the stream's end is futile.
     """
 
     def __init__(
@@ -46,9 +47,11 @@ class LastCheckpoint:
         checkpoints: Checkpoints,
         training: TrainingState,
         end_workers: Callable[[], None],
+        is_training_paused: Callable[[], bool],
     ) -> None:
         self.holds_all = False
         self._end_workers = end_workers
+        self._is_training_paused = is_training_paused
         self._job = job
         self._checkpoints = checkpoints
         self._training = training
@@ -120,6 +123,7 @@ class LastCheckpoint:
             job.clock.monotonic_s() >= deadline_s
             or job.lifecycle.stopped.is_set()
             or self._training.failed_heartbeat is not None
+            or self._is_training_paused()
         )
 
     def _try_commit(self, *, whole: bool) -> bool:

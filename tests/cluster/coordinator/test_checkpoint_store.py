@@ -245,10 +245,10 @@ def test_metrics_that_arrive_late_trigger_an_extra_checkpoint(
     assert saving.store.commit.call_count == commits
 
 
-def stop(job, checkpoints, training, *, to_end=False):
+def stop(job, checkpoints, training, *, to_end=False, is_paused=False):
     """Commit the last checkpoint, and return its duration, whether it holds all, and whether workers were ended."""
     end = Mock()
-    last = LastCheckpoint(job, checkpoints, training, end)
+    last = LastCheckpoint(job, checkpoints, training, end, lambda: is_paused)
     return (
         virtual_duration_s(job.clock, lambda: last.commit(NO_REPORTER, to_end=to_end)),
         last.holds_all,
@@ -308,6 +308,11 @@ def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, e
     checkpoints.commit.side_effect = None
     assert stop(job, checkpoints, training) == (0, True, True)
     checkpoints.commit_latest_metrics.assert_called_once()
+
+
+def test_a_stop_does_not_wait_for_training_that_is_paused(scheduler):
+    training = Mock(finished_version=None, failed_heartbeat=None)
+    assert stop(Job(scheduler), Mock(), training, to_end=True, is_paused=True) == (0, False, True)
 
 
 def test_a_finished_job_that_stops_during_a_reassignment_stays_finished(scheduler):
