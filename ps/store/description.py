@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any
@@ -54,6 +55,11 @@ class DenseDescription:
     optimizer: str
     parts: tuple[Parts | None, ...] = ()
     sliced: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        """The stored size of the weights and their optimizer state."""
+        return 4 * (math.prod(self.shape) + self.state_size)
 
 
 @dataclass(frozen=True, slots=True)

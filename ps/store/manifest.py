@@ -112,12 +112,14 @@ class Manifest:
         )
 
     @property
-    def rows_bytes(self) -> int:
-        """The size that the model's rows would have in base snapshots."""
-        return sum(
+    def model_bytes(self) -> int:
+        """The size that the model's rows and dense variables would have in base snapshots."""
+        rows_bytes = sum(
             self.rows.get(name, 0) * row_bytes(table.width, table.state_width)
             for name, table in self.description.tables.items()
         )
+        dense_bytes = sum(variable.size_bytes for variable in self.description.dense.values())
+        return rows_bytes + dense_bytes
 
     def check_aligned(self) -> None:
         """Raise SpecError if the shards were saved at different stream offsets, which prevents resharding."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -309,7 +308,4 @@ class Restorer:
 
 def _is_small(manifest: Manifest) -> bool:
     """Return whether a checkpoint is known to be small. Those of earlier releases have no row counts."""
-    variables = manifest.description.dense.values()
-    dense_floats = sum(math.prod(variable.shape) + variable.state_size for variable in variables)
-    size_bytes = manifest.rows_bytes + 4 * dense_floats
-    return bool(manifest.rows) and size_bytes <= _SMALL_CHECKPOINT_BYTES
+    return bool(manifest.rows) and manifest.model_bytes <= _SMALL_CHECKPOINT_BYTES

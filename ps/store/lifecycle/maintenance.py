@@ -348,15 +348,15 @@ class Maintenance:
         return (
             self._compacts_for_size
             and self._has_enough_update_bytes()
-            and not self._has_mostly_new_rows()
+            and not self._has_mostly_live_bytes()
         )
 
-    def _has_mostly_new_rows(self) -> bool:
-        """Return whether the blocks hold so many new rows that a new base snapshot would save little."""
+    def _has_mostly_live_bytes(self) -> bool:
+        """Return whether the files hold so few outdated weights that a new base snapshot would save little."""
         if self._last_manifest is None:
             return False
-        # A new base snapshot would have about `rows_bytes`. It must save at least `share` of that size.
-        worthwhile_bytes = (1 + self._policy.compact_after.share) * self._last_manifest.rows_bytes
+        # A new base snapshot would have about `model_bytes`. It must save at least `share` of that size.
+        worthwhile_bytes = (1 + self._policy.compact_after.share) * self._last_manifest.model_bytes
         return self._base_bytes + self._bytes_since_base < worthwhile_bytes
 
     def _has_enough_update_bytes(self) -> bool:

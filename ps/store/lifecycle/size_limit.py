@@ -85,14 +85,14 @@ def _model_bytes(inventory: Inventory, order: Sequence[Manifest]) -> int:
     base_bytes = max(
         sum(inventory.bases.get(key, 0) for key in _base_ids(manifest)) for manifest in order
     )
-    rows_bytes = max(manifest.rows_bytes for manifest in order)
+    described_bytes = max(manifest.model_bytes for manifest in order)
 
     # A model may have outgrown its base snapshots, or have none yet. A block holds each row at most once.
     largest_blocks_bytes = 0
     for chain in order[0].shards:
         sizes = [inventory.blocks.get((chain.shard, at), 0) for at in chain.blocks]
         largest_blocks_bytes += max(sizes, default=0)
-    return max(base_bytes, largest_blocks_bytes, rows_bytes)
+    return max(base_bytes, largest_blocks_bytes, described_bytes)
 
 
 def _base_ids(manifest: Manifest) -> tuple[tuple[int, Cursor], ...]:

@@ -17,6 +17,7 @@ from trilith.base.errors import StoreError, StoreUnavailableError
 from trilith.ps.block.block import Cursor
 from trilith.ps.block.codec import iter_encoded_chunks
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.description import DenseDescription
 from trilith.ps.store.lifecycle import maintenance
 from trilith.ps.store.lifecycle.maintenance import Maintenance, MaintenancePolicy
 from trilith.ps.store.manifest import ShardChain
@@ -36,11 +37,11 @@ BLOCK_BYTES = sum(map(len, iter_encoded_chunks(block(1))))
 class Saved:
     """A store whose blocks all have the same rows, and its maintenance."""
 
-    def __init__(self, scheduler, **policy):
+    def __init__(self, scheduler, description=DESCRIPTION, **policy):
         self.scheduler, self.store, self.epoch, self.kept = scheduler, MemoryStore(scheduler), 0, []
         lease = take_lease(self.store, scheduler)
         chains = [ShardChain(0, None, ())]
-        self.writer = StoreWriter(self.store, lease, "m", DESCRIPTION, chains, clock=scheduler)
+        self.writer = StoreWriter(self.store, lease, "m", description, chains, clock=scheduler)
         self.maintenance = Maintenance(
             self.store,
             self.writer,
@@ -97,8 +98,16 @@ def test_growing_model_is_compacted_when_file_overhead_exceeds_the_threshold(
     job = saved(compact_least_bytes=1, compact_after=CompactSection(share=0.5))
     assert job.save(1) == [0]
     (base,) = job.store.list("bases")
-    rows = int((base.size + 5 * BLOCK_BYTES) / 1.5 / 76) + more_rows
+    dense_bytes = 4 * (8 + 8 + 1)
+    rows = int(((base.size + 5 * BLOCK_BYTES) / 1.5 - dense_bytes) / 76) + more_rows
     assert job.save(5, {"default": rows}) == lengths
+
+
+def test_first_block_of_a_model_with_large_layers_is_not_rewritten(saved):
+    layer = DenseDescription((BLOCK_BYTES // 8,), BLOCK_BYTES // 8, "adagrad")
+    description = replace(DESCRIPTION, dense={"mlp.w": layer})
+    job = saved(description=description, compact_least_bytes=1)
+    assert job.save(1) == [1]
 
 
 def test_growing_model_gets_a_base_snapshot_at_the_block_count_limit(saved):
