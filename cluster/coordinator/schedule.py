@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -13,7 +14,11 @@ from trilith.base.errors import (
     StoreUnavailableError,
     error_signature,
 )
-from trilith.cluster.coordinator.checkpointing.saving_budget import LONGEST_INTERVAL_S, SavingBudget
+from trilith.cluster.coordinator.checkpointing.saving_budget import (
+    FINITE_PACE,
+    LIVE_PACE,
+    SavingBudget,
+)
 from trilith.cluster.coordinator.pace import (
     checkpoint_interval_s,
     heartbeat_interval_s,
@@ -179,9 +184,12 @@ class Schedule:
         every_s = checkpoint_interval_s(job.fleet.workers, every_s)
         interval = IntervalTimer(every_s, job.clock.monotonic_s())
 
-        # The guard needs a checkpoint in each window, to which it can return.
-        window_s = LONGEST_INTERVAL_S if job.plan.guard is None else job.plan.guard.window_s
-        budget = SavingBudget(min(window_s, LONGEST_INTERVAL_S))
+        pace = LIVE_PACE if job.plan.source.is_live else FINITE_PACE
+        if job.plan.guard is not None:
+            # The guard needs a checkpoint in each window, to which it can return.
+            pace = replace(pace, longest_s=min(job.plan.guard.window_s, pace.longest_s))
+
+        budget = SavingBudget(pace)
         if has_large_layers(job.layout.specs):  # even the first checkpoint is large
             budget.spend(layer_bytes(job.layout.specs), job.clock.monotonic_s())
 

@@ -105,7 +105,7 @@ class StoreSection:
     checkpoint_every_s: Annotated[Duration, at_most("30d")] | None = key(
         "Wall time between checkpoints. If null, it is 1 second or `serve.sync_interval`, whichever is "
         "longer, and grows if checkpoints are large, so that saving takes about a tenth of "
-        "the CPU time.",
+        "the CPU time on a live stream, and less if the source has an end.",
         "30s",
         name="checkpoint_every",
         default=None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -9,25 +10,41 @@ if TYPE_CHECKING:
 
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
-# Merging, writing and later compacting a MiB takes 7 to 20 ms. A worker that trains all the time earns both rates,
-# which cost up to a tenth of a core. The rate for wall time lets small checkpoints keep the shortest interval.
-_BYTES_PER_TRAINING_S = 4 << 20
+# Merging, writing and later compacting a MiB takes 7 to 20 ms, so this rate costs up to 2% of a core.
+# It lets small checkpoints keep the shortest interval.
 _BYTES_PER_WALL_S = 1 << 20
 # A job with time to spare saves after this much time without training.
 _IDLE_S = 10.0
-# A challenger is served from its checkpoints, and by default a promotion allows it to lag by a minute.
-LONGEST_INTERVAL_S = 50.0
+
+
+@dataclass(frozen=True, slots=True)
+class SavingPace:
+    """The trade between the cost of saving and the age of the last checkpoint.
+
+    bytes_per_training_s: The bytes that a worker's training time earns, in addition to those for wall time.
+    longest_s: The longest wait, whatever the size of the checkpoints.
+    """
+
+    bytes_per_training_s: int
+    longest_s: float
+
+
+# A worker that trains all the time spends up to a tenth of a core on saving. A challenger is served from its
+# checkpoints, and by default a promotion allows it to lag by a minute.
+LIVE_PACE = SavingPace(bytes_per_training_s=4 << 20, longest_s=50.0)
+# If the source has an end, only the last checkpoint is the result, and the others only shorten the replay after a crash.
+FINITE_PACE = SavingPace(bytes_per_training_s=0, longest_s=600.0)
 
 
 class SavingBudget:
     """Delays each checkpoint until the job has trained long enough to pay for the previous one.
 
     After a checkpoint, the job earns bytes for its workers' training time and for wall time. The next checkpoint is
-    allowed once these cover the size of the previous one, after _IDLE_S without training, or after `longest_s`.
+    allowed once these cover the size of the previous one, after _IDLE_S without training, or after the longest wait.
     """
 
-    def __init__(self, longest_s: float) -> None:
-        self._longest_s = longest_s
+    def __init__(self, pace: SavingPace) -> None:
+        self._pace = pace
         # The total training time in the last heartbeat, by worker number and process.
         self._reported_s: dict[tuple[int, str], float] = {}
         self.spend(n_bytes=0, began_s=0.0)
@@ -50,7 +67,8 @@ class SavingBudget:
             self._reported_s[key] = total_s
 
         wall_s = now_s - self._began_s
-        earned_bytes = self._training_s * _BYTES_PER_TRAINING_S + wall_s * _BYTES_PER_WALL_S
+        earned_bytes = wall_s * _BYTES_PER_WALL_S
+        earned_bytes += self._training_s * self._pace.bytes_per_training_s
         has_spare_time = wall_s >= self._training_s + _IDLE_S
-        is_overdue = wall_s >= self._longest_s
+        is_overdue = wall_s >= self._pace.longest_s
         return earned_bytes >= self._spent_bytes or has_spare_time or is_overdue

@@ -106,6 +106,7 @@ class Job:
             guard=None,
         )
         self.store, self.source = NoStore(), ListedSource(names, is_live=is_live)
+        self.plan.source = self.source
         self.leaders, self.epochs = LeaderRegistry(1, shards), EpochSequence()
         self.members, self.barrier, self.publishing = Members(clock), PauseBarrier(), Publishing()
         self.lifecycle, self.compatibility = (

@@ -104,12 +104,20 @@ def test_checkpoints_follow_their_interval_unless_they_are_not_worth_saving(
         (999, [1], {"every_s": 2.0}, 2),
         (999, [1], {"unsaved_mib": 383}, 50),
         (999, [1], {"unsaved_mib": 384}, 1),
+        (0.9, [1], {"is_live": False}, 1),
+        (98, [1, 1], {"is_live": False}, 98),
+        (98, [0.02], {"is_live": False}, 11),
+        (999, [1], {"is_live": False}, 600),
+        (999, [1], {"is_live": False, "guard": Mock(window_s=90.0)}, 90),
+        (999, [1], {"is_live": False, "every_s": 2.0}, 2),
+        (999, [1], {"is_live": False, "unsaved_mib": 384}, 1),
     ],
 )
 def test_default_interval_grows_with_the_size_of_checkpoints(
     scheduler, mib, busy, settings, delay_s
 ):
-    job, attempts = Job(scheduler, workers=len(busy)), Attempts(scheduler)
+    job = Job(scheduler, workers=len(busy), is_live=settings.get("is_live", True))
+    attempts = Attempts(scheduler)
     job.plan.store = StoreSection("store", settings.get("every_s"))
     job.plan.guard = settings.get("guard")
     job.members.worker_heartbeats = lambda: {
