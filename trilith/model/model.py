@@ -123,7 +123,10 @@ class OwnLossModel(Model, Protocol):
 
 @runtime_checkable
 class ModuleCore(Protocol):
-    """A core model that runs a PyTorch module."""
+    """A core model that runs a PyTorch module.
+
+    Implementations inherit from it. A missing method is then a type error, and cannot make them count as built-in models.
+    """
 
     loss_arguments: frozenset[str]
 

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.module_calls import describes_module, runs_module
 from trilith.model.errors import ModelError
+from trilith.model.model import ModuleCore
 from trilith.model.models.pytorch.memory import estimate_activation_bytes
 from trilith.model.models.pytorch.untrainable import describe_untrainable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.arrays import F32
     from trilith.model.batch import Gradients, Inputs
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.model import ModuleModel
     from trilith.model.models.pytorch.module import ModuleSpec, RunOptions
     from trilith.model.models.pytorch.variables import ModuleVariables
+    from trilith.ps.dense.layer_store import LayerStore
+    from trilith.ps.dense.spec import DenseSpec
 
 
 class _Description(NamedTuple):
@@ -26,7 +29,7 @@ class _Description(NamedTuple):
     loss_arguments: frozenset[str]
 
 
-class DescribedModule:
+class DescribedModule(ModuleCore):
     """Stands in for ModuleModel. It has the same variables and predictions, but it cannot train or serve."""
 
     def __init__(self, spec: ModuleSpec, options: RunOptions, *, has_heads: bool) -> None:
@@ -48,6 +51,10 @@ class DescribedModule:
 
     def training_warnings(self) -> tuple[str, ...]:
         return describe_untrainable(self.variables.spec)
+
+    def device_store_factory(self, layers: Sequence[DenseSpec]) -> Callable[[], LayerStore] | None:
+        del layers
+        raise ModelError(f"{self._spec.path} can only be trained by a process that runs it")
 
     def export_for_servers(self, store: str) -> None:
         del store

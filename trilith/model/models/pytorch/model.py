@@ -20,7 +20,7 @@ from trilith.base.machine import available_cpus
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
-from trilith.model.model import BUFFER, DenseShape
+from trilith.model.model import BUFFER, DenseShape, ModuleCore
 from trilith.model.models.pytorch.arrays import InputArrays, examples_agree, history_rows
 from trilith.model.models.pytorch.batch_norm import streaming_batch_norm
 from trilith.model.models.pytorch.checks import validate_spec
@@ -100,7 +100,7 @@ class _Method:
     runtime: CheckedRuntime | None = None
 
 
-class ModuleModel:
+class ModuleModel(ModuleCore):
     """A model that runs a user's PyTorch module on the embeddings. Batches without labels use eval() mode."""
 
     def __init__(self, spec: ModuleSpec, options: RunOptions, *, has_heads: bool) -> None:
