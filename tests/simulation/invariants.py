@@ -324,6 +324,7 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, ShardClient, "begin_push", checker.on_send)
         _observe(patch, Shard, "begin_seal", checker.layers.on_seal)
         _observe(patch, Shard, "snapshot_header", checker.layers.on_seal)
+        _observe(patch, Shard, "push", checker.layers.on_push)
         _observe(patch, Shard, "_load_published_layers", checker.layers.on_publication)
         _observe(patch, Shard, "_replay_on_layers", checker.layers.on_replay)
         _observe(patch, Shard, "apply", checker.layers.on_standby_update)

@@ -63,12 +63,14 @@ class LayerChecker:
 
     lagging: how often a replica served embeddings that were newer than its layers.
     publications, replays: how often a shard got a worker's layers, and how often it trained only its own.
+    are_unpublished: whether the shard that got the last push lacks its worker's newest layers.
     """
 
     def __init__(self, scheduler: Scheduler, checker: Checker) -> None:
         self.lagging = 0
         self.publications = 0
         self.replays = 0
+        self.are_unpublished = False
         self._scheduler = scheduler
         self._checker = checker
         self._versions: dict[object, set[tuple[str, int]]] = defaultdict(set)
@@ -81,6 +83,9 @@ class LayerChecker:
             self._check_offsets(shard, [manifest.skips], f"checkpoint {manifest.at}")
         if not self._is_one_version(saved):
             self._scheduler.fail(SAVED_TOGETHER, f"checkpoint {manifest.at} has {sorted(saved)}")
+
+    def on_push(self, shard: Shard, *_: object) -> None:
+        self.are_unpublished = bool(shard.layer_lag())
 
     def on_publication(self, *_: object) -> None:
         self.publications += 1

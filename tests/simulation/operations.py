@@ -85,6 +85,17 @@ class Operator:
         pairs = ((removal, self._random.choice(self._kinds())) for removal in removals)
         self._schedule([operation for pair in pairs for operation in pair], within_s)
 
+    def schedule_kill_and_scale(self, within_s: float) -> None:
+        """Kill the only worker once it has unpublished layers, and add a second one. Random faults rarely do that."""
+
+        def run() -> None:
+            if self._scheduler.until(lambda: self._checker.layers.are_unpublished, within_s):
+                self._request(self._kill_and_scale)
+            self._active -= 1
+
+        self._active += 1
+        self._scheduler.spawn("operator", run)
+
     def schedule_history(self) -> None:
         """Once the other operations have ended, roll back to each listed checkpoint, newest first."""
 
@@ -208,6 +219,11 @@ class Operator:
     def _scale(self, target: JobTarget) -> None:
         replicas = self._random.choice([None, 1, 2]) if self._cluster.setup.replicas else None
         target.scale(workers=self._random.choice([1, 1, 2, 3, 4]), replicas=replicas)
+
+    def _kill_and_scale(self, target: JobTarget) -> None:
+        """Lose the layers that the worker has not published, so that the shards must train them again."""
+        self._faults.kill(self._cluster.worker_instances[0])
+        target.scale(workers=2, replicas=None)
 
     def _withdraw(self, target: JobTarget) -> None:
         self._checker.removals.withdraw(target)

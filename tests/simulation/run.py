@@ -72,6 +72,7 @@ def run(seed: int) -> Outcome:
                 has_item_calls=seed % 8 == 7,
                 has_drains=seed % 3 == 1,
                 kills_last_leader=seed % 8 == 2,
+                kills_layer_holder=setup.has_large_layers and setup.workers == 1 and seed % 3 != 2,
             )
     except InvariantError as error:
         violation = error
@@ -156,7 +157,14 @@ class _Run:
         self._files = Files(cluster, checker, self._operator, counts)
         self._kills_last_leader = False
 
-    def finish(self, *, has_item_calls: bool, has_drains: bool, kills_last_leader: bool) -> None:
+    def finish(
+        self,
+        *,
+        has_item_calls: bool,
+        has_drains: bool,
+        kills_last_leader: bool,
+        kills_layer_holder: bool,
+    ) -> None:
         self._kills_last_leader = kills_last_leader and not self._cluster.setup.is_local
         scheduler, draw = self._scheduler, self._random
         scheduler.preempt_every = draw.choice([0, 10, 40, 200])
@@ -181,6 +189,8 @@ class _Run:
             self._files.schedule(draw.choice([1, 2, 3]))
         if has_item_calls:
             self._items.schedule()
+        if kills_layer_holder and not self._cluster.setup.is_local:
+            self._operator.schedule_kill_and_scale(_BUSY_S)
         ending = draw.choice([self._train, self._train, self._serve, self._serve, self._interrupt])
         while not ending():
             self._counts["restart of the job"] += 1
