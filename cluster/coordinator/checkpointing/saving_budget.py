@@ -54,6 +54,7 @@ class SavingBudget:
         self._spent_bytes = n_bytes
         self._began_s = began_s
         self._training_s = 0.0
+        self._idle_since_s = began_s
 
     def allows_checkpoint(self, heartbeats: Iterable[WorkerHeartbeat], now_s: float) -> bool:
         """Count the training time in the workers' latest heartbeats, and return whether to save now."""
@@ -63,12 +64,17 @@ class SavingBudget:
             key = heartbeat.worker, heartbeat.process
             total_s = sum(heartbeat.stages.get(stage, 0.0) for stage in ("pull", "compute", "push"))
             # The first heartbeat of a process only sets its baseline.
-            self._training_s += total_s - previous_s.get(key, total_s)
+            added_s = total_s - previous_s.get(key, total_s)
             self._reported_s[key] = total_s
+            if added_s > 0:
+                self._training_s += added_s
+                self._idle_since_s = now_s
 
         wall_s = now_s - self._began_s
         earned_bytes = wall_s * _BYTES_PER_WALL_S
         earned_bytes += self._training_s * self._pace.bytes_per_training_s
         has_spare_time = wall_s >= self._training_s + _IDLE_S
+        # The training time of several workers can exceed the wall time long after they have stopped.
+        is_idle = now_s >= self._idle_since_s + _IDLE_S
         is_overdue = wall_s >= self._pace.longest_s
-        return earned_bytes >= self._spent_bytes or has_spare_time or is_overdue
+        return earned_bytes >= self._spent_bytes or has_spare_time or is_idle or is_overdue

@@ -131,6 +131,24 @@ def test_default_interval_grows_with_the_size_of_checkpoints(
     assert attempts.delays_s[:2] == pytest.approx([delay_s] * 2, rel=0.02)
 
 
+@pytest.mark.parametrize("workers", [1, 4])
+def test_large_model_is_saved_ten_seconds_after_training_ends(scheduler, workers):
+    job = Job(scheduler, workers=workers, is_live=False)
+    job.plan.store = StoreSection("store")
+    ends_s = scheduler.monotonic_s() + 100
+    job.members.worker_heartbeats = lambda: {
+        worker: heartbeat(worker, stages={"compute": min(scheduler.monotonic_s(), ends_s)})
+        for worker in range(workers)
+    }
+
+    attempts = Attempts(scheduler)
+    checkpoints = Mock(commit=lambda **_: attempts() or Mock(bytes_written=999 << 20))
+    scheduler.spawn("commit", Schedule(job, checkpoints, lambda _: True).checkpoint_loop)
+    scheduler.sleep(700)
+
+    assert attempts.times_s[1] == pytest.approx(ends_s + 10, abs=1.5)
+
+
 @pytest.mark.parametrize("is_local", [False, True])
 def test_leaders_report_unsaved_changes_and_free_them_at_the_commit(
     make_world, monkeypatch, is_local
