@@ -36,6 +36,11 @@ class TrainingCounters:
         "Impressions of a feed that did not train its click model, such as those of another model.",
         title="impressions without click model inputs",
     )
+    unused_entries: int = counter(
+        "training_unused_entries",
+        "Nonzero entries of libsvm or libffm lines that no column of the job reads.",
+        title="entries that the job does not use",
+    )
     passed_over: int = counter(
         None, "Records skipped by request or as non-events (deletes).", title="records skipped"
     )

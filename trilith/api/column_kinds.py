@@ -14,6 +14,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
+from trilith.ingest.sources.formats.sparse.column_names import is_open_list
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import ColumnProfile
 from trilith.tools.init.event_time import parse_times
@@ -52,6 +53,9 @@ def infer_column_kinds(
     are_texts: Whether the data stores all numbers as strings, as a CSV file does.
     is_fixed: Whether other settings may rely on the kind of the column's type.
     """
+    if is_open_list(name):
+        return ColumnKinds([infer_feature(ColumnProfile(name, column)).entry])
+
     by_type, is_decided = kind_from_type(column)
     if is_decided:  # the column holds lists, fractions or dictionary codes
         return ColumnKinds([by_type])

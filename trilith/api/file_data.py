@@ -43,10 +43,12 @@ class FileData:
         inferred: Keys = {}
         # A sample of the first records, or None if the configured format is not one that can be sampled.
         self._first: Any = None
+        self._weight_column: str | None = None
         if configured.get("format") in (None, *FORMATS):
             sample = sample_data(path, FormatOptions(configured.get("format"), **options))
             inferred = sample.source
             self._first = sample.records
+            self._weight_column = sample.weight_column
 
         # The `source` section of the job that reads these files.
         self._section = {**inferred, **configured, "path": path}
@@ -73,10 +75,14 @@ class FileData:
             file = JobDataFile(job, self._section["path"])
             first = next(file.reader(file.columns()).read(file.file, 0)).columns
 
+        keys = self._keys
+        if self._weight_column is not None and not keys.get("weight"):
+            keys = keys | {"weight": {"column": self._weight_column}}
+
         names = first.schema.names
         file_format = FILE_FORMATS.get(self._section["format"])
         keys = infer_kinds(
-            self._keys,
+            keys,
             names,
             lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
             varies,

@@ -147,6 +147,10 @@ class _KindInference:
             return None
 
         feature = {"name": entry.get("name"), **inferred, **entry}  # the user's settings win
+        if (
+            "column" in inferred and "column" not in entry
+        ):  # the column's name is too long for a feature
+            feature["name"] = inferred["name"]
         # A job file expands a range in a name into several features, so a real column with such a name is escaped.
         looks_like_range = escape_ranges(str(name)) != name
         if looks_like_range and "column" not in entry and name in self._names:

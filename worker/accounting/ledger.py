@@ -29,6 +29,7 @@ import numpy as np
 
 from trilith.base import phrases
 from trilith.ingest.sources.ordering.passes import LABELS, pass_number
+from trilith.ingest.stream.events import UNUSED_ENTRIES
 from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.record_kinds import Kind
@@ -334,9 +335,14 @@ class Ledger:
         return trained
 
     def _count_untrained_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:
-        """Count a new batch's unusable records, duplicates and catalog updates."""
+        """Count a new batch's unusable records, duplicates, unused entries and catalog updates."""
         self._track_unusable_records(prepared, learned)
         self.counters.repeated += prepared.repeated
+        columns = prepared.records.columns
+        if columns.schema.get_field_index(UNUSED_ENTRIES) >= 0:
+            self.counters.unused_entries += int(
+                np.asarray(columns[UNUSED_ENTRIES].drop_null()).sum()
+            )
         if prepared.updates is not None:
             self.counters.catalog_updates += prepared.updates.counted.batch.size
 

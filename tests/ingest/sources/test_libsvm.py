@@ -1,11 +1,14 @@
 """libsvm and libffm lines are recognized and read as columns."""
 
 import gzip
+from dataclasses import replace
+from itertools import islice
 
 import pytest
 
+from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.missing_columns import find_missing_columns
-from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.file_access.files import Bookmarks, find_files
 from trilith.job.opening.file import detect_format, source_section
 from trilith.job.opening.formats import ReadOptions, make_reader
 from trilith.tools.init.draft import draft_job
@@ -20,11 +23,11 @@ LINES = (
 )
 
 
-def open_lines(path, data, columns):
+def open_lines(path, data, columns, used=()):
     path.write_bytes(gzip.compress(data) if path.suffix == ".gz" else data)
     [file] = find_files(str(path))
     section = source_section(format=detect_format(file), path=str(path))
-    return file, make_reader(section, ReadOptions(columns))
+    return file, make_reader(section, ReadOptions(columns, used=frozenset(used)))
 
 
 @pytest.mark.parametrize("name", ["train.txt", "train.gz"])
@@ -55,28 +58,39 @@ def test_libffm_fields_are_numbers_ids_or_lists(tmp_path):
     file, reader = open_lines(tmp_path / "train", data, None)
     assert next(reader.read(file, 0)).columns.to_pydict() == {
         "label": [1, 0, 0],
-        "f0": [2.5, 0, -1],
+        "f0i0": [2.5, 0, -1],
         "field1_ids": ["f0", "f1", None],
         "field2_ids": [["f5", "f6"], [], []],
         "field3_entries": [["f7:0.5"], ["f8:2.0"], []],
+        "bins_except_1-3_0i0": [[], [], []],
     }
 
 
 @pytest.mark.parametrize(
     ("entries", "columns"),
     [
-        (lambda n: f"qid:{n // 9} 1:{n}" + " 2:0.5" * (n > 11_000), "qid f1 f2"),
-        (lambda n: f"{n % 50}:1 {50 + n % 7}:1", "field0_ids field1_ids ids"),
-        (lambda n: f"{n % 50}:1 {n % 7}:1 90:{n}", "f90 ids"),
-        (lambda n: f"{n % 500}:-0.{n}", "entries"),
-        (lambda n: f"{n % 500}:{n}", "log_entries"),
+        (
+            lambda n: f"qid:{n // 9} 1:{n}" + " 2:0.5" * (n > 11_000),
+            "qid f1 f2 bins_except_1-2",
+        ),
+        (lambda n: f"{n % 50}:1 {50 + n % 7}:1", "ids_0-49 ids_50-56 bins_except_0-56"),
+        # Lines may omit a category, and have any order.
+        (
+            lambda n: f"{50 + n % 7}:1" + f" {n % 50}:1" * (n % 3 > 0),
+            "ids_0-49 ids_50-56 bins_except_0-56",
+        ),
+        # The indices of two categories are mixed, as after hashing.
+        (lambda n: f"{n % 51 * 2}:1 {n % 47 * 2 + 1}:1 900:{n}", "f900 bins_except_900"),
+        (lambda n: f"001:{n} 2:5 3:0 {2**64}:{n}", f"f1 f{2**64} bins_except_1_{2**64}"),
+        (lambda n: f"{n % 500}:{n}", "bins_all"),
+        (lambda n: " ".join(f"{n % 500 + k}:-0.{n}1" for k in range(5)), "entries_all"),
+        (lambda n: " ".join(f"{n % 500 + k}:{n}" for k in range(5)), "log_entries_all"),
     ],
 )
 def test_sample_from_across_the_file_decides_the_columns(tmp_path, entries, columns):
     (path := tmp_path / "train").write_text("".join(f"1 {entries(n)}\n" for n in range(12_000)))
     sample = sample_data(str(path), FormatOptions())
     assert sample.records.schema.names == ["label", *columns.split()]
-    assert any("the sample lacks" in note for note in sample.notes) == (columns == "qid f1 f2")
 
 
 @pytest.mark.parametrize("line", ["1 a:0.5 b:1 c:2", "1,1:0.5,2:1,3:2", "1,3 1:0.5 2:1 3:2"])
@@ -94,14 +108,128 @@ def test_delimited_weights_and_prefixed_ids_are_not_libsvm(tmp_path, line):
 
 @pytest.mark.parametrize("grades", [2, 5])
 def test_job_has_qid_as_its_slate_and_values_as_weights(tmp_path, grades):
-    lines = (f"{n % grades} qid:{n // 9} {n % 401}:2 {n % 397}:-3\n" for n in range(2_000))
+    entries = (f"{n % 401}:2 {n % 397}:-3 {n % 389}:2 {n % 383}:2" for n in range(2_000))
+    lines = (f"{n % grades} qid:{n // 9} {text}\n" for n, text in enumerate(entries))
     (path := tmp_path / "train").write_text("".join(lines))
     draft = draft_job(str(path), Options())
     assert draft.sections["train"]["metrics"] == {"impression": "qid"}
-    assert [feature.entry.get("weights") for feature in draft.features] == ["entries"]
+    assert [feature.entry.get("weights") for feature in draft.features] == ["entries_all"]
 
 
-@pytest.mark.parametrize(("columns", "name"), [(None, "f3"), (["f03"], "f03")])
+@pytest.mark.parametrize(("columns", "name"), [(None, "f3i0"), (["f03"], "f03")])
 def test_libffm_field_may_have_leading_zeros(tmp_path, columns, name):
     file, reader = open_lines(tmp_path / "train.ffm", b"1 03:0:2.5\n0 3:0:-1\n", columns)
     assert next(reader.read(file, 0)).columns[name].to_pylist() == [2.5, -1]
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (
+            b"1 001:2 7:1 012:1 30:3\n0 30:1 11:1 1:-1\n0\n",
+            {
+                "f1": [2, -1, 0],
+                "f001": [2, -1, 0],
+                "ids_10-20": ["f12", "f11", None],
+                "entries_except_1_10-20": [["f7:1.0", "f30:3.0"], ["f30:1.0"], []],
+                # Stored models know these IDs by their spelling and their position.
+                "ids": [["f001", "f7", "f012", "f30"], ["f30", "f11", "f1"], []],
+                "field0_ids": ["f001", "f30", None],
+            },
+        ),
+        (
+            b"1 1:1 2:0.699999988 3:0.7 4:-0.0379 5:1000 6:999 7:0 8:-1\n",
+            {"bins_all": [["f1", "f2~7e-1", "f3~7e-1", "f4~-3e-2", "f5~1e3", "f6~9e2", "f8~-1e0"]]},
+        ),
+        (
+            b"1 0:5:2 0:6:4 1:5:1 9:05:3\n",
+            {"f0": [6], "f0i5": [2], "entries_except_1_0i5": [["f0i6:4.0", "f9i5:3.0"]]},
+        ),
+    ],
+)
+def test_name_alone_defines_a_column(tmp_path, data, expected):
+    file, reader = open_lines(tmp_path / "train", data, list(expected))
+    assert next(reader.read(file, 0)).columns.to_pydict() == expected
+
+
+@pytest.mark.parametrize(("last", "warnings"), [(b"0 2:1 8:1", 0), (b"0 8:1", 1)])
+def test_job_that_reads_positions_is_warned_if_a_line_omits_one(tmp_path, caplog, last, warnings):
+    columns = ["field0_ids", "field1_ids"]
+    file, reader = open_lines(tmp_path / "train", b"1 1:1 7:1\n%b\n" % last, columns, columns)
+    for _ in range(2):
+        list(reader.read(file, 0))
+    assert caplog.text.count("field0_ids reads a position") == warnings
+
+
+@pytest.mark.parametrize(
+    ("line", "weights"),
+    [
+        (lambda n: f"{n % 2}:{n % 3 + 1} 2:0.{n} 3:{n}", [1, 2, 3]),
+        (lambda n: f"{n % 2 * 2 - 1}:.5 qid:1 2:0.{n}", [0.5, 0.5, 0.5]),
+        (lambda n: f"{('0', '1:9')[n % 2]} 2:0.{n}", [1, 9, 1]),
+        (lambda n: f"{n % 2}:2 0:{n}:1 1:{n}:1", [2, 2, 2]),
+        # These lines lack labels.
+        (lambda n: f"1:0.{n} 2:{n}", None),
+        (lambda n: f"{n}:1 {100 + n}:1", None),
+        (lambda n: f"{('0', '1', '')[n % 3]} 2:0.{n} 3:1", None),
+    ],
+)
+def test_weighted_label_is_told_from_a_first_entry(tmp_path, line, weights):
+    data = "".join(f"{line(n)}\n" for n in range(60)).encode()
+    file, reader = open_lines(tmp_path / "train", data, None)
+    [chunk] = reader.read(file, 0)
+    assert chunk.columns.num_rows == 60
+    assert chunk.columns[:3].to_pydict().get("weight") == weights
+
+
+def test_weighted_line_is_rejected_if_the_job_has_no_weights(tmp_path):
+    file, reader = open_lines(tmp_path / "train", b"1 1:2\n-1:3 1:2\n", ["label", "f1"])
+    [rejected] = next(reader.read(file, 0)).rejected
+    assert "the label has a weight" in rejected.reason
+
+
+@pytest.mark.parametrize(("data", "warnings"), [(b"1:2 2:1\n0:3 2:1\n", 0), (b"1:2 2:1\n" * 2, 1)])
+def test_job_with_weights_is_warned_of_lines_that_may_lack_labels(tmp_path, caplog, data, warnings):
+    file, reader = open_lines(tmp_path / "test", data, ["f1"], ["f1", "f2", "label", "weight"])
+    list(reader.read(file, 0))
+    assert caplog.text.count("if the lines have no label") == warnings
+
+
+@pytest.mark.parametrize(("name", "suffix"), [("train", ".query"), ("train.gz", ".group")])
+def test_companion_files_count_all_lines_but_comments_from_any_offset(tmp_path, name, suffix):
+    data = b"# header\n1 1:1\n0 1:2\n\n # note\n1 oops\n0 1:4 # text\n1 1:5\n"
+    (tmp_path / f"train{suffix}").write_text("2\n2\n1\n")
+    (tmp_path / "train.weight").write_text("1\n2\n3\n4\n0.5")
+    file, reader = open_lines(tmp_path / name, data, ["qid", "file_weight"])
+    [whole] = reader.read(file, 0)
+    assert whole.columns.to_pydict() == {
+        "qid": [f"{name}:{slate}" for slate in (0, 0, 1, 2)],
+        "file_weight": [1, 2, 4, 0.5],
+    }
+    for begin in range(7):
+        [chunk] = reader.read(file, begin)
+        assert chunk.columns == whole.slice_offsets(begin, 7).columns
+
+
+@pytest.mark.parametrize(
+    ("sizes", "problem"),
+    [
+        ("2", "describes 2 lines, but .* has more"),
+        ("2\n2", "describes 4 lines, but .* has 3"),
+        ("1.5\n1.5", "only the size of a slate"),
+        ("size\n3", "only the size of a slate"),
+    ],
+)
+def test_query_file_that_does_not_match_is_an_error(tmp_path, sizes, problem):
+    (tmp_path / "train.query").write_text(sizes)
+    file, reader = open_lines(tmp_path / "train", b"1 1:1\n" * 3, ["qid"])
+    with pytest.raises(SourceError, match=problem):
+        list(reader.read(file, 0))
+
+
+@pytest.mark.parametrize("entry", [b"1:1", b"0:1:1"])
+def test_followed_file_gives_an_idle_marker_at_its_end(tmp_path, entry):
+    columns = ["label", "f0", "ids_0-1", "bins_except_0-1"]
+    file, reader = open_lines(tmp_path / "train", b"1 %b\n" % entry, columns, columns)
+    rows, marker = islice(reader.read(replace(file, bookmarks=Bookmarks()), 0), 2)
+    assert (rows.columns.num_rows, marker.is_idle_marker) == (1, True)

@@ -153,7 +153,7 @@ def test_libsvm_index_that_is_left_out_is_in_no_list(options):
     lines = (f"{y:d} 3:{y / 2} {10 + n % 50}:1\n" for n, y in enumerate(CLICKS))
     Path("log.svm").write_text("".join(lines))
     report = json.loads(run("init", "log.svm", "--json", *options).stdout)
-    assert "ids" in report["reasons"]["features"]
+    assert "ids_10-59" in report["reasons"]["features"]
     assert float(re.search(r"log loss (\S+)", report["reasons"]["trial"])[1]) > 0.65
 
 

@@ -27,6 +27,8 @@ KEY_BITS = 44
 _MAX_RECORD_CHARS = 1_000
 # The prefix of the columns that Trilith adds to records for its own use.
 INTERNAL = "@trilith:"
+# The column with the number of entries in a libsvm or libffm line that the job does not use.
+UNUSED_ENTRIES = INTERNAL + "unused_entries"
 # The prefix of the names that line_column_name() returns.
 _LINE = INTERNAL + "line:"
 # The maximum number of offsets that one empty chunk covers when lost records are skipped.

@@ -112,8 +112,9 @@ class JobDataFile:
             is_movielens = isinstance(section, MovieLensSource)
             opened = open_movielens if is_movielens else open_movietweetings
             return opened(self._path, order_by=None).reader
-        known = sorted(used_columns(self._job))
-        options = ReadOptions(list(columns), number_columns(self._job), known, are_final=True)
+        used = used_columns(self._job)
+        numbers = number_columns(self._job)
+        options = ReadOptions(list(columns), numbers, sorted(used), are_final=True, used=used)
         reader = make_reader(section, options)
         return ConstantColumnsReader(reader, list(columns))
 

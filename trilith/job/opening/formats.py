@@ -26,6 +26,7 @@ class ReadOptions:
     known: Names of other columns that the file may have. They help to recognize the header line.
     are_final: Whether the files are complete, so that a last line without a newline is a whole record.
     ids: The columns that the reader may hash directly to feature IDs, without creating strings.
+    used: All columns that the job uses, even if this reader needs only some of them.
     """
 
     columns: Sequence[str] | None = None
@@ -33,6 +34,7 @@ class ReadOptions:
     known: Sequence[str] = ()
     are_final: bool = False
     ids: IdColumns | None = None
+    used: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -129,10 +131,13 @@ def _is_tfrecord(head: bytes) -> bool:
 
 def _libsvm(section: Any, options: ReadOptions) -> Reader:
     from trilith.ingest.sources.formats.libsvm import LibsvmReader
+    from trilith.ingest.sources.formats.sparse.unused import entry_usage
     from trilith.ingest.sources.text.last_line import LastLinePolicy
 
     last_lines = LastLinePolicy(are_final=options.are_final)
-    return LibsvmReader(section.format == "libffm", options.columns, last_lines)
+    usage = entry_usage(section.path, options.used) if options.used else None
+    has_fields = section.format == "libffm"
+    return LibsvmReader(has_fields, options.columns, last_lines, options.used, usage)
 
 
 def _has_entries(head: bytes, keys: int) -> bool:
@@ -146,8 +151,11 @@ def _has_entries(head: bytes, keys: int) -> bool:
     # Take each line up to its comment (#), if at least three characters remain. This skips a label such as 0 or -1.
     lines = re.findall(rb"(?m)^ *[^#\s][^#\r\n]+[^#\s]", head.removeprefix(byte_order_mark))
     entry = rb"(\d+:){%d}[-+.\deEnNa]+(\s+|$)" % keys  # the value is a number or NaN
+    label = rb"[-+.\deE]+(:[-+.\deE]+)?\s+"  # with an optional weight
+    # A weighted label looks like a libsvm entry, so the entry after it must not have a field.
+    next_entry = rb"\d+:(?!\d+:)" if keys == 1 else rb"\d+:"
     # A line has an optional label, an optional query ID, one or two entries, and then its end or another entry.
-    start = re.compile(rb"\s*([-+.\deE]+\s+)?(qid:\S+\s+)?(%b){1,2}($|\d+:)" % entry)
+    start = re.compile(rb"\s*(%b)?(qid:\S+\s+)?(%b){1,2}($|%b)" % (label, entry, next_entry))
     has_header = re.match(rb"[A-Za-z_][^:\n]*\t", head)
     return not has_header and sum(bool(start.match(line)) for line in lines) > len(lines) / 3
 

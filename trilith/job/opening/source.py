@@ -26,6 +26,7 @@ from trilith.ingest.sources.file_access.constant_columns import ConstantColumnsR
 from trilith.ingest.sources.file_access.files import would_include
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.sources.followed_files import FollowedFiles
+from trilith.ingest.sources.formats.sparse.companions import COMPANION_SUFFIXES
 from trilith.ingest.sources.nested.stored_columns import column_names
 from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.stream.joiner_marks import ACTION_DELAY, COUNTER, FINAL_LABEL
@@ -37,6 +38,7 @@ from trilith.job.schema.columns import (
     number_columns,
     reject_missing_column,
     serving_columns,
+    used_columns,
 )
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
@@ -44,6 +46,8 @@ from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSectio
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
     JsonlSource,
+    LibffmSource,
+    LibsvmSource,
     MovieLensSource,
     MovieTweetingsSource,
     ParquetSource,
@@ -146,7 +150,8 @@ def _open_files(
             if table is not None:
                 return _open_table_source(job, section, table, wanted, also, shuffle)
 
-        list_files = DataFileFinder(path)
+        has_companions = isinstance(section, LibsvmSource | LibffmSource)
+        list_files = DataFileFinder(path, COMPANION_SUFFIXES if has_companions else ())
         if also:
             # The first reader serves to find the optional columns that exist. Replace it with one that reads them too.
             present = _present_optional_columns(job, file_reader, list_files(), also)
@@ -215,7 +220,8 @@ def _make_job_reader(
     # A name such as "user.id" may refer to JSON inside another column, whose text is then needed.
     if section.order_by or any("." in name for name in columns):
         ids = None
-    return make_reader(section, ReadOptions(columns, number_columns(job), known, are_final, ids))
+    options = ReadOptions(columns, number_columns(job), known, are_final, ids, used_columns(job))
+    return make_reader(section, options)
 
 
 @cache  # a source is opened several times

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.base.section import Name, bounded, key, section
+from trilith.base.section import Name, Text, bounded, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.columns.arrow import as_lists, is_list
 from trilith.model.columns.list_parsing import NO_LIST, WEIGHTED_ID, expand_maps, split_values
@@ -106,7 +106,7 @@ class MultiValued(ValueFeature):
         True,
         default=False,
     )
-    weights: Name | None = key(
+    weights: Text | None = key(
         "Column with one number per ID, which multiplies its embedding. `mean` then divides by the sum of "
         "the absolute weights, and `sqrtn` by the root of the sum of their squares. If null, all are 1. "
         "If it is the feature's own column, the entries are written as `sports:0.7`, or the column holds maps.",

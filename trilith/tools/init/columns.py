@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.types as pt
 
+from trilith.ingest.sources.formats.sparse.column_names import is_open_list
 from trilith.job.data_notes.texts import are_bracketed_lists, infer_separator
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
@@ -232,6 +233,11 @@ class ColumnProfile:
     def is_list(self) -> bool:
         """Whether the values are lists in any form: typed, printed with brackets, or joined by a separator."""
         return self.is_typed_list or self.is_stringified_list or self.separator is not None
+
+    @property
+    def is_open_list(self) -> bool:
+        """Whether the column lists the remaining entries of libsvm or libffm lines, including later indices."""
+        return self.is_typed_list and is_open_list(self.name)
 
     @property
     def has_ragged_floats(self) -> bool:

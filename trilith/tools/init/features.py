@@ -135,7 +135,7 @@ def exclude_if_useless(column: ColumnProfile, *, is_complete: bool) -> ExcludedC
     if column.is_nested or (column.has_objects and _is_prose(column)):
         return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds objects")
     if column.is_typed_list:
-        if any(column.lists):
+        if any(column.lists) or column.is_open_list:
             return None
         return ExcludedColumn(name, Exclusion.UNREADABLE, "it has no plain values")
     # A value is not `present` if its bytes cannot be decoded.
@@ -212,7 +212,8 @@ def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
     entry: dict[str, Any] = {"name": column.name, "kind": kind}
     is_invalid_name = re.search(r"[{}@]", column.name) or len(column.name) > _LONGEST_NAME
     if is_invalid_name:
-        entry["name"] = "_".join(column.words)[:_LONGEST_NAME] or "feature"
+        shortened = "_".join(column.words)[:_LONGEST_NAME] or "feature"
+        entry["name"] = "other_entries" if column.is_open_list else shortened
         entry["column"] = column.name
 
     if kind in ("multi_valued", "sequence", "weights"):
@@ -279,6 +280,9 @@ def time_of_week_features(times: TimeColumn, target: F64 | None) -> list[Feature
 
 def _evident_kind(column: ColumnProfile) -> _KindChoice | None:
     """Return a column's kind, or None for integers that may be IDs or quantities."""
+    if column.is_open_list:
+        kind = "weights" if "entries" in column.words else "multi_valued"
+        return _KindChoice(kind, "all other indices, including new ones")
     if (column.is_list or column.has_objects) and column.has_weighted_ids:
         return _KindChoice("weights", "IDs with weights")
     if not column.is_list and column.amounts is not None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.base.formatting import limit_reasons
+from trilith.ingest.sources.formats.sparse.column_names import WEIGHT
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.model.loss import LOGISTIC, LOSSES
@@ -103,6 +104,19 @@ class LabelDrafter(Drafter):
             self._set_weight(column, is_counted=is_counted)
             return
 
+        name = self._sample.weight_column
+        if name == WEIGHT and name in self._dropped:
+            raise InitError(
+                "only a job that uses `weight` can read lines that begin with LABEL:WEIGHT; "
+                "leave out --drop weight, or remove the weights from the file"
+            )
+        if name is not None and name not in self._dropped:
+            self._set_weight(self._columns[name], is_counted=False)
+            self._reasons["weight"] = (
+                "lines begin with LABEL:WEIGHT" if name == WEIGHT else "from the .weight file"
+            )
+            return
+
         candidates = [
             column
             for column in self._columns.values()
@@ -164,15 +178,11 @@ class LabelDrafter(Drafter):
 
         features, missing_markers = self._column_features(time, kept)
         features = self._relate_lists(features, kept)
-        if not features:
+        if all(map(self._is_empty_list, features)):
             excluded = (f"{entry.column}: {entry.reason}" for entry in self._excluded)
             reasons = "".join(f"; {reason}" for reason in limit_reasons(excluded))
             raise InitError(f"no column is usable as a feature{reasons}. Give --keep COLUMN")
 
-        # The lists of a libsvm file have every index as an ID, so an excluded column must be ignored there too.
-        if self._sample.source["format"] == "libsvm":
-            leaks = {entry.column for entry in self._excluded if entry.is_leak}
-            missing_markers |= self._dropped | leaks
         self._set_missing(missing_markers)
 
         if time is not None:
@@ -304,6 +314,7 @@ class LabelDrafter(Drafter):
         return has_one_choice_per_value(column, self._label)
 
     def _add_model(self, features: Sequence[Feature], *, is_timed: bool) -> None:
+        features = [feature for feature in features if not self._is_empty_list(feature)]
         dense = sum(feature.entry["kind"] in ("numeric", "vector", "text") for feature in features)
         is_large = self._sample.records.num_rows >= _ENOUGH_FOR_LAYERS
         loss = LOSSES.get((self._label.section or {}).get("loss", ""), LOGISTIC)
@@ -328,6 +339,11 @@ class LabelDrafter(Drafter):
 
         self._sections["model"] = {"kind": self._options.model or kind}
         self._reasons["model"] = "as given" if self._options.model else reason
+
+    def _is_empty_list(self, feature: Feature) -> bool:
+        """Return whether a feature only waits for the indices that the sample lacks."""
+        column = self._columns.get(feature.column)
+        return column is not None and column.is_open_list and not any(column.lists)
 
     def _find_item_column(self, features: Sequence[Feature]) -> str | None:
         if self._label.explode:

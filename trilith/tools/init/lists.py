@@ -64,7 +64,7 @@ def infer_sequences(
         kind = feature.entry["kind"]
         name = feature.column
         is_guessed_list = kind == "multi_valued" and name not in kinds and columns[name].is_list
-        may_be_history = kind == "sequence" or is_guessed_list
+        may_be_history = kind == "sequence" or (is_guessed_list and not columns[name].is_open_list)
         yield _as_sequence(feature, columns[name], ids) if may_be_history else feature
 
 

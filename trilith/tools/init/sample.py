@@ -19,7 +19,8 @@ from trilith.ingest.sources.file_access.constant_columns import (
     hive_partition_values,
 )
 from trilith.ingest.sources.file_source import natural_key
-from trilith.ingest.sources.formats.libsvm import LibsvmReader
+from trilith.ingest.sources.formats.libsvm import LINE, LibsvmReader
+from trilith.ingest.sources.formats.sparse.column_names import FILE_WEIGHT, WEIGHT
 from trilith.ingest.sources.nested.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
@@ -91,6 +92,14 @@ class Sample:
     rejected: Sequence[RejectedRecord] = ()
     pattern: str | None = None
 
+    @property
+    def weight_column(self) -> str | None:
+        """The column that the file format defines as the weight of each example, if the data has one."""
+        if self.source["format"] not in ("libsvm", "libffm"):
+            return None
+        names = self.records.schema.names
+        return next((name for name in (WEIGHT, FILE_WEIGHT) if name in names), None)
+
     @cached_property
     def columns(self) -> dict[str, ColumnProfile]:
         return profile_columns(self.records)
@@ -125,15 +134,12 @@ def _sample_files(path: str, options: FormatOptions) -> Sample:
     size = sum(map(_size_bytes, chosen))
     can_count = settings["format"] == "parquet" or size <= _SCANNED_BYTES
 
-    line_reader = make_reader(section, ReadOptions(["line"], are_final=True))
+    line_reader = make_reader(section, ReadOptions([LINE], are_final=True))
     if isinstance(line_reader, LibsvmReader):
         # An index may first occur anywhere, so lines from across the data decide the columns.
         reads = [partial(line_reader.read, file) for file in chosen]
         sample = _read_sample(settings, reads, len(files), _LINE_VALUES, can_count=can_count)
-        names = line_reader.choose_columns(sample.records["line"])
-        has_list_of_all_fields = not {"ids", "entries", "log_entries"}.isdisjoint(names)
-        if not sample.is_complete and not has_list_of_all_fields:
-            notes.append("the job ignores fields that the sample lacks; add any to its features")
+        names = line_reader.choose_columns(sample.records[LINE], largest)
 
     names = _unique_names(names, notes)
     wanted = list(dict.fromkeys([*names, *hive_partition_values(largest.path)]))

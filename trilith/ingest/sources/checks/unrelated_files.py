@@ -275,14 +275,18 @@ class RelatedFilesReader:
 
 
 class DataFileFinder:
-    """A callable that lists a path's files without their checksum files, which it warns about once."""
+    """A callable that lists a path's files without their checksum files, which it warns about once.
 
-    def __init__(self, url: str) -> None:
+    companions: The suffixes of the files that a reader opens together with a data file, which are not listed either.
+    """
+
+    def __init__(self, url: str, companions: tuple[str, ...] = ()) -> None:
         self._url = url
+        self._companions = companions
         self._has_reported = False
 
     def __call__(self) -> Sequence[DataFile]:
-        files = find_files(self._url)
+        files = self._without_companions(find_files(self._url))
         suspects = [file for file in files if file.path.endswith(_CHECKSUMS)]
         if not suspects:
             return files
@@ -296,6 +300,19 @@ class DataFileFinder:
                 next(file for file in suspects if file.path in checksums),
             )
         return [file for file in files if file.path not in checksums]
+
+    def _without_companions(self, files: Sequence[DataFile]) -> Sequence[DataFile]:
+        if not self._companions:
+            return files
+        # Both a.txt.query and a.txt.gz.query belong to a.txt.gz.
+        owners = {file.path for file in files}
+        owners |= {file.path.rpartition(".")[0] for file in files if file.codec}
+        companions = {owner + suffix for owner in owners for suffix in self._companions}
+
+        def uncompressed_path(file: DataFile) -> str:
+            return file.path.rpartition(".")[0] if file.codec else file.path
+
+        return [file for file in files if uncompressed_path(file) not in companions]
 
 
 class _ReferenceFile(NamedTuple):

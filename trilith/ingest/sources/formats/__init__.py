@@ -1,4 +1,4 @@
 """The readers of all file formats except delimited text.
 
-Interface: `columnar`, `jsonl`, `libsvm` and `tfrecord`.
+Interface: `columnar`, `jsonl`, `libsvm`, `sparse` and `tfrecord`.
 """

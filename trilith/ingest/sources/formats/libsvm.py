@@ -1,45 +1,79 @@
 """A reader for libsvm lines, such as `1 qid:7 3:0.5`, and libffm lines, such as `1 0:3:0.5`."""
 
+import logging
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.base.arrays import I64, Bool
 from trilith.ingest.sources.file_access.files import DataFile
 from trilith.ingest.sources.file_access.reader import Reader
+from trilith.ingest.sources.formats.sparse.column_choice import choose_entry_columns
+from trilith.ingest.sources.formats.sparse.column_names import WEIGHT, parse_columns
+from trilith.ingest.sources.formats.sparse.companions import (
+    Companion,
+    find_companions,
+    read_companions,
+)
+from trilith.ingest.sources.formats.sparse.entries import Entries
+from trilith.ingest.sources.formats.sparse.unused import EntryUsage
 from trilith.ingest.sources.text.last_line import LastLinePolicy
 from trilith.ingest.sources.text.records import Framing, RecordScanner, RecordText, printable_text
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord
+from trilith.ingest.stream.events import (
+    DEFAULT_CHUNK_ROWS,
+    UNUSED_ENTRIES,
+    EventChunk,
+    RejectedRecord,
+)
 from trilith.ps.stream import Span
 
+logger = logging.getLogger(__name__)
+
+# The column with the text of each valid line, which may begin with LABEL:WEIGHT.
+LINE = "line"
+
 _NUMBER = r"[-+]?(?:(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|nan|NaN)"
-_START = rf"^(?:(?P<label>{_NUMBER})(?:\s+|$))?(?:qid:(?P<qid>[!-~]+)(?:\s+|$))?"
-# A name alone defines its column, so that it has the same meaning in every file:
-# - f3 is the value of index 3, or of field 3 in libffm.
-# - ids lists a line's indices, entries adds their values as weights, and log_entries compresses those.
-# - The prefix field2_ limits such a list to one field.
-COLUMN = re.compile(r"f\d+|(?:field(?P<field>\d+)_)?(?P<list_kind>ids|entries|log_entries)")
-# Flags are indices whose values are all 0 or 1, and quantities are the other indices. Each gets a column of its
-# own, up to these numbers. With more quantities, an index must occur in the share _FREQUENT of the lines.
-_MOST_FLAGS = 32
-_MOST_QUANTITIES = 300
-_FREQUENT = 0.2
+_LABEL = rf"^(?:(?P<label>{_NUMBER})(?:\s+|$))?"
+_WEIGHTED_LABEL = rf"^(?:(?P<label>{_NUMBER})(?::(?P<weight>{_NUMBER}))?(?:\s+|$))?"
+_QID = r"(?:qid:(?P<qid>[!-~]+)(?:\s+|$))?"
+_COMMENT = re.compile(rb"(?m)^[^\S\n]*(?:#.*)?\n")
 _SAMPLED_LINES = 1_000
-# A weight multiplies an embedding without being standardized, so larger weights are compressed.
-_LARGEST_WEIGHT = 10
+# Fewer lines that begin with a pair of numbers have more likely lost their label than gained a weight.
+_WEIGHTED_SHARE = 0.01
+# Labels are classes or grades up to this number. More integers that all have the weight 1 are one-hot indices.
+_MOST_CLASSES = 32
+
+
+class _Lines(NamedTuple):
+    """The valid lines of a RecordText.
+
+    is_row, is_comment: Masks over all lines of the text. rejected: The invalid records.
+    """
+
+    texts: Any
+    is_row: Bool
+    is_comment: Bool
+    rejected: list[RejectedRecord]
 
 
 @dataclass(frozen=True)
 class LibsvmReader(Reader):
-    """A reader of the columns `select`, or of those that suit a file's first lines if that is None."""
+    """A reader of the columns `select`, or of those that suit a file's first lines if that is None.
+
+    used: All columns of the job. If `weight` is among them or in `select`, a line's first token is its label.
+    usage: If set, it counts the entries that the job does not use, in the further column UNUSED_ENTRIES.
+    """
 
     has_fields: bool
     select: Sequence[str] | None
     last_lines: LastLinePolicy
+    used: Collection[str] = ()
+    usage: EntryUsage | None = None
 
     def columns(self, file: DataFile) -> Sequence[str]:
         """Return the columns that suit the first lines, and the selected ones, which any line may have."""
@@ -47,204 +81,179 @@ class LibsvmReader(Reader):
             head = next(records.read(0, _SAMPLED_LINES), None)
         if not head:
             return []
-
-        names = self.choose_columns(self._parse("", head, ["line"]).columns[0])
-        if not names:
+        lines = self._split_lines("", head, has_weights=True).texts
+        if not len(lines):
             return []
-        selected = filter(COLUMN.fullmatch, self.select or ())
-        return list(dict.fromkeys([*names, *selected]))
 
-    def choose_columns(self, lines: Any) -> list[str]:
-        """Return the columns that suit a sample of the column `line`."""
-        names = [name for name, column in _read_start(lines).items() if len(column.drop_null())]
-        return names + _Entries(lines, has_fields=self.has_fields).choose_columns()
+        names = [*self.choose_columns(lines, file), *parse_columns(self.select or ())]
+        if self._reads_weights:
+            names.append(WEIGHT)
+        return list(dict.fromkeys(names))
+
+    def choose_columns(self, lines: Any, file: DataFile) -> list[str]:
+        """Return the columns that suit a sample of the column LINE, and those of a file's companions."""
+        has_weights = self._reads_weights or self._have_weights(lines)
+        is_valid = pc.match_substring_regex(lines, self._grammar(has_weights=has_weights))
+        parts = _split_parts(lines.filter(is_valid), has_weights=has_weights)
+        entries = Entries(parts.pop("entries"), has_fields=self.has_fields)
+
+        names = [name for name, column in parts.items() if column.null_count < len(column)]
+        return list(dict.fromkeys([*names, *find_companions(file), *choose_entry_columns(entries)]))
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         names = list(dict.fromkeys(self.columns(file) if self.select is None else self.select))
+        has_weights = self._reads_weights or WEIGHT in names or LINE in names
+
+        # A companion file does not count comments, so its line numbers lag the offsets.
+        companions = read_companions(file, names)
+        comments = _count_comments(file, begin) if companions and begin else 0
+        end = begin
+        is_complete = True
+
         with RecordScanner(file, Framing()) as records:
             for text in records.read(begin, DEFAULT_CHUNK_ROWS):
-                chunk = self._parse(file.partition, text, names)
-                if self.last_lines.is_complete_chunk(file, text, chunk):
-                    yield chunk
+                lines = self._split_lines(file.partition, text, has_weights=has_weights)
+                chunk = self._build_chunk(file, text, lines, names, has_weights=has_weights)
+                is_complete = self.last_lines.is_complete_chunk(file, text, chunk)
+                if not is_complete:
+                    continue
+                # Training quarantines a line without a label, but scoring would not notice one.
+                if text.begin == 0 and self._reads_weights and "label" not in names:
+                    self._warn_if_unlabeled(file, lines.texts)
 
-    def _parse(self, partition: str, text: RecordText, names: list[str]) -> EventChunk:
+                line_numbers = text.offsets - comments - lines.is_comment.cumsum()
+                comments += chunk.skipped
+                end = text.end
+                for companion in companions:
+                    companion.check_line_count(end - comments, text.begin, has_ended=False)
+                    chunk = _with_companion(chunk, companion, line_numbers[lines.is_row])
+                yield chunk
+
+        for companion in companions:
+            companion.check_line_count(end - comments, end, has_ended=is_complete)
+
+    @property
+    def _reads_weights(self) -> bool:
+        return WEIGHT in self.used or WEIGHT in (self.select or ())
+
+    def _have_weights(self, lines: Any) -> bool:
+        """Return whether sampled lines begin with LABEL:WEIGHT. In libsvm, an unlabeled line's first entry looks alike."""
+        parts = _split_parts(lines, has_weights=True)
+        labels = parts["label"].to_numpy(zero_copy_only=False)
+        weights = parts[WEIGHT].to_numpy(zero_copy_only=False)
+        is_pair = ~np.isnan(weights)
+        if self.has_fields or not is_pair.any():
+            return bool(is_pair.any())
+        if is_pair.mean() <= _WEIGHTED_SHARE:
+            return False
+
+        # If other lines show the classes, the pairs must begin with those.
+        plain_labels = np.unique(labels[~is_pair & ~np.isnan(labels)])
+        if 1 < len(plain_labels) <= _MOST_CLASSES:
+            return bool(np.isin(labels[is_pair], plain_labels).all())
+
+        distinct = len(np.unique(labels[~np.isnan(labels)]))
+        are_one_hot = distinct > _MOST_CLASSES and (weights[is_pair] == 1).all()
+        may_be_unlabeled = np.all(pc.match_substring_regex(lines, self._grammar(has_weights=False)))
+        return not (may_be_unlabeled and (distinct == 1 or are_one_hot))
+
+    def _warn_if_unlabeled(self, file: DataFile, lines: Any) -> None:
+        weights = _split_parts(lines, has_weights=True)[WEIGHT]
+        begin_with_pairs = len(lines) > 1 and not weights.null_count
+        if begin_with_pairs and not self._have_weights(lines):
+            logger.warning(
+                "the job has weights, so each line of %s is read as LABEL:WEIGHT and then its entries; "
+                "if the lines have no label, begin each with 0",
+                file,
+            )
+
+    def _grammar(self, *, has_weights: bool) -> str:
+        key = r"\d{1,9}:\d+" if self.has_fields else r"\d+"
+        return rf"{_WEIGHTED_LABEL if has_weights else _LABEL}{_QID}({key}:{_NUMBER}(\s+|$))*$"
+
+    def _split_lines(self, partition: str, text: RecordText, *, has_weights: bool) -> _Lines:
         raw_lines = text.data.split(b"\n")[:-1]
         lines: Any = pa.array([line.partition(b"#")[0].strip() for line in raw_lines], pa.binary())
-        key_pattern, key_form = (
-            (r"\d{1,9}:\d+", "field:index") if self.has_fields else (r"\d+", "index")
-        )
-        grammar = rf"{_START}({key_pattern}:{_NUMBER}(\s+|$))*$"
+        grammar = self._grammar(has_weights=has_weights)
         is_valid = np.asarray(pc.match_substring_regex(lines, grammar))
         is_comment = np.asarray(pc.binary_length(lines)) == 0
 
-        reason = f"not a line of the form `label {key_form}:value ...`"
-        rejected = text.rejected + [
-            RejectedRecord(
-                partition, int(text.offsets[row]), reason, printable_text(raw_lines[row])
-            )
-            for row in np.flatnonzero(~is_valid)
-        ]
+        invalid_rows = np.flatnonzero(~is_valid)
+        weighted_grammar = self._grammar(has_weights=True)
+        are_weighted = pc.match_substring_regex(lines.take(invalid_rows), weighted_grammar).tolist()
+        key_form = "field:index" if self.has_fields else "index"
+        rejected = list(text.rejected)
+        for row, is_weighted in zip(invalid_rows, are_weighted, strict=True):
+            reason = f"not a line of the form `label {key_form}:value ...`"
+            if is_weighted:
+                reason = "the label has a weight; add `weight: {column: weight}` to the job"
+            record = printable_text(raw_lines[row])
+            rejected.append(RejectedRecord(partition, int(text.offsets[row]), reason, record))
         rejected.sort(key=lambda record: record.offset)
 
         is_row = is_valid & ~is_comment
-        lines = lines.filter(is_row).cast(pa.string())
-        columns = dict.fromkeys(names, pa.nulls(len(lines))) | _read_start(lines) | {"line": lines}
-        if any(map(COLUMN.fullmatch, names)):
-            columns |= _Entries(lines, has_fields=self.has_fields).read_columns(names)
+        return _Lines(lines.filter(is_row).cast(pa.string()), is_row, is_comment, rejected)
 
-        span = Span(partition, text.begin, text.end)
+    def _build_chunk(
+        self,
+        file: DataFile,
+        text: RecordText,
+        lines: _Lines,
+        names: list[str],
+        *,
+        has_weights: bool,
+    ) -> EventChunk:
+        parts = _split_parts(lines.texts, has_weights=has_weights)
+        entry_texts = parts.pop("entries")
+        columns = dict.fromkeys(names, pa.nulls(len(lines.texts))) | parts | {LINE: lines.texts}
+        if has_weights:
+            columns[WEIGHT] = parts[WEIGHT].fill_null(1)
+
+        entry_columns = parse_columns(names)
+        if entry_columns or self.usage is not None:
+            entries = Entries(entry_texts, has_fields=self.has_fields)
+            columns |= entries.read_columns(entry_columns)
+            if self.usage is not None:
+                columns[UNUSED_ENTRIES] = self.usage.count_unused(file, entries)
+                names = [*names, UNUSED_ENTRIES]
+
+        span = Span(file.partition, text.begin, text.end)
         batch = pa.record_batch(columns).select(names)
-        return EventChunk(span, text.offsets[is_row], batch, rejected, int(is_comment.sum()))
+        comments = int(lines.is_comment.sum())
+        return EventChunk(span, text.offsets[lines.is_row], batch, lines.rejected, comments)
 
 
-def _read_start(lines: Any) -> dict[str, Any]:
-    """Return the label and the query ID at the start of each line, or nulls."""
-    parts: Any = pc.extract_regex(lines, _START)
-    label, qid = (pc.if_else(pc.equal(part, pa.scalar("")), None, part) for part in parts.flatten())
-    return {"label": label.cast(pa.float64()), "qid": qid}
+def _split_parts(lines: Any, *, has_weights: bool) -> dict[str, Any]:
+    """Return each line's `label`, `qid` and perhaps `weight`, which may be null, and the text of its `entries`."""
+    start = (_WEIGHTED_LABEL if has_weights else _LABEL) + _QID
+    matches: Any = pc.extract_regex(lines, start)
+
+    parts: dict[str, Any] = {}
+    for field, texts in zip(matches.type, matches.flatten(), strict=True):
+        present: Any = pc.if_else(pc.equal(texts, pa.scalar("")), None, texts)
+        parts[field.name] = present if field.name == "qid" else present.cast(pa.float64())
+    parts["entries"] = pc.replace_substring_regex(lines, start, "")
+    return parts
 
 
-def _list_kind(values: Any) -> str:
-    """Return the kind of list for entries with these values. They need no weights if all nonzero values are equal."""
-    nonzero = np.setdiff1d(values, [0])
-    if len(nonzero) <= 1:
-        return "ids"
-    return "log_entries" if (np.abs(nonzero) > _LARGEST_WEIGHT).any() else "entries"
+def _count_comments(file: DataFile, end: int) -> int:
+    """Return the number of comment lines before an offset."""
+    count = 0
+    with RecordScanner(file, Framing()) as records:
+        for text in records.read(0, DEFAULT_CHUNK_ROWS):
+            data = text.data
+            if text.end >= end:
+                lines = data.split(b"\n")[: text.offsets.searchsorted(end)]
+                data = b"".join(line + b"\n" for line in lines)
+            count += len(_COMMENT.findall(data))
+            if text.end >= end:
+                break
+    return count
 
 
-class _Entries:
-    """The entries of valid, trimmed lines. Without `has_fields`, an entry's field is its position."""
-
-    def __init__(self, lines: Any, *, has_fields: bool) -> None:
-        self._size = len(lines)
-        self._has_fields = has_fields
-
-        # Split all tokens at colons. Counted from its end, an entry has its value, its index and its field. For the
-        # line "1 3:0.5 7:1", `texts` is [1, 3, 0.5, 7, 1], `edges` is [0, 1, 3, 5], and `ends` is [3, 5].
-        tokens: Any = pc.ascii_split_whitespace(lines)
-        parts: Any = pc.split_pattern(tokens.flatten(), ":")
-        texts = parts.flatten()
-        edges = parts.offsets.to_numpy()
-        is_entry = (np.diff(edges) > 1) & ~np.asarray(pc.starts_with(tokens.flatten(), "qid"))
-        ends = edges[1:][is_entry]  # the index in `texts` after each entry's last part
-
-        # These arrays have one element per entry. `_rows` is the entry's line, and `_keys` is the N of its column
-        # fN.
-        self._rows = tokens.value_parent_indices().to_numpy()[is_entry]
-        self._values = texts.take(ends - 1).cast(pa.float64()).to_numpy()
-        self._indices = texts.take(ends - 2)
-        first_of_line = self._offsets(self._rows)[self._rows]
-        self._positions = np.arange(len(ends)) - first_of_line  # within the line, from 0
-        if has_fields:
-            fields = texts.take(ends - 3).cast(pa.int64())
-            self._fields = fields.to_numpy()
-            self._keys = fields.cast(pa.string())  # without leading zeros
-        else:
-            self._fields = self._positions
-            self._keys = self._indices
-
-    def read_columns(self, names: Sequence[str]) -> dict[str, Any]:
-        """Return the columns of those distinct `names` that match COLUMN."""
-        matches = list(filter(None, map(COLUMN.fullmatch, names)))
-        columns = {
-            match[0]: self._read_list(match["field"], match["list_kind"])
-            for match in matches
-            if match["list_kind"]
-        }
-
-        # Add each value to sums[key, line]. The last row collects the keys that were not selected.
-        key_of = {match[0]: self._key(match[0]) for match in matches if not match["list_kind"]}
-        keys = list(dict.fromkeys(key_of.values()))
-        key_rows = pc.index_in(self._keys, pa.array(keys, pa.string())).fill_null(len(keys))
-        sums = np.zeros((len(keys) + 1, self._size))
-        np.add.at(sums.ravel(), key_rows.to_numpy() * self._size + self._rows, self._values)
-        sums_of = dict(zip(keys, sums[:-1], strict=True))
-        return columns | {name: sums_of[key] for name, key in key_of.items()}
-
-    def _key(self, name: str) -> str:
-        """Return the N of the column fN, as it is spelled in `_keys`."""
-        digits = name.removeprefix("f")
-        return str(int(digits)) if self._has_fields else digits
-
-    def choose_columns(self) -> list[str]:
-        """Return the columns that cover all entries: numbers for quantities, and lists for the others.
-
-        In libffm, each field gets one column. These examples are for libsvm, where A and B stand for many indices:
-
-            1:0.5 2:7            f1, f2                        every index is dense
-            A:0.5 B:2            entries                       too many rare quantities, so the list has weights
-            1:0.5 A:1            f1, ids                       the sparse entries need no weights
-            A:1 B:1 (one-hot)    field0_ids, field1_ids, ids   each index also keeps its position
-        """
-        encoded = self._indices.dictionary_encode()
-        codes = encoded.indices.to_numpy()  # for each entry, the number of its distinct index
-        if self._has_fields:
-            return [self._field_column(field, codes) for field in np.unique(self._fields)]
-
-        is_dense_index = self._find_dense_indices(codes)
-        dense_indices = encoded.dictionary.filter(is_dense_index).tolist()
-        names = [f"f{index}" for index in sorted(dense_indices, key=int)]
-
-        is_sparse_entry = ~is_dense_index[codes]
-        if not is_sparse_entry.any():
-            return names
-
-        needs_weights = _list_kind(self._values[is_sparse_entry]) != "ids"
-        if needs_weights:
-            # A list includes the dense entries too, so all values decide whether its weights are compressed.
-            return [*names, _list_kind(self._values)]
-        if self._is_one_hot(codes):
-            positions = np.unique(self._positions[is_sparse_entry])
-            names += [f"field{position}_ids" for position in positions]
-        return [*names, "ids"]
-
-    def _find_dense_indices(self, codes: Any) -> Any:
-        """Return a mask of the distinct indices that get their own columns. `codes` numbers each entry's index."""
-        is_quantity = np.bincount(codes, weights=~np.isin(self._values, (0, 1))) > 0
-        are_flags_few = (~is_quantity).sum() <= _MOST_FLAGS
-        is_dense = is_quantity | are_flags_few
-        if is_quantity.sum() > _MOST_QUANTITIES:
-            is_dense &= np.bincount(codes) >= _FREQUENT * self._size
-        return is_dense
-
-    def _is_one_hot(self, codes: Any) -> bool:
-        """Return whether each index keeps its position in the line, as in one-hot encoded categorical columns."""
-        _, first_entries = np.unique(codes, return_index=True)
-        first_positions = self._positions[first_entries]
-        return bool((first_positions[codes] == self._positions).all())
-
-    def _field_column(self, field: int, codes: Any) -> str:
-        """Return a libffm field's column: a number if it always has the same index, or else a list."""
-        is_in_field = self._fields == field
-        has_one_index = np.ptp(codes[is_in_field]) == 0
-        if has_one_index:
-            return f"f{field}"
-        return f"field{field}_{_list_kind(self._values[is_in_field])}"
-
-    def _offsets(self, rows: Any) -> Any:
-        """Convert the ascending line numbers of entries to the offsets of a list column."""
-        return rows.searchsorted(np.arange(self._size + 1))
-
-    def _read_list(self, field: str | None, kind: str) -> Any:
-        """Return a column of lists such as ["f3", "f7"], or ["f3:0.5", "f7:1.0"] unless `kind` is "ids".
-
-        field: The number of the only field to include, or None for all.
-        """
-        entries = (
-            np.flatnonzero(self._fields == int(field)) if field else np.arange(len(self._values))
-        )
-        entries = entries[np.abs(self._values[entries]) > 0]  # neither 0 nor NaN
-        values = self._values[entries]
-        offsets = self._offsets(self._rows[entries])
-
-        if kind == "log_entries":
-            values = np.sign(values) * np.log2(1 + np.abs(values))
-        weights: Any = () if kind == "ids" else (":", pa.array(values).cast(pa.string()))
-        texts = pc.binary_join_element_wise("f", self._indices.take(entries), *weights, "")
-        # Write f1:2.0, because f1:2 looks like one ID.
-        texts = pc.replace_substring_regex(texts, r":-?\d+$", r"\0.0")
-
-        # A field with at most one ID in each line is a plain categorical column.
-        if field and kind == "ids" and (np.diff(offsets) <= 1).all():
-            return texts.take(pa.array(offsets[:-1], mask=np.diff(offsets) == 0))
-        return pa.ListArray.from_arrays(offsets, texts)
+def _with_companion(chunk: EventChunk, companion: Companion, line_numbers: I64) -> EventChunk:
+    """Fill a companion's column. A line's own query ID takes precedence."""
+    columns: Any = dict(zip(chunk.columns.schema.names, chunk.columns.columns, strict=True))
+    values = companion.read(line_numbers)
+    columns[companion.column] = pc.coalesce(columns[companion.column].cast(values.type), values)
+    return replace(chunk, columns=pa.record_batch(columns))
