@@ -2,6 +2,7 @@
 
 import csv
 import json
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 
@@ -13,16 +14,21 @@ import pytest
 from pyarrow import feather
 
 import trilith
+from tests.e2e.shop import open_job_store
 from tests.ingest.kafka.mock_cluster import mock_cluster
 from tests.ingest.kafka.registry import avro_record, compile_protos, fake_registry
 from tests.ingest.kafka.schema_topics import Topics
 from tests.ingest.sources.tf_examples import encode, tfrecords
+from tests.web import Web
+from trilith.base.clock import SystemClock
 from trilith.cluster.coordinator.deletion.deletion_requests import resolve_ids
 from trilith.ingest.sources.file_access.files import find_files
+from trilith.job import load_job
 from trilith.job.data_notes.ids import check_rounded_ids
 from trilith.job.model_recipe import ModelRecipe
-from trilith.job.opening.file import all_columns_reader
-from trilith.job.opening.formats import FORMATS
+from trilith.job.opening.file import all_columns_reader, source_section
+from trilith.job.opening.formats import FORMATS, ReadOptions, make_reader
+from trilith.job.planner import resolve_job_config
 from trilith.model.columns.plain_values import column_to_numbers
 from trilith.model.deleted_ids import deleted_fids, deleted_record_mask
 from trilith.model.features import KINDS
@@ -30,10 +36,12 @@ from trilith.model.features.rows import InputRows
 from trilith.model.fids import column_fids, value_identity
 from trilith.model.labeling.labels import LabelSpec
 from trilith.ps.store.description import describe_model
+from trilith.serving.client import PredictClient
 from trilith.serving.predict.fast_path import FastPathReader
 from trilith.serving.predict.query import build_query_rules, read_query
 from trilith.serving.requests import packed_request, row_wise_request
 from trilith.serving.server.json_requests import PredictDecoder
+from trilith.serving.server.server import PredictServer
 
 pytestmark = pytest.mark.system
 
@@ -58,6 +66,8 @@ FEATURES = [
     {"name": "scaled", "kind": "numeric", "column": "x", "scale": 3e4, "missing": 0},
     {"name": "vector", "kind": "vector", "column": "ws", "size": 2},
 ]
+ENTRY_FORMATS = "libsvm", "libffm"
+REQUESTS = "rows", "columns", "http"
 TIMES = np.zeros(len(VALUES) + 1, np.int64)
 
 
@@ -97,7 +107,65 @@ def topics():
         yield Topics(cluster, registry)
 
 
+@contextmanager
+def serving(model, folder):
+    """Yield a function that sends records to a server of the model, and returns their predictions."""
+    model.save(folder)
+    file = folder / "job.yaml"
+    config = replace(resolve_job_config(load_job(file)).serve, port=0, http_port=0)
+    clock = SystemClock()
+
+    def predict(kind, records, packed):
+        if kind == "http":
+            web = Web(f"http://127.0.0.1:{server.http_port}")
+            return web.ask("/v1/predict", {"candidates": records}).body["probabilities"]
+        if kind == "rows":
+            return client.predict({}, records).probabilities
+        return client.predict_packed({}, packed).probabilities
+
+    with (
+        PredictServer(open_job_store(file).predictor(clock), clock, config) as server,
+        PredictClient(server.target, timeout_s=60.0) as client,
+    ):
+        yield predict
+
+
+@pytest.fixture(scope="module")
+def predict_at_server(model, tmp_path_factory):
+    with serving(model, tmp_path_factory.mktemp("served")) as predict:
+        yield predict
+
+
+def write_entries(path, rows, has_fields):
+    """Write each row's numbers under the indices from 1. In libffm, an index is also its field."""
+    lines = (
+        " ".join(f"{f'{index}:' * has_fields}{index}:{x!r}" for index, x in enumerate(row, 1))
+        for row in rows
+    )
+    path.write_text("".join(f"{at % 2} {line}\n" for at, line in enumerate(lines)))
+
+
+def through_entries(name, form, fixture):
+    """A line has no lists of numbers, so each member of a list has its own index."""
+    path = fixture("tmp_path") / f"data.{name}"
+    rows = [[record["x"], *record["xs"], *record["ws"]] for record in records_in(form)]
+    write_entries(path, rows, has_fields=name == "libffm")
+    [file] = find_files(str(path))
+    reader = make_reader(
+        source_section(format=name, path=str(path)), ReadOptions(["f1", "f2", "f3", "f4", "f5"])
+    )
+    [chunk] = reader.read(file, 0)
+
+    x, *members = chunk.columns.columns
+    xs = np.column_stack(members[:2]).tolist()
+    ws = np.column_stack(members[2:]).tolist()
+    columns = pa.record_batch({"x": x, "xs": xs, "ws": ws})
+    return extract_chunks(fixture("spec"), [replace(chunk, columns=columns)])
+
+
 def through_file(name, form, fixture):
+    if name in ENTRY_FORMATS:
+        return through_entries(name, form, fixture)
     records, path = records_in(form), fixture("tmp_path") / f"data.{name}"
     if name in ("csv", "tsv"):
         rows = [["|".join(map(str, np.ravel(v).tolist())) for v in r.values()] for r in records]
@@ -150,6 +218,11 @@ def extract_chunks(spec, chunks):
     return [spec.extract(columns, TIMES)]
 
 
+def packed_columns(records, form):
+    table = as_table(records, form)
+    return table.to_pydict() | {"x": table["x"].to_numpy()}
+
+
 def through_request(kind, form, fixture):
     records, spec = records_in(form), fixture("spec")
     if kind == "http":
@@ -157,8 +230,7 @@ def through_request(kind, form, fixture):
     elif kind == "rows":
         request = row_wise_request({}, records)
     else:
-        table = as_table(records, form)
-        request = packed_request({}, table.to_pydict() | {"x": table["x"].to_numpy()})
+        request = packed_request({}, packed_columns(records, form))
     query = read_query(request, build_query_rules(spec, 99, None), 0)
     reader = FastPathReader(spec, 99, None)
     fast = reader.extract_features(reader.decode(request.SerializeToString()), 0)
@@ -167,10 +239,9 @@ def through_request(kind, form, fixture):
 
 PAYLOADS = "json", "msgpack", "tf_example", "arrow", "avro", "protobuf"
 ROUTES = [
-    # libsvm and libffm lines have neither strings nor named columns.
-    *((through_file, name) for name in FORMATS if name not in ("libsvm", "libffm")),
+    *((through_file, name) for name in FORMATS),
     *((through_kafka, name) for name in PAYLOADS),
-    *((through_request, name) for name in ("rows", "columns", "http")),
+    *((through_request, name) for name in REQUESTS),
 ]
 
 
@@ -202,6 +273,43 @@ def test_tables_records_and_saved_models_give_the_same_predictions(model, form, 
         expected = pytest.approx(fitted.predict(records_in("double")), abs=1e-5)
         assert fitted.predict(as_table(records, form)) == expected
         assert [*map(fitted.predict_one, records)] == expected
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_server_gives_the_same_predictions(model, predict_at_server, kind, form):
+    expected = model.predict(records_in("double"))
+    assert np.diff(np.sort(expected)).min() > 1e-5  # so that no record can pass for another
+    records = records_in(form)
+    served = predict_at_server(kind, records, packed_columns(records, form))
+    np.testing.assert_allclose(served, expected, atol=2e-6, rtol=0)
+
+
+@pytest.mark.parametrize("name", ENTRY_FORMATS)
+def test_lines_and_requests_with_their_columns_give_the_same_predictions(name, tmp_path):
+    has_fields = name == "libffm"
+    others = "entries_except_1"
+    features = [
+        {"name": "f1", "kind": "categorical"},
+        {"name": "number", "kind": "numeric", "column": "f1"},
+        {"name": others, "kind": "multi_valued", "weights": others, "pooling": "sum"},
+    ]
+    path = tmp_path / f"data.{name}"
+    rows = {form: [[r["x"], r["ws"][0]] for r in records_in(form)] for form in FORMS}
+    write_entries(path, rows["double"] * 20, has_fields)
+    model = trilith.Model("logistic", label="label", features=features).fit(path)
+    expected = pytest.approx(model.predict(path)[: len(TIMES)], abs=2e-6)
+
+    entry = "f2i2" if has_fields else "f2"
+    with serving(model, tmp_path / "model") as predict:
+        assert predict("rows", [{"f1": x} for x, _ in rows["double"]], None) != expected
+        for form in FORMS:
+            write_entries(path, rows[form], has_fields)
+            assert model.predict(path) == expected
+            records = [{"f1": x, others: [f"{entry}:{weight}"]} for x, weight in rows[form]]
+            for kind in REQUESTS:
+                packed = pa.Table.from_pylist(records).to_pydict()
+                assert predict(kind, records, packed) == expected
 
 
 def test_exported_ids_name_each_value_once():
