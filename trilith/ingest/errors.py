@@ -53,6 +53,10 @@ class OffsetsReusedError(SourceError):
     """A topic was recreated or truncated. Once it has grown again, a new reader would not notice."""
 
 
+class ListingError(SourceError):
+    """A source's files cannot be listed at the moment."""
+
+
 class MovedError(SourceError):
     """A source file was removed or replaced."""
 

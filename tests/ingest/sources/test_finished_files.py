@@ -7,6 +7,7 @@ from trilith.ingest.sources.file_access.files import find_files, resolve_filesys
 
 DATA = ["_day=1/part-1", "host=a.tmp/part-2", "part-0"]
 WORKING = [
+    "+tmp/clicks/part-10",
     "_SUCCESS",
     "_committed_12",
     "_day=1/_SUCCESS",
@@ -42,6 +43,7 @@ def folder(request, tmp_path):
         ("*/*", DATA[:2]),
         ("*", ["part-0"]),
         ("_SUCCESS", ["_SUCCESS"]),
+        ("+tmp", ["+tmp/clicks/part-10"]),
         ("*.tmp", ["part-9.tmp"]),
         ("_temporary", ["_temporary/0/part-4"]),
         ("_temporary/**", ["_temporary/0/part-4"]),

@@ -16,9 +16,9 @@ from tests.more import extra_cases
 from tests.ps.store.s3_server import BUCKET, s3_server
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
-from trilith.ingest.errors import SourceError
+from trilith.ingest.errors import ListingError, SourceError
 from trilith.ingest.sources.csv.delimited import DelimitedReader
-from trilith.ingest.sources.file_access.files import ListingError, find_files
+from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 from trilith.model.assembly.event_time import EventTimeSpec

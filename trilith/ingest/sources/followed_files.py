@@ -13,8 +13,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.ingest.errors import MovedError, SourceError
-from trilith.ingest.sources.file_access.files import Bookmarks, ListingError, is_local
+from trilith.ingest.errors import ListingError, MovedError, SourceError
+from trilith.ingest.sources.file_access.files import Bookmarks, is_local
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.file_source import FileSource
 from trilith.ingest.stream.source import BEYOND, count_records
@@ -66,6 +66,8 @@ class FollowedFiles(FileSource):
         self._listed_until_s = -math.inf
         # The paths of remote files that need not be opened again to be identified.
         self._unchanged: frozenset[str] = frozenset()
+        # The error of the last listing. It is logged once, although every poll may repeat it.
+        self._listing_error: str | None = None
         self.files = self._list_files()
         self._bookmarks: dict[str, Bookmarks] = {}
         # Each file's metadata at the last listing, by path.
@@ -154,14 +156,18 @@ class FollowedFiles(FileSource):
 
     def _list_files(self) -> Sequence[DataFile]:
         try:
-            return self._find()
+            files = self._find()
         except ListingError as error:
             if not self.files:
                 raise
-            logger.warning("%s; continuing to read the known files", error)
+            if str(error) != self._listing_error:
+                logger.warning("%s; continuing to read the known files", error)
+            self._listing_error = str(error)
             return self.files
         except SourceError:  # no file exists at the moment
-            return ()
+            files = ()
+        self._listing_error = None
+        return files
 
     def _identify_files(self, known: Collection[str]) -> tuple[Mapping[str, KnownFile], list[str]]:
         """Identify files, opening remote files only if they are new or changed."""

@@ -17,7 +17,12 @@ import pyarrow as pa
 from fsspec.implementations.local import LocalFileSystem
 
 from trilith.base.redaction import redact_text, redact_url, url_secrets
-from trilith.ingest.errors import MovedError, SourceError, SourceSpecError
+from trilith.ingest.errors import ListingError, MovedError, SourceError, SourceSpecError
+from trilith.ingest.sources.file_access.spark_log import (
+    SPARK_LOG,
+    committed_files,
+    find_spark_outputs,
+)
 from trilith.ingest.sources.file_access.table_logs import find_enclosing_tables, find_tables_by_log
 
 if TYPE_CHECKING:
@@ -29,9 +34,10 @@ if TYPE_CHECKING:
 
 _MOST_BOOKMARKS = 64
 _GLOB_SIGNS = frozenset("*?[")
-# The hidden, temporary and marker names of Spark, Hadoop, Beam, Flink and Flume. A name such as _day=1 is a partition.
+# The hidden, temporary and marker names of Spark, Hadoop, Beam, Flink, Flume and Kafka Connect.
+# A name such as _day=1 is a partition.
 _WORKING_NAME = re.compile(
-    r"(\.|beam-temp-|temp-beam-).*|_[^=]*|[^=]*\.(tmp|inprogress)|.*(\._COPYING_|_\$folder\$)"
+    r"(\.|beam-temp-|temp-beam-).*|_[^=]*|[^=]*\.(tmp|inprogress)|.*(\._COPYING_|_\$folder\$)|\+tmp"
 )
 _CODEC_OF_SUFFIX: dict[str, Codec] = {".gz": "gzip", ".zst": "zstd"}
 _CRC32C_POLYNOMIAL = 0x82F63B78  # with its bits reversed
@@ -39,10 +45,6 @@ _CRC32C_POLYNOMIAL = 0x82F63B78  # with its bits reversed
 _CRC_MASK_DELTA = 0xA282EAD8
 # The errors that fsspec, its back ends and the decompressors raise for unreadable data.
 READ_ERRORS = (OSError, EOFError, zlib.error, pa.ArrowException, ValueError)
-
-
-class ListingError(SourceError):
-    """A source's files cannot be listed at the moment."""
 
 
 class Bookmarks:
@@ -149,7 +151,8 @@ def find_files(url: str) -> Sequence[DataFile]:
     """Return the files of a path, folder or glob, sorted by name.
 
     `url` is anything that fsspec opens, such as a local path or s3://. It is a pattern if it contains *, ? or
-    [ and nothing exists under that exact name. Temporary and marker files are ignored unless `url` names them.
+    [ and nothing exists under that exact name. Temporary and marker files, and files that Spark has not committed,
+    are ignored unless `url` names them.
     Raises SourceSpecError for an unsupported URL, and SourceError if no file is found.
     """
     filesystem, root = resolve_filesystem(url)
@@ -209,11 +212,13 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
         filesystem.invalidate_cache()  # other processes write there
 
     # Each branch finds the candidate `paths`, and the folder `base` to which partition names are relative.
+    spark_outputs: set[str] = set()
     if filesystem.isdir(root):
         base = root
         paths = filesystem.find(root)
         if tables := find_tables_by_log(paths):
             _reject_lake_tables(url, filesystem, root, tables)
+        spark_outputs = find_spark_outputs(filesystem, paths, listed_folder=root)
         empty_message = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
         base = root.rpartition("/")[0]
@@ -223,6 +228,7 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
         base, paths = _expand_glob(filesystem, root)
         if tables := find_enclosing_tables(filesystem, paths):
             _reject_lake_tables(url, filesystem, root, tables)
+        spark_outputs = find_spark_outputs(filesystem, paths, listed_folder=None)
         empty_message = "no file matches this pattern; check the path, or quote it in the shell"
     else:
         raise SourceError(_display_url(url), 0, "no such file or folder; check the path")
@@ -234,6 +240,12 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
                 f" (temporary and marker files such as {_display_url(paths[0])} are ignored)"
             )
         raise SourceError(_display_url(url), 0, empty_message)
+
+    if spark_outputs:
+        finished = committed_files(filesystem, finished, spark_outputs)
+    if not finished:
+        reason = f"Spark has committed none of these files in {SPARK_LOG}; wait for its next batch"
+        raise SourceError(_display_url(url), 0, reason)
     return [
         DataFile(_escape_surrogates(_relative_path(path, base)), path, filesystem)
         for path in sorted(finished)
