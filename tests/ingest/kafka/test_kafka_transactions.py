@@ -248,7 +248,7 @@ def test_oversized_record_is_dropped_and_reported(
 def test_only_the_record_that_the_broker_rejects_is_dropped(cluster, monkeypatch, code, settings):
     hide_aborted_messages(monkeypatch)
     sink = KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner")
-    take_over, rejections = sink.take_over, [[], [code]]
+    take_over, rejections = sink.take_over, [[], [], [code]]
 
     def reject_again() -> None:
         take_over()
@@ -258,6 +258,59 @@ def test_only_the_record_that_the_broker_rejects_is_dropped(cluster, monkeypatch
     cluster.respond(PRODUCE, [code])
     sink.append(records(0, 200), 1)
     assert (ids(cluster.servers), sink.too_large) == (list(range(1, 200)), 1)
+    assert sink.last_sequence == 1
+
+
+@pytest.fixture
+def producer_settings(monkeypatch) -> list[dict[str, Any]]:
+    """The settings of each producer that a sink has created."""
+    created = []
+    make_client = kafka_sink.make_client
+
+    def record_settings(kind, settings):
+        created.append({name: value for name, value in settings.items() if name != "error_cb"})
+        return make_client(kind, settings)
+
+    monkeypatch.setattr(kafka_sink, "make_client", record_settings)
+    return created
+
+
+def test_batching_resumes_after_an_oversized_record(cluster, monkeypatch, producer_settings):
+    hide_aborted_messages(monkeypatch)
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    cluster.respond(PRODUCE, [TOO_LARGE, TOO_LARGE])
+    assert sink.append(records(0, 1), 1) == 1
+    assert sink.append(records(1, 9), 2) == 0
+
+    first, single, *_, last = producer_settings
+    assert single["batch.num.messages"] == 1
+    assert last == first
+    assert ids(cluster.servers) == list(range(1, 9))
+
+
+def test_batches_shrink_if_the_topic_accepts_each_of_their_records(cluster, producer_settings):
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples", {"batch.size": "12000"}), "joiner")
+    for sequence, batch_bytes in enumerate([6_000, 4_096], 1):
+        cluster.respond(PRODUCE, [TOO_LARGE])
+        assert sink.append(records(sequence, sequence + 1), sequence) == 0
+        assert producer_settings[-1] == producer_settings[0] | {"batch.size": batch_bytes}
+
+
+def test_a_committed_append_succeeds_although_batching_cannot_resume(cluster, monkeypatch):
+    hide_aborted_messages(monkeypatch)
+    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
+    take_over = sink.take_over
+    rejections = [[], [NOT_AUTHORIZED], []]
+
+    def fail_the_second_time() -> None:
+        cluster.respond(INIT_PRODUCER_ID, rejections.pop())
+        take_over()
+
+    monkeypatch.setattr(sink, "take_over", fail_the_second_time)
+    cluster.respond(PRODUCE, [TOO_LARGE])
+    sink.append(records(0, 1), 1)
+    sink.append(records(1, 3), 2)
+    assert (ids(cluster.servers), rejections) == ([0, 1, 2], [])
 
 
 def test_an_error_of_the_whole_topic_is_reported_and_drops_nothing(cluster, monkeypatch):

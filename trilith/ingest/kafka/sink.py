@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import re
 import struct
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -52,6 +53,9 @@ _POLL_S = 0.1
 _FIRST_STEP = 10_000
 # After this many invalid records in a row, the topic is at fault. Skipping them would lose every example.
 _MOST_INVALID = 10
+# The client's default for batch.size, and the size below which the sink does not reduce it.
+_DEFAULT_BATCH_BYTES = 1_000_000
+_LEAST_BATCH_BYTES = 4_096
 # Transactions determine these settings, so the user's values apply only to other producers.
 _FIXED = re.compile(r".*(\.idempotence|\backs|\bretries|\.gapless\.guarantee)|max\.in\.flight.*")
 
@@ -101,8 +105,10 @@ class KafkaSink:
         # A client whose init_transactions timed out. It keeps trying in the background.
         self._pending_producer: Any = None
         self._in_transaction = False
-        # Whether to send messages one by one, because the topic rejects batches of the usual size.
+        # Whether to send messages one by one until the current append ends, to find those that the topic rejects.
         self._sends_singly = False
+        # The reduced batch.size, if the topic has rejected a batch although it accepts each of its records.
+        self._batch_bytes: int | None = None
         # The broker's delivery errors, by record index.
         self._rejected: dict[int, Any] = {}
         self._invalid_in_a_row = 0
@@ -157,8 +163,14 @@ class KafkaSink:
             # A new client aborts the open transaction, and finds out which records the topic has.
             self.take_over()
 
-        self._newest = _Append(sequence, count, range(count), self.mark)
-        if dropped := count - len(values):
+        dropped = count - len(values)
+        if self._sends_singly:
+            self._resume_batching(needs_smaller_batches=not dropped)
+        # A new client may have found a later append. It takes this one for partial if records were dropped.
+        if self._newest.sequence <= sequence:
+            self._newest = _Append(sequence, count, range(count), self.mark)
+
+        if dropped:
             self.too_large += dropped
             logger.error(
                 "%s: dropped %d records that exceed the message size limit or are invalid (%d so far); check the "
@@ -168,6 +180,18 @@ class KafkaSink:
                 self.too_large,
             )
         return dropped
+
+    def _resume_batching(self, *, needs_smaller_batches: bool) -> None:
+        """Replace the client that sends messages one by one, because a client's settings cannot change."""
+        if needs_smaller_batches:
+            configured = int(self._topic.settings.get("batch.size", _DEFAULT_BATCH_BYTES))
+            halved = (self._batch_bytes or configured) // 2
+            self._batch_bytes = min(configured, max(halved, _LEAST_BATCH_BYTES))
+
+        self._sends_singly = False
+        # The append is already committed. After a failure, the next append connects again and reports the error.
+        with suppress(SinkError):
+            self.take_over()
 
     def _write_missing_records(
         self, values: Mapping[int, bytes], sequence: int, count: int
@@ -272,6 +296,8 @@ class KafkaSink:
         settings |= self._topic.transaction_timeouts()
         if self._sends_singly:
             settings["batch.num.messages"] = 1
+        elif self._batch_bytes is not None:
+            settings["batch.size"] = self._batch_bytes
 
         self._in_transaction = False
         self._pending_producer = None
