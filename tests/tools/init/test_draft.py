@@ -444,6 +444,20 @@ def test_a_column_with_one_positive_for_each_value_is_the_slate(tmp_path):
     assert {entry.column for entry in draft.left_out} == {"chid", "lead"}
 
 
+@pytest.mark.parametrize("clicks", [6, 20])
+def test_rare_clicks_on_common_values_do_not_make_a_slate(tmp_path, clicks):
+    rows = np.arange(6_000)
+    # Half of the rows have one of 20 common values, and each click has its own.
+    publisher = np.where(rows % 2, 20 + rows // 2 % 1_000, rows // 2 % 20)
+    clicked = np.isin(rows, 202 * np.arange(clicks)).astype(int)
+    columns = dict.fromkeys(BASE) | {
+        "publisher": [f"p{value}" for value in publisher],
+        "clicked": clicked,
+    }
+    draft, _ = draft_from_columns(tmp_path, columns)
+    assert [feature.entry["name"] for feature in draft.features] == ["publisher"]
+
+
 def test_a_history_is_not_the_item_of_a_recommender(tmp_path):
     items = random(0).integers(300, size=(N, 3))
     columns = {"clicked": None, "item_id": items[:, 0] % 50, "prev_item_id": items[:, 1]}

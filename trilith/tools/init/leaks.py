@@ -22,7 +22,7 @@ from trilith.job.data_notes.label_leakage import (
     sorted_codes,
 )
 from trilith.model.columns.arrow import as_lists
-from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, word_set
+from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, word_set
 from trilith.tools.init.label import ACTIONS, NEGATIVE, RATINGS, has_outcome_name
 
 if TYPE_CHECKING:
@@ -46,10 +46,10 @@ _RATING_AUC = 0.8
 _ANY_NAME_AUC = 0.9
 _OTHER_OUTCOME = Leak("it is another outcome of the same event", is_certain=True)
 
-# Groups are single choices if nearly all have at most one positive, and the z-score rules out that positives are just
-# rare.
+# Groups are single choices if nearly all have at most one positive. The z-score rules out that positives are just
+# rare, because reaching it needs at least 25 further positives that chance would have put into the same groups.
 _SINGLE_CHOICE_SHARE = 0.9
-_SINGLE_CHOICE_Z_SCORE = -6
+_SINGLE_CHOICE_Z_SCORE = -5
 # A column derives from the label if the label explains it, or it repeats the clicks, in all but a few noisy records.
 _DERIVED_SHARE = 0.98
 _REPEATED_CLICK_SHARE = 0.95
@@ -113,12 +113,19 @@ def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
     if not known.any() or (column.numbers is not None and (column.numbers % 1 > 0).any()):
         return False
 
-    # With one choice each, the groups' means vary far less than by chance, so the z-score is very negative.
-    is_single = np.bincount(groups, labels) <= 1
-    if is_single.mean() <= _SINGLE_CHOICE_SHARE:
+    positives = np.bincount(groups, labels)
+    if (positives <= 1).mean() <= _SINGLE_CHOICE_SHARE:
         return False
-    _, z_score = effect_size(groups, labels)
-    return bool(z_score < _SINGLE_CHOICE_Z_SCORE)
+
+    # Count the positives after each group's first. With independent labels, that count is about Poisson-distributed.
+    further = np.maximum(positives - 1, 0).sum()
+    sizes = np.bincount(groups)
+    rate = labels.mean()
+    groups_with_positive = (1 - (1 - rate) ** sizes).sum()
+    by_chance = labels.sum() - groups_with_positive
+    return bool(
+        by_chance >= 1 and (further - by_chance) / np.sqrt(by_chance) < _SINGLE_CHOICE_Z_SCORE
+    )
 
 
 def _single_column_auc(column: ColumnProfile, label: Label) -> float:
