@@ -39,6 +39,8 @@ _RARE = 0.01
 _LEAST_COMPARED = 500
 # With fewer sampled events, the interval of the hit rate is unreliable.
 _LEAST_REQUESTS = 100
+# With fewer slates that have both a positive and a negative, the difference between two GAUCs is noise.
+_LEAST_SLATES = 100
 # Labels count as sorted, or as coming in blocks, if the row order explains more than this share of their variance.
 _SORTED = 0.95
 _IN_BLOCKS = 0.5
@@ -253,13 +255,18 @@ def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
     if auc is None:
         return Verdict(None, f"{note} That needs slates with different labels, or serve.recommend.")
 
-    margin = 1.96 * 0.5 / math.sqrt(count)  # an AUC's standard deviation is at most 0.5
+    margin = _auc_margin(count)
     compared = f"{name} {auc:.4f} ± {margin:.2g} against 0.5. {note}"
     if auc - margin > 0.5:
         return _check_frozen(metrics, auc - 0.5, f"a random order: {compared}")
     if auc + margin < _USEFUL_AUC:
         return Verdict(False, f"RANKS NO BETTER THAN A RANDOM ORDER: {compared}")
     return Verdict(None, f"No clear gain over a random order: {compared}")
+
+
+def _auc_margin(count: int) -> float:
+    """Return the margin of a mean of `count` AUCs, each of which has a standard deviation of at most 0.5."""
+    return 1.96 * 0.5 / math.sqrt(count)
 
 
 def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> Verdict:
@@ -425,14 +432,33 @@ def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
     if popular is None or ranking is None or ranking.gauc is None or popular.gauc is None:
         return verdict
 
-    model_gauc, popular_gauc = popular.latest or (ranking.gauc, popular.gauc)
-    when = "over the latest half, " if popular.latest else ""
+    if ranking.mixed < _LEAST_SLATES:
+        slates = formatting.format_count(ranking.mixed, "slate")
+        text = (
+            f"Only {slates} had different labels, too few for a comparison with the {popular.rule}."
+        )
+        return Verdict(verdict.good, f"{verdict.text} {text}")
+
+    when = ""
+    model_gauc, popular_gauc = ranking.gauc, popular.gauc
+    margin = _auc_margin(ranking.mixed)
+    half = metrics.recent_ranking()
+    if popular.latest and half is not None and half.mixed >= _LEAST_SLATES:
+        when = "over the latest half, "
+        model_gauc, popular_gauc = popular.latest
+        margin = _auc_margin(half.mixed)
+
     compared = f"{when}GAUC {model_gauc:.4f} against {popular_gauc:.4f}"
     if model_gauc <= popular_gauc:
         text = f"RANKS SLATES NO BETTER THAN THE {popular.rule.upper()}: {compared}. {verdict.text}"
         return Verdict(False, text)
 
-    # The model wins within slates. A calibrated one must also win across them, or a good verdict becomes mixed.
+    # The margin is an upper bound, so a lead within it is not claimed, but does not lower the rating either.
+    within = f"Ranks slates better than the {popular.rule}: {compared}."
+    if model_gauc - popular_gauc <= margin:
+        within = f"Ranks slates about as well as the {popular.rule}: {compared} (± {margin:.2g})."
+
+    # A calibrated model must also win across slates, or a good verdict becomes mixed.
     if (
         not is_ranked
         and total.auc is not None
@@ -441,13 +467,8 @@ def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
     ):
         text = f"Across slates it is no better: AUC {total.auc:.4f} against {popular.auc:.4f}."
         good = None if verdict.good else verdict.good
-        return Verdict(
-            good,
-            f"{verdict.text} Ranks within a slate better than the {popular.rule}: {compared}. {text}",
-        )
-    return Verdict(
-        verdict.good, f"{verdict.text} Ranks slates better than the {popular.rule}: {compared}."
-    )
+        return Verdict(good, f"{verdict.text} {within} {text}")
+    return Verdict(verdict.good, f"{verdict.text} {within}")
 
 
 def describe_freshness(freshness: Freshness | None) -> str | None:

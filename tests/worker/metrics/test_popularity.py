@@ -177,7 +177,21 @@ def test_verdict_is_good_only_if_the_model_beats_the_popularity_baseline() -> No
     rate = np.mean([clicked for *_, clicks in shown for clicked in clicks])
     count(bad, shown, float(rate))
     assert assess_job_quality(good).good is True
-    assert "Ranks slates better than the click" in assess_job_quality(good).text
+    # Popularity is the true order here, so the baseline soon learns it.
+    assert "Ranks slates about as well as the click" in assess_job_quality(good).text
     verdict = assess_job_quality(bad)
     assert verdict.good is False
     assert verdict.text.startswith("RANKS SLATES NO BETTER THAN THE CLICK")
+
+
+@pytest.mark.parametrize(
+    ("slates", "expected"),
+    [(5, "Only 5 slates had different labels"), (100, "Ranks slates better")],
+)
+def test_a_better_ranking_is_claimed_only_from_enough_slates(slates: int, expected: str) -> None:
+    metrics = ProgressiveMetrics(SPEC)
+    # Every item is new, so popularity knows nothing, and the model always ranks the clicked item first.
+    count(metrics, [(n, [n, 1_000 + n], [True, False]) for n in range(slates)], None)
+    text = assess_job_quality(metrics).text
+    assert expected in text
+    assert ("GAUC" in text) == (slates == 100)
