@@ -15,6 +15,8 @@ from trilith.job.opening.catalog import read_catalog
 from trilith.job.planner import resolve_plan
 from trilith.model.features import MultiValued, Numeric
 from trilith.model.features.rows import InputRows
+from trilith.tools.init.attributes import infer_attribute
+from trilith.tools.init.columns import ColumnProfile
 from trilith.tools.init.draft import draft_job
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError
@@ -287,3 +289,25 @@ def test_short_titles_are_split_into_words():
     draft = draft_of("sku,name,brand name,price", rows)
     separators = {feature.column: feature.entry.get("separator") for feature in draft.features}
     assert (separators["name"], separators["brand name"]) == (" ", None)
+
+
+@pytest.mark.parametrize(
+    ("form", "separator"),
+    [
+        ("{0},000+", None),
+        ("{0},000,000+ installs", None),
+        ("${0},000-${1},500", None),
+        ("Rs. {0},00,000 onwards", None),
+        ("{0},{1}00", None),
+        ("{0},{1} kg", None),
+        ("{0},000+|{1},000+", "|"),
+        ("{0},{1},{0}00", ","),
+        ("{0}00,{1}00", ","),
+        ("a{0},b{1}", ","),
+    ],
+)
+def test_commas_inside_numbers_do_not_separate_a_list(form, separator):
+    values = [form.format(first, second) for first in range(1, 8) for second in range(1, 8)]
+    column = ColumnProfile("reach", pa.array([*values, "Varies", "Free"] * 3))
+    assert infer_attribute(column, None).entry.get("separator") == separator
+    assert column.separator == separator

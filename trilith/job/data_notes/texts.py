@@ -26,6 +26,14 @@ _SEPARATORS = "\x01\x02\x03\x04\x1c\x1d\x1e\x1f|;,^ "
 _AMBIGUOUS_SEPARATORS = ";,^ "
 # A part with a digit, or a padding token such as <PAD>, is an ID rather than a word.
 _CODE = re.compile(r"(?i)\d|^\W?pad\W?$")
+# A number with thousands separators, such as 10,000 or 1,00,000, or with a decimal comma and a unit, such as 1,5 kg.
+# The characters that may not surround it rule out a part of a list, such as 12:1,345:2.
+_NUMBER_WITH_COMMAS = re.compile(
+    r"(?<![\d,:])(?<!\d\.)(?:[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?![\d:]|,\S|,$)|\d+,\d\d?(?= [^\d\s]|[%€]))"
+)
+# Digits and commas alone may also be a list of IDs, especially if all the parts have three digits.
+_DIGITS_AND_COMMAS = re.compile(r"[\d,]+")
+_THREE_DIGIT_IDS = re.compile(r"\d{3}(,\d{3})*")
 
 # Many lists have one entry, so a separator need occur in only this share of the strings.
 _SEPARATED_SHARE = 0.1
@@ -82,12 +90,27 @@ def infer_separator(texts: Sequence[str]) -> str | None:
         if any(separator in text for text in texts) and are_bracketed_lists(texts, separator):
             return separator
 
+    texts = remove_commas_in_numbers(texts)
     for separator in _SEPARATORS:
         if _splits_into_ids(texts, separator):
             # With a separator, training would reject objects as malformed lists.
             is_malformed = parse_bracketed_list(texts[0], separator) is None
             return None if is_malformed else separator
     return None
+
+
+def remove_commas_in_numbers(texts: Sequence[str]) -> list[str]:
+    """Remove the commas that belong to numbers, as in 10,000+, so that they are not taken for separators."""
+    bare = {text for text in texts if "," in text and _DIGITS_AND_COMMAS.fullmatch(text)}
+    are_numbers = all(map(_NUMBER_WITH_COMMAS.fullmatch, bare))
+    may_be_ids = all(map(_THREE_DIGIT_IDS.fullmatch, bare))
+    lists = set() if are_numbers and not may_be_ids else bare
+    return [
+        text
+        if text in lists
+        else _NUMBER_WITH_COMMAS.sub(lambda number: number[0].replace(",", ""), text)
+        for text in texts
+    ]
 
 
 def _splits_into_ids(texts: Sequence[str], separator: str) -> bool:

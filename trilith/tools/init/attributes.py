@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.sources.items.item_rows import DRAFT_VALUES
+from trilith.job.data_notes.texts import remove_commas_in_numbers
 from trilith.job.data_notes.times import DATE_PATTERNS
 from trilith.model.columns.dates import date_seconds
 from trilith.model.columns.numbers import parse_numbers
@@ -252,7 +253,7 @@ def _list_separator(column: ColumnProfile) -> str | None:
     has_list_name = column.name_has_any_word(_LIST_WORDS)
     if column.name_has_any_word(TEXTS) and not has_list_name:
         return None
-    values = column.values[:_LIST_PROBES]
+    values = remove_commas_in_numbers(column.values[:_LIST_PROBES])
     if column.words[-1:] == ("category",) and any(" > " in value for value in values):
         return None  # one path in a taxonomy, such as "Food, Beverages & Tobacco > Tea"
 
