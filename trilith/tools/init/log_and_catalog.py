@@ -19,6 +19,7 @@ from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
+from trilith.tools.init.json_documents import reject_wrapped_records
 from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.sample import infer_settings, sample_data
 from trilith.tools.init.text_format import FormatOptions
@@ -93,6 +94,10 @@ def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -
         path: sample_data(path, options.source if path in logs else FormatOptions())
         for path in {*logs, *catalogs}
     }
+    if options.catalog is not None and options.catalog in samples:
+        catalog = samples[options.catalog]
+        reject_wrapped_records(options.catalog, catalog.source["format"], len(catalog.records))
+
     columns = {
         name: column for sample in samples.values() for name, column in sample.columns.items()
     }

@@ -24,6 +24,7 @@ from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import ID_WORDS, ITEM_WORDS
 from trilith.tools.init.errors import InitError
+from trilith.tools.init.json_documents import unreadable_json_error
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -112,7 +113,10 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
     if not text.strip():
         raise InitError("the file is empty; give a file with records")
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
-        return Inferred({"format": "jsonl"}, list(JsonLinesReader().columns(file)), [])
+        members = list(JsonLinesReader().columns(file))
+        if not members:
+            raise unreadable_json_error(file)
+        return Inferred({"format": "jsonl"}, members, [])
 
     unsupported_lines = max(len(pattern.findall(text)) for pattern in (_VW, _LIBSVM_VARIANT))
     if not (kind or delimiter) and unsupported_lines > text.count("\n") / 2:

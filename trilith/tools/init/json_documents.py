@@ -1,0 +1,77 @@
+"""Explain why a JSON file gives no records, as when they lie inside one object such as {"products": [...]}."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from trilith.ingest.sources.file_access.content import TextContent
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.tools.init.errors import InitError
+
+if TYPE_CHECKING:
+    from trilith.ingest.sources.file_access.files import DataFile
+
+# A string (group 1), with a colon (group 2) if it is a member's name, or else a bracket.
+_TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")(\s*:)?|[][{}]')
+_ACCEPTED = "Trilith reads JSON lines, or an array of objects"
+
+
+def unreadable_json_error(file: DataFile) -> InitError:
+    """Return the error for a JSON file whose first records have no members."""
+    head = JsonLinesReader().head(file)
+    reason = head.rejected[0].reason if head is not None and head.rejected else "empty"
+    advice = _extraction_advice(file) or "convert the file to one object for each record"
+    return InitError(f"the first JSON record is not usable ({reason}). {_ACCEPTED}; {advice}")
+
+
+def reject_wrapped_records(path: str, file_format: str, records: int) -> None:
+    """Raise InitError if the only record at `path` is a JSON object that contains many objects."""
+    is_one_object = file_format == "jsonl" and records == 1
+    if is_one_object and (advice := _extraction_advice(find_files(path)[0])):
+        raise InitError(f"the data is a single JSON object. {_ACCEPTED}; {advice}")
+
+
+def _extraction_advice(file: DataFile) -> str | None:
+    """Return the command that extracts the objects inside a file's first object, or None if it has too few."""
+    with TextContent(file, "utf-8") as content:
+        start = next(content.blocks(), b"")
+    path = _path_to_most_objects(start.decode("utf-8", "replace"))
+    if path is None:
+        return None
+    return f"extract the records with jq -c {shlex.quote(path)} {shlex.quote(file.partition)} > records.jsonl"
+
+
+def _path_to_most_objects(text: str) -> str | None:
+    """Return the jq path, such as ."products"[], of the objects in the array or object that has the most.
+
+    The text may be cut short.
+    """
+    # The path of each open array or object, and the position of its bracket.
+    open_values: list[tuple[str, int]] = []
+    objects: Counter[tuple[str, int]] = Counter()
+    step = ""
+    for token in _TOKEN.finditer(text):
+        if token[1] is not None:
+            step = f".{token[1]}" if token[2] else "[]"
+            continue
+
+        if token[0] in "]}":
+            del open_values[-1:]
+            if not open_values:
+                break
+        elif open_values:
+            parent = open_values[-1]
+            objects[parent] += token[0] == "{"
+            open_values.append((parent[0] + step, token.start()))
+        else:
+            open_values.append(("", token.start()))
+        step = "[]"  # a value without a name is an element of an array
+
+    if max(objects.values(), default=0) < 2:
+        return None
+    [((path, _), _)] = objects.most_common(1)
+    return f"{path}[]" if path.startswith(".") else f".{path}[]"
