@@ -10,6 +10,7 @@ from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.loss import LOGISTIC, LOSSES
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.errors import InitError, NoIdsError, NoLabelError
+from trilith.tools.init.json_documents import reject_wrapped_records
 from trilith.tools.init.label import (
     ACTIONS,
     LABELS,
@@ -80,6 +81,7 @@ def draft_job(path: str, options: Options) -> Draft:
             return feed
 
     sample = sample_data(path, options.source)
+    reject_wrapped_records(path, sample.source["format"], len(sample.records))
     item = None
     if options.may_be_feed:
         catalog = CatalogDrafter(sample, options)
