@@ -84,7 +84,8 @@ def _role_lines(draft: Draft) -> Iterator[Line]:
     if draft.label is not None:
         label = draft.label.section or {}
         rule = f" {label['positive_if']}" if "positive_if" in label else ""
-        yield "label", f"{draft.label.column.name}{rule}: {draft.label.reason}"
+        loss = f" (--loss {label['loss']})" if "loss" in label else ""
+        yield "label", f"{draft.label.column.name}{rule}{loss}: {draft.label.reason}"
     if "weight" in draft.sections:
         yield "weight", f"{draft.sections['weight']['column']}: {draft.reasons['weight']}"
 

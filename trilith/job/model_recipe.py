@@ -110,6 +110,7 @@ class ModelRecipe(Struct, frozen=True):
     checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
     rounds_fractions: Whether the 32-bit and 64-bit forms of a fraction are one value (FractionRules).
     splits_adagrad: Whether a module's embeddings default to split_adagrad instead of adagrad.
+    shares_numeric_rate: Whether many numeric features share one learning rate if the prediction is exp(logit).
     evicts: Whether `on_full` defaults to `evict`.
     state_follows_ids: Whether pair counts and other per-ID state follow the admission rule and the TTL of their IDs.
     """
@@ -138,6 +139,7 @@ class ModelRecipe(Struct, frozen=True):
     checks_towers: bool = False
     rounds_fractions: bool = False
     splits_adagrad: bool = False
+    shares_numeric_rate: bool = False
     evicts: bool = False
     state_follows_ids: bool = False
     generations: dict[str, int] | None = None

@@ -63,6 +63,9 @@ _DEFAULT_ADAGRADS = (AdaGrad, SplitAdaGrad)
 _RATE_OF_ALL = 0.5
 _LEAST_RATE = 0.01
 _LARGEST_RATE = 0.2
+# For losses that predict exp(logit): the limit of the learning rate summed over all numeric features. Each of them moves
+# the logit by about its rate times the error, and a step of more than twice the error makes the error grow.
+_RATE_OF_ALL_NUMBERS = 2.0
 # AdaGrad's steps stop shrinking after about 10,000 updates.
 _DECAY = 1e-4
 # See ModelRecipe.fast_layers. With Adam's usual momentum, the layers lag behind a positive rate that changes hourly.
@@ -357,9 +360,22 @@ class Defaults:
             # n weights has the norm `rate`.
             weight_count = 1 + layout.dense_width - layout.paired
             return AdaGrad(learning_rate=rate / weight_count**0.5)
+
         if self.supports_per_example:
-            return AdaGrad(initial_accumulator=1.0)
+            return self._with_shared_rate(AdaGrad(initial_accumulator=1.0), layout)
         return AdaGrad()
+
+    def _with_shared_rate(self, optimizer: AdaGrad, layout: FeatureLayout) -> Optimizer:
+        """Lower the rate of many numeric features, if a step that overshoots would be exponentiated."""
+        # Batches scale their gradients down (Loss.score_gradients), so they need the full rate.
+        is_batched = self.job.settings.train.grain == "batch"
+        if not self.recipe.shares_numeric_rate or self.loss.link != "log" or is_batched:
+            return optimizer
+
+        # Vectors, pair counts and statistics have scales of their own, and do not count.
+        numbers = len(layout.dense_slices) - len(layout.vectors) - layout.paired - layout.counted
+        shared_rate = _RATE_OF_ALL_NUMBERS / max(1, numbers)
+        return optimizer.with_learning_rate(min(optimizer.learning_rate, shared_rate))
 
     def initializer(self, leading_zeros: int) -> Initializer:
         if self._model_options.is_linear:
