@@ -22,10 +22,14 @@ _ACCEPTED = "Trilith reads JSON lines, or an array of objects"
 
 def unreadable_json_error(file: DataFile) -> InitError:
     """Return the error for a JSON file whose first records have no members."""
+    if advice := _extraction_advice(file):
+        return InitError(f"the records seem to lie inside one JSON object. {_ACCEPTED}; {advice}")
+
     head = JsonLinesReader().head(file)
     reason = head.rejected[0].reason if head is not None and head.rejected else "empty"
-    advice = _extraction_advice(file) or "convert the file to one object for each record"
-    return InitError(f"the first JSON record is not usable ({reason}). {_ACCEPTED}; {advice}")
+    return InitError(
+        f"the first JSON record is not usable ({reason}). {_ACCEPTED}; convert the file to one object for each record"
+    )
 
 
 def reject_wrapped_records(path: str, file_format: str, records: int) -> None:
