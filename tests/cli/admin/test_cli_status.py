@@ -53,6 +53,28 @@ def test_status_prints_human_readable_output(server: AdminServer) -> None:
         assert part in result.output
 
 
+@pytest.mark.parametrize(
+    ("changes", "exit_code"),
+    [
+        ({}, 0),
+        ({"problems": (Problem("warning", "Publishing is paused", "", "paused"),)}, 0),
+        ({"problems": (Problem("bad", "1 shard without a leader", "", "leader"),)}, 6),
+        ({"state": "failed"}, 6),
+        ({"store": STATUS.store}, 6),
+        ({"state": "stopped"}, 3),
+    ],
+)
+@pytest.mark.parametrize("output", [(), ("--json",)])
+def test_only_check_turns_the_verdict_into_an_exit_code(
+    server: AdminServer, job: RecordingJob, changes, exit_code, output
+) -> None:
+    job.state = replace(BARE, **changes)
+    plain = run("status", "-t", server.address, *output)
+    checked = run("status", "-t", server.address, "--check", *output)
+    assert (plain.exit_code, checked.exit_code) == (0, exit_code)
+    assert checked.stdout == plain.stdout
+
+
 def test_status_starts_with_a_verdict(server: AdminServer, job: RecordingJob) -> None:
     def first_lines(**changes) -> list[str]:
         job.state = replace(BARE, **changes)

@@ -23,13 +23,15 @@ class AdminExit(IntEnum):
     NO_JOB = 3
     REJECTED = 4
     DAMAGED = 5
+    UNHEALTHY = 6
     INTERRUPTED = 130
 
 
 EXIT_CODES = (
     "Exit codes: 0 success; 1 failure; 2 usage error; 3 the job is not running or is unreachable; 4 "
     "rejected (not confirmed, wrong token, or store locked by another process); 5 damaged file in the "
-    'store; 130 interrupted by Ctrl-C. With --json, errors are printed as {"error": CLASS, "message": '
+    "store; 6 status --check found the job unhealthy; "
+    '130 interrupted by Ctrl-C. With --json, errors are printed as {"error": CLASS, "message": '
     '..., "exit_code": ...}. docs/reference/operations.md lists the main members of the results.'
 )
 

@@ -24,7 +24,16 @@ if TYPE_CHECKING:
 
 
 @session_command
-def status(session: Session) -> None:
+def status(
+    session: Session,
+    check: Annotated[
+        bool,
+        typer.Option(
+            "--check",
+            help="Exit with code 6 if the job is unhealthy, and with 3 if it has stopped. Warnings exit with 0.",
+        ),
+    ] = False,
+) -> None:
     """Show a job's health, progress, metrics, shards, replicas and checkpoint store.
 
     If no job is running on the store, the command reports the last job that used it and exits with code 3.
@@ -36,9 +45,17 @@ def status(session: Session) -> None:
       ps-admin status -t 127.0.0.1:8600
       ps-admin status -t runs/clicks/store
       ps-admin status -t clicks --cluster auto
+      ps-admin status -t runs/clicks/store --check
       TRILITH_TARGET=s3://models/clicks ps-admin status --json | jq .epoch
     """
-    _show_status(session, fetch_status(session))
+    from trilith.cli.admin.verdict import verdict_exit_code
+    from trilith.cluster.admin.start_notice import JobStart
+
+    job_status = fetch_status(session)
+    _show_status(session, job_status)
+    # A deploy passes the check, because the old replicas keep serving.
+    if check and not isinstance(job_status, JobStart):
+        raise typer.Exit(verdict_exit_code(job_status))
 
 
 def _show_status(session: Session, job_status: JobStatus | JobStart) -> None:

@@ -8,6 +8,7 @@ from rich.table import Table
 from rich.text import Text
 
 from trilith.base import phrases
+from trilith.cli.admin.exit_codes import AdminExit
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -69,6 +70,17 @@ def render_verdict(status: JobStatus) -> RenderableType:
             grid.add_row("", Text(explanation, "dim"))
         grid.add_row(Text("  to do:", "dim"), Text(step or _CHECK_LOG))
     return grid
+
+
+def verdict_exit_code(status: JobStatus) -> AdminExit:
+    """Return the exit code of `status --check`."""
+    has_bad_problem = any(problem.level == "bad" for problem in status.problems)
+    # A job of the first release lists no problems, so its state and its store decide.
+    is_store_failing = status.store is not None and status.store.state == "failing"
+    has_unlisted_problem = not status.problems and (status.state == "failed" or is_store_failing)
+    if has_bad_problem or has_unlisted_problem:
+        return AdminExit.UNHEALTHY
+    return AdminExit.NO_JOB if status.state == "stopped" else AdminExit.OK
 
 
 def _render_without_problems(status: JobStatus) -> Text:
