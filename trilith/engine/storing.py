@@ -85,8 +85,10 @@ def warm_start_engine(
         memory_bytes = CompactSection().memory_bytes
         manifest = write_warm_start(start, location, Cursor(1, 1), _warnings(notify), memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
+        withdrawals = read_withdrawals(location)
 
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
+    engine.withdrawals.current = withdrawals
     if isinstance(start, StoreStart):
         deletions = read_deletions(open_location(start.url))
         engine.adopt_deletions(deletions.as_of(start.manifest.at.epoch))

@@ -28,6 +28,7 @@ from trilith.ps.store.records.partition_names import read_partition_names, write
 from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.store.resume import ThrottledProgress
+from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.heads import new_metrics
 
@@ -115,6 +116,9 @@ def plan_warm_start(
         *warnings,
         *all_differences.messages(),
     )
+    if withdrawn_count := len(read_withdrawals(location).items):
+        note = f"items that stay withdrawn: {withdrawn_count:,}; to recommend one again, restore it"
+        reported = (*reported, note)
 
     # With init_from.resume, the new model continues the other model's stream, so it must pass the checks of a
     # resumed job. Only the parts in `renewed` may start empty.
@@ -177,8 +181,8 @@ def write_warm_start(
     progress = ThrottledProgress("copying the source model", notify)
     resumes = bool(start.worker)
     transfer = TransferFilter(other, specs, start.reset, resumes=resumes)
+    _copy_withdrawals(source, location, at.generation)
     if resumes:
-        write_withdrawals(location, replace(read_withdrawals(source), version=0), at.generation)
         with suppress(FileMissingError):  # only a job that reads Kafka has these names
             write_partition_names(location, read_partition_names(source))
     else:  # the positions belong to the other model's stream, so its shards need not be aligned
@@ -223,3 +227,12 @@ def write_warm_start(
                 bytes_written=n_bytes,
                 worker=start.worker,
             )
+
+
+def _copy_withdrawals(source: Location, location: Location, term: int) -> None:
+    """Add the source's withdrawals to those of the new store. `term` is the writer's fencing token."""
+    copied = read_withdrawals(source)
+    stored = read_withdrawals(location)
+    merged = stored.apply([WithdrawalChange(copied.keys, copied.is_withdrawn, copied.times_us)])
+    if merged is not stored:
+        write_withdrawals(location, merged, term)
