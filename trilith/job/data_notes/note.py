@@ -22,6 +22,7 @@ class NoteKind(Enum):
     LONG_IDS = auto()
     ROUNDED_IDS = auto()
     PLACEHOLDERS = auto()
+    UNDECLARED_ATTRIBUTE = auto()
 
     # Problems with the label.
     READS_LABEL = auto()

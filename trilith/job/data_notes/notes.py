@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.formatting import limit_similar
 from trilith.ingest.arrow import concat_batches
-from trilith.job.data_notes import ids, labels, partitions, repeats, texts, times
+from trilith.job.data_notes import ids, item_features, labels, partitions, repeats, texts, times
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
@@ -52,6 +52,7 @@ def check_values(
     notes: list[Note] = []
     with suppress(FeatureError):  # Training reports a missing column.
         notes += ids.check_ids(spec, examples)
+        notes += item_features.check_item_features(spec.features, examples)
     with suppress(FeatureError):
         for column, leak in labels.find_leaking_columns(spec, examples):
             notes.append(leak.to_note(column, advises_drop=advises_drop))

@@ -1,0 +1,136 @@
+"""Warn about features that describe the recommended item, but are not declared as its attributes.
+
+A Recommend request has no value for such a feature. The top-k metrics would give every candidate the value of the
+event's item, which reveals that item.
+
+The test compares a record with the previous record of the same item. A feature of the context can agree as well, if it
+changes slowly or belongs to a slate. The control for that is the next record that has another item.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from trilith.ingest.arrow import concat_batches
+from trilith.job.data_notes.note import Note, NoteKind
+from trilith.model.errors import FeatureError
+from trilith.model.features.categorical import Categorical, IdSequence, MultiValued
+from trilith.model.features.history import History
+from trilith.model.features.numeric import Bucketised, Numeric
+from trilith.model.features.rows import InputRows
+from trilith.model.fids import is_anonymous
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    import pyarrow as pa
+
+    from trilith.base.arrays import I64, U64
+    from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.model.columns.arrow import Column
+    from trilith.model.features import Feature, FeatureSpec
+
+# The number of a table's first records that are checked.
+_TABLE_RECORDS = 10_000
+# The values are compared in Python, so only this many repeats of items are used.
+_MOST_REPEATS = 1_000
+# With fewer differences among other items, the agreement within an item could be chance.
+_LEAST_DIFFERENCES = 30
+# An attribute such as a price may change, so it may differ within an item at this share of the rate among items.
+_MOST_CHANGES = 0.1
+
+
+class _Repeats(NamedTuple):
+    """Indexes of records, with one entry for each repeat of an item.
+
+    earlier: The item's previous record.
+    same_item: The repeat itself.
+    other_item: The first record after the repeat that has another item.
+    """
+
+    earlier: I64
+    same_item: I64
+    other_item: I64
+
+
+def item_feature_warnings(spec: ExampleSpec, table: pa.Table) -> list[str]:
+    """Return the texts of check_item_features() for the first records of a table."""
+    if spec.features.recommended is None or not table.num_rows:
+        return []
+
+    records = concat_batches(table.slice(0, _TABLE_RECORDS).to_batches())
+    with suppress(FeatureError):  # Training reports a missing column.
+        examples = records if spec.explode is None else spec.explode.explode(records).columns
+        return [note.text for note in check_item_features(spec.features, examples)]
+    return []
+
+
+def check_item_features(spec: FeatureSpec, examples: pa.RecordBatch) -> Iterator[Note]:
+    """Yield a warning for each column that the recommended item determines. Raises FeatureError."""
+    item = next((f for f in spec.features if f.name == spec.recommended), None)
+    undeclared = _undeclared_features(spec)
+    if not isinstance(item, Categorical) or not undeclared:
+        return
+
+    examples, _ = spec.with_computed_columns(examples)
+    rows = InputRows(examples, np.zeros(examples.num_rows, np.int64), spec.missing)
+    repeats = _find_repeats(item.extract(rows, {}).fids)
+
+    for column, feature in undeclared.items():
+        if column not in rows or not _follows_item(examples.column(column), repeats):
+            continue
+
+        advice = f"set attribute_of: {item.name} on the feature {feature.name}"
+        if isinstance(feature, Bucketised):
+            advice = f"give the feature {feature.name} kind: numeric and attribute_of: {item.name}"
+        yield Note(
+            NoteKind.UNDECLARED_ATTRIBUTE,
+            f"{column} depends on {item.name} in the sampled records, but is not its attribute, so "
+            f"recommendations lack it, and it can inflate the top-k metrics; {advice}",
+            column,
+        )
+
+
+def _undeclared_features(spec: FeatureSpec) -> dict[str, Feature]:
+    """Return the features that could become attributes, by their column."""
+    # An ID that has attributes or a history cannot be an attribute itself.
+    owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
+    owners |= {feature.by for feature in spec.features if isinstance(feature, History)}
+
+    undeclared = {}
+    for feature in spec.features:
+        is_storable = isinstance(feature, Categorical | MultiValued | Numeric | Bucketised)
+        is_storable = (is_storable or feature.is_vector) and not isinstance(feature, IdSequence)
+        if is_storable and feature.attribute_of is None and feature.name not in owners:
+            undeclared[feature.columns[0]] = feature
+    return undeclared
+
+
+def _find_repeats(items: U64) -> _Repeats:
+    """Return the first repeats of items, given each record's item."""
+    by_item = np.argsort(items, kind="stable")
+    earlier = by_item[:-1]
+    later = by_item[1:]
+
+    # A run is a series of consecutive records with one item. The last run is followed by no other item.
+    run_starts = 1 + np.flatnonzero(items[1:] != items[:-1])
+    next_run = np.searchsorted(run_starts, later, side="right")
+
+    is_repeat = (items[earlier] == items[later]) & ~is_anonymous(items[later])
+    usable = np.flatnonzero(is_repeat & (next_run < len(run_starts)))
+    first = usable[np.argsort(later[usable])][:_MOST_REPEATS]
+    return _Repeats(earlier[first], later[first], run_starts[next_run[first]])
+
+
+def _follows_item(column: Column, repeats: _Repeats) -> bool:
+    """Return whether a column differs among items, but hardly ever within one."""
+    # Unlike NaN, its printed form equals itself.
+    earlier, same_item, other_item = (
+        np.array([*map(repr, column.take(indexes).to_pylist())], np.object_) for indexes in repeats
+    )
+    differences = np.count_nonzero(earlier != other_item)
+    changes = np.count_nonzero(earlier != same_item)
+    return bool(differences >= _LEAST_DIFFERENCES and changes <= _MOST_CHANGES * differences)
