@@ -16,6 +16,7 @@ from trilith.base.errors import (
 from trilith.base.redaction import redact_url
 from trilith.ingest.sources.ordering.passes import LABELS, partition_name_in_pass
 from trilith.job.changes.review import Use, review_change
+from trilith.job.changes.unnamed_items import unnamed_item_warnings
 from trilith.job.model_spec import AnySpec, TrainedModel
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.compatibility import find_incompatibilities, scorer_tables
@@ -115,6 +116,7 @@ def plan_warm_start(
         f"starting from checkpoint {manifest.at.epoch} of {where}",
         *warnings,
         *all_differences.messages(),
+        *unnamed_item_warnings(fitted.examples.features, manifest, dropped),
     )
     if withdrawn_count := len(read_withdrawals(location).items):
         note = f"items that stay withdrawn: {withdrawn_count:,}; to recommend one again, restore it"

@@ -87,3 +87,21 @@ def test_a_new_model_keeps_and_saves_the_withdrawals_of_its_source_model(tmp_pat
 
     model.save(tmp_path / "saved")
     assert recommended(trilith.load(tmp_path / "saved")) == ITEMS - {"i2"}
+
+
+def test_enabling_recommend_reports_the_missing_items_until_updates_add_them(tmp_path, train):
+    assert UNNAMED not in train("store")
+    for _ in range(2):  # a checkpoint without any item does not end the warning
+        assert train("store", serve=RECOMMEND).count(UNNAMED) == 1
+    with pytest.warns(trilith.DataWarning, match=UNNAMED):
+        assert recommended(trilith.load(tmp_path / "job.yaml")) == set()
+
+    write_log(tmp_path, "1", [{"item": item, "ts": 1_700_000_100} for item in ITEMS])
+    train("store", serve=RECOMMEND)
+    assert recommended(trilith.load(tmp_path / "job.yaml")) == ITEMS
+    assert UNNAMED not in train("store", serve=RECOMMEND)
+
+
+def test_a_warm_start_that_enables_recommend_reports_the_missing_items(train):
+    train("old")
+    assert train("new", serve=RECOMMEND, init_from={"store": "old"}).count(UNNAMED) == 1

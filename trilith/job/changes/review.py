@@ -19,6 +19,7 @@ from trilith.base.errors import CorruptFileError, FileMissingError, Incompatible
 from trilith.base.formatting import format_timestamp
 from trilith.base.units import RoutineMessage, WarningMessage
 from trilith.job.changes.edits import feature_names, find_edits, has_same_definition
+from trilith.job.changes.unnamed_items import unnamed_item_warnings
 from trilith.job.recipe.provenance import Provenance
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.compatibility import find_incompatibilities
@@ -121,9 +122,11 @@ def review_change(
         raise reviewer.rejection(problems)
 
     edits = find_edits(manifest.description, job, reset)
-    if edits.is_empty or not manifest.has_trained_model:
-        return Review()
-    return reviewer.review(edits)
+    has_edits = not edits.is_empty and manifest.has_trained_model
+    review = reviewer.review(edits) if has_edits else Review()
+
+    unnamed_items = unnamed_item_warnings(spec.examples.features, manifest, reset)
+    return replace(review, messages=(*review.messages, *unnamed_items))
 
 
 @dataclass(frozen=True, slots=True)
