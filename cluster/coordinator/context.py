@@ -82,11 +82,14 @@ class Hold:
     """A suspension of model publishing, imposed by the guard after anomalous data. `since_us` is wall time.
 
     Replicas serve `checkpoint` meanwhile or, if it is None, keep their current weights.
+    live_good_until_us: If another job trains the live model and has raised an alarm, the event time up to which its
+        data was normal. Otherwise 0.
     """
 
     reasons: tuple[str, ...]
     since_us: int
     checkpoint: Cursor | None = None
+    live_good_until_us: int = 0
 
 
 @dataclass(slots=True)

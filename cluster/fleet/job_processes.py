@@ -85,8 +85,7 @@ def make_worker(
         coordination=coordination,
         clock=clock,
         beat_s=heartbeat_interval_s(workers),
-        # The guard is needed only if there are replicas.
-        guard=plan.guard if plan.serve.replicas else None,
+        guard=plan.active_guard,
         on_batch=on_batch,
         on_scored=on_scored,
         unread=unread,

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
     from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
     from trilith.cluster.coordinator.reports import JobStatus, Problem
     from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.server import StatusPage
@@ -78,12 +79,17 @@ class RunningJob:
         """
         self.coordinator = coordinator
         plan = coordinator.plan
-        self._guard = None
-        if plan.guard and plan.serve.replicas:
+        self._guard: StreamWatch | None = None
+        publishing_guard = None
+        if plan.active_guard and plan.serve.replicas:
             from trilith.cluster.coordinator.operations.guard import PublishingGuard
 
-            self._guard = PublishingGuard(coordinator, plan.guard)
-        self.target = JobTarget(coordinator, self._guard)
+            self._guard = publishing_guard = PublishingGuard(coordinator, plan.active_guard)
+        elif plan.active_guard:
+            from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
+
+            self._guard = TrainerGuard(coordinator, plan.active_guard)
+        self.target = JobTarget(coordinator, publishing_guard)
 
         self._incidents = incidents
         self._joining = joining

@@ -17,6 +17,7 @@ deletions/v00000000008589934592.list           the deleted IDs; the highest vers
 replicas.addresses                             the addresses of a cluster job's ready replicas
 starts/ID.notice                               a notice that a cluster job is starting
 guard.state                                    the guard's baseline of normal behavior
+guard.verdict                                  the guard's current alarm, for jobs that serve the model
 recent.examples                                a sample of the latest training examples
 waiting/…                                      what a replay served, until the labels arrive
 graphs/KEY.graph, graphs/KEY.PERIOD.claim      a cached ONNX export, and a server's claim to make it
@@ -48,6 +49,7 @@ ADDRESSES = "replicas.addresses"
 STARTS = "starts"
 LOCK = "store.lock"
 GUARD = "guard.state"
+VERDICT = "guard.verdict"
 RECENT_EXAMPLES = "recent.examples"
 GRAPHS = "graphs"
 WAITING = "waiting"
@@ -172,6 +174,7 @@ def is_store_file(name: str) -> bool:
         LOCK,
         SERVING,
         GUARD,
+        VERDICT,
         ADDRESSES,
         RECENT_EXAMPLES,
     }

@@ -65,3 +65,6 @@ class ScriptedGuard(PublishingGuard):
 
     def _save_baseline(self, *, at_once=False):
         """Save nothing, because the detector has no baseline."""
+
+    def _save_verdict(self):
+        """Save nothing, because no other job serves the simulated model."""

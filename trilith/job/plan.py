@@ -102,6 +102,12 @@ class Plan(JobConfig):
     parses_ids: bool = False
     shuffles: bool = False
 
+    @property
+    def active_guard(self) -> GuardSection | None:
+        """The guard's settings, if the job has replicas, or trains a live model that another job could serve."""
+        may_be_served = self.store is not None and self.source.is_live
+        return self.guard if self.serve.replicas or may_be_served else None
+
     def with_stored_model(self, learned: TrainedModel, sample: DataSample | None = None) -> Self:
         """Return the plan adapted to a stored model, as ModelSpec.with_stored_model() does.
 

@@ -15,6 +15,9 @@ Training and checkpoints continue during a hold. The key `on_alarm` decides how 
 The guard checks both the predictions that were served and those made at training time. During a hold, it ignores
 the served predictions, because they come from an older model.
 
+If another job trains the live model, that job's guard judges the model, and an alarm in its verdict starts a hold too.
+The predictions of this job's own model then raise no alarm, unless that model still has a share of the traffic.
+
 A hold and its end are recorded in the store, so the next coordinator continues from them after a crash.
 """
 
@@ -28,7 +31,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import phrases
-from trilith.base.errors import FileMissingError, NoCheckpointError, PsError, error_signature
+from trilith.base.errors import NoCheckpointError, PsError
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
@@ -38,38 +41,30 @@ from trilith.cluster.coordinator.operations.snapshot import (
     commit_current_state,
     pin_checkpoint,
 )
+from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
 from trilith.cluster.coordinator.operations.webhook import Webhook
-from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
 from trilith.cluster.coordinator.partitions.skip_ranges import skip_ranges_since
 from trilith.cluster.coordinator.reports import GuardStatus
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
-from trilith.ingest.errors import WorkerError
 from trilith.ps.store.lifecycle.snapshots import delete_snapshot
-from trilith.ps.store.names import GUARD, LAST_GOOD
+from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.stream import EVENT_TIME
-from trilith.worker.errors import GuardError
-from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
-from trilith.worker.guard.observation import ObservedColumns
-from trilith.worker.guard.windows import GuardWindows
+from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable
-
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.block.block import Cursor
+    from trilith.ps.store.records.verdict import GuardVerdict
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
-    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
-# Poll as often as workers report their data statistics, which is twice a second.
-_POLL_S = 0.5
-# A worker without a heartbeat for this long may be dead, so the guard does not take its silence for an idle stream.
-_SILENT_S = 2.0
-# The minimum time between two saves of the baseline, which is the guard's statistics of normal data.
-_SAVE_S = 60.0
 _CLOSE_S = 5.0
 # The guard protects up to this many recent checkpoints from pruning, until it knows whether their data was normal.
 _MOST_LATER_CHECKPOINTS = 4
+# This starts each reason that comes from the verdict of the job that trains the live model.
+_LIVE_MODEL = "live model "
+# These metrics describe only the model that this job trains.
+_OF_OWN_MODEL = OF_MODEL.difference(OF_SERVED)
 
 
 class _LaterCheckpoint(NamedTuple):
@@ -79,26 +74,14 @@ class _LaterCheckpoint(NamedTuple):
     at: Cursor
 
 
-class PublishingGuard:
+class PublishingGuard(StreamWatch):
     """Blocks model updates while the data is anomalous. Only status() and release_hold() are thread-safe."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
-        self._coordinator = coordinator
-        self._job = coordinator.job
-        self._plan = plan
-        job_plan = coordinator.plan
-        columns = ObservedColumns.from_layout(
-            job_plan.examples.features.layout, job_plan.train.metrics
-        )
-        switch = coordinator.history_switch
-        until_us = None if switch is None else switch.until_us
-        self._guard = Guard(columns, plan, until_us)
-        self._windows = GuardWindows(columns, plan.window_s, until_us)
+        super().__init__(coordinator, plan)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
         self._is_released = threading.Event()
-        # The index of the last guard window that was closed, or -1 before the first.
-        self._latest_window = -1
 
         # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
         # latest normal guard window.
@@ -111,9 +94,13 @@ class PublishingGuard:
 
         # Whether the shards were rolled back during the current hold. If so, the next normal guard window ends the hold.
         self._has_rolled_back = False
-        self._polled_s = self._job.clock.monotonic_s()
-        self._saved_s: float | None = None
-        self._reported: set[str] = set()
+        # Whether this job's own data or model has raised an alarm during the current hold.
+        self._has_own_alarm = False
+        # The latest verdict on a live model that another job trains, and the one that an operator has overruled.
+        self._live_verdict: GuardVerdict | None = None
+        self._overruled_verdict: GuardVerdict | None = None
+        # The live models that were reported as unchecked.
+        self._unchecked_models: set[str] = set()
         # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
         self._unchecked = range(0)
         # The checkpoint of the latest rollback that _record_checkpoint() has handled.
@@ -129,25 +116,18 @@ class PublishingGuard:
 
     def run(self) -> None:
         """Check the training data for anomalies until the job stops."""
-        job = self._job
-        while not job.lifecycle.stopped.wait(
-            max(_POLL_S, heartbeat_scan_interval_s(job.fleet.workers))
-        ):
-            try:
-                self.step()
-            except (PsError, WorkerError) as error:
-                is_over = job.lifecycle.stopped.is_set() or job.lifecycle.stop_if_replaced(error)
-                if not is_over:
-                    self._warn_once(str(error))
+        super().run()
         if self._webhook is not None:
             self._webhook.close(_CLOSE_S)
 
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies. Raises rollback and store errors."""
+        self._read_live_verdict()
         if self._is_released.is_set():
             self._is_released.clear()
             if self._job.publishing.hold is not None:
                 self._guard.accept_as_normal()
+                self._overruled_verdict = self._live_verdict
                 self._release_hold("an operator resumed it")
 
         live = self._collect_worker_statistics()
@@ -165,26 +145,78 @@ class PublishingGuard:
             self._guard.check_window(
                 number, self._drop_stale_predictions(number, seen), elapsed_share
             )
-        if self._guard.alarms and self._job.publishing.hold is None:
+        if self._alarm_reasons() and self._job.publishing.hold is None:
             self._hold_publishing()
         else:
+            self._extend_hold()
             self._pin_last_good()  # retry, in case the store was down at the time of the alarm
+        self._save_verdict()
 
     def release_hold(self) -> None:
         """Resume publishing within a second, and accept the data from now on as normal."""
         self._is_released.set()
+
+    def _read_live_verdict(self) -> None:
+        """Fetch the verdict on a live model that another job trains, and warn once if that job gives none."""
+        models = self._coordinator.models
+        name = models.live_model
+        report = models.trainers.verdict_of(name)
+        self._live_verdict = None if report is None else report.verdict
+
+        is_unchecked = report is not None and report.verdict is None
+        is_watching = self._guard.is_ready(self._latest_window)
+        if is_unchecked and is_watching and name not in self._unchecked_models:
+            self._unchecked_models.add(name)
+            self._job.notify(
+                f"{phrases.GUARD_PREFIX} the job that trains the live model {name} does not check it yet; "
+                "let that job follow its stream with the guard on, for at least guard.warm_up"
+            )
+
+    def _alarm_reasons(self) -> tuple[str, ...]:
+        return (*self._own_reasons(), *self._live_model_reasons())
+
+    def _own_reasons(self) -> tuple[str, ...]:
+        """Return this job's alarms, except those about its model if another model has replaced it and is checked."""
+        alarms = self._guard.alarms
+        if self._live_verdict is not None and not self._coordinator.models.has_own_traffic:
+            alarms = tuple(alarm for alarm in alarms if alarm.figure not in _OF_OWN_MODEL)
+        return tuple(map(str, alarms))
+
+    def _live_model_reasons(self) -> tuple[str, ...]:
+        """Return the alarms of the job that trains the live model, unless an operator has overruled them."""
+        verdict = self._live_verdict
+        if verdict is None or verdict == self._overruled_verdict:
+            return ()
+        name = self._coordinator.models.live_model
+        return tuple(f"{_LIVE_MODEL}{name}: {reason}" for reason in verdict.reasons)
+
+    def _live_good_until_us(self) -> int:
+        """Return the event time to which the alarm about the live model reverts that model, or 0."""
+        verdict = self._live_verdict
+        return verdict.good_until_us if verdict is not None and self._live_model_reasons() else 0
+
+    def _extend_hold(self) -> None:
+        """Let the current hold cover an alarm that came after it began."""
+        hold = self._job.publishing.hold
+        if hold is None:
+            return
+
+        self._has_own_alarm |= bool(self._own_reasons())
+        good_until_us = self._live_good_until_us()
+        if good_until_us and not hold.live_good_until_us:
+            self._coordinator.holds.set_hold(replace(hold, live_good_until_us=good_until_us))
 
     def _check_closed_window(self, number: int, seen: Observation) -> None:
         """Check a closed guard window. Then handle the current hold, begin one, or advance the last good checkpoint."""
         self._mark_history_good(number)
         # These are the metrics whose anomalies an operator has accepted. A normal guard window ends that acceptance.
         accepted_before = self._guard.accepted
-        self._guard.close_window(number, self._drop_stale_predictions(number, seen))
-        self._latest_window = number
+        self._close_window(number, self._drop_stale_predictions(number, seen))
 
         if self._job.publishing.hold is not None:
+            self._extend_hold()
             self._handle_ongoing_hold()
-        elif self._guard.alarms:
+        elif self._alarm_reasons():
             self._hold_publishing()
         else:
             self._mark_last_good(number)
@@ -251,43 +283,6 @@ class PublishingGuard:
         is_current = self._job.publishing.hold is None and number >= self._guard.served_from
         return seen if is_current else seen.without_served_stats()
 
-    def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
-        """Record the workers' data statistics, and return the heartbeats of the workers that are training.
-
-        Statistics and heartbeats are keyed by their *source*, which is a worker's process and assignment generation.
-        """
-        job = self._job
-        awaited = set(job.ownership.taking_turns())
-        self._windows.waits_for_all = bool(awaited)
-        live: dict[Hashable, WorkerHeartbeat] = {}
-        now_s = job.clock.monotonic_s()
-        passed_s = now_s - self._polled_s
-        self._polled_s = now_s
-
-        recently_heard = job.members.recent_heartbeats(
-            _SILENT_S + heartbeat_interval_s(job.fleet.workers)
-        )
-        latest = job.members.worker_heartbeats()
-        switch = self._coordinator.history_switch
-        # First record the final statistics of the history stage, whose heartbeats newer ones may have replaced.
-        while switch is not None and switch.heartbeats:
-            _, last = switch.heartbeats.popitem()
-            if last.observed is not None:
-                self._windows.record((last.process, last.generation), last.observed)
-
-        for worker, heartbeat in latest.items():
-            if heartbeat.observed is None:
-                continue
-            source = heartbeat.process, heartbeat.generation
-            self._windows.record(source, heartbeat.observed)
-            if heartbeat.phase == "learning" and worker in recently_heard:
-                live[source] = heartbeat
-                self._windows.add_idle_time(source, passed_s)
-                awaited.discard(worker)
-        # If workers take turns, return no heartbeats until all have sent statistics. Otherwise the guard would mistake
-        # a missing worker's batches for a drop in traffic.
-        return {} if awaited else live
-
     def _record_checkpoint(self) -> None:
         """Track the newest complete checkpoint of each guard window, so that it can later be marked as good."""
         newest = self._job.store.newest
@@ -338,7 +333,8 @@ class PublishingGuard:
         """Continue the hold, roll back or end the hold, after a guard window has closed."""
         guard = self._guard
         # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
-        rolls_back = self._plan.on_alarm == "roll_back" and guard.has_bad_data
+        has_bad_data = self._has_own_alarm and guard.has_bad_data
+        rolls_back = self._plan.on_alarm == "roll_back" and has_bad_data
         if rolls_back and self._good_checkpoint is not None:
             # Wait while the data itself is anomalous. Since the shards train on it, any earlier rollback must be
             # repeated.
@@ -351,13 +347,16 @@ class PublishingGuard:
                 self._has_rolled_back = True
                 return
         # End the hold only if the guard has a baseline. A restart can lose it, and the guard then raises no alarms.
-        if not guard.alarms and guard.is_ready(self._latest_window):
+        can_judge = guard.is_ready(self._latest_window) or not self._has_own_alarm
+        if can_judge and not self._alarm_reasons():
             self._release_hold("the data is normal again")
 
     def _hold_publishing(self) -> None:
         job = self._job
-        reasons = tuple(str(alarm) for alarm in self._guard.alarms)
-        self._coordinator.holds.set_hold(Hold(reasons, job.clock.now_us()))
+        reasons = self._alarm_reasons()
+        hold = Hold(reasons, job.clock.now_us(), live_good_until_us=self._live_good_until_us())
+        self._coordinator.holds.set_hold(hold)
+        self._has_own_alarm = bool(self._own_reasons())
         self._has_rolled_back = False
 
         where = "replicas keep their current weights"
@@ -432,12 +431,6 @@ class PublishingGuard:
         # Resume the checks at the next guard window, because the current one was only partly observed.
         self._windows.reset_to_window(1 + self._windows.window_index_at(present.event_ts_us))
 
-    def _warn_once(self, error: str, context: str = "") -> None:
-        """Log an error, unless it has already been logged since the guard last saved its baseline."""
-        if error_signature(error) not in self._reported:
-            self._reported.add(error_signature(error))
-            self._job.notify(f"{phrases.GUARD_PREFIX} {context}{error}")
-
     def _report_event(self, event: str, message: str) -> None:
         job = self._job
         hold = self._job.publishing.hold
@@ -470,13 +463,8 @@ class PublishingGuard:
             store.maintenance.protect_from_pruning(lambda: [switch.checkpoint])
 
         with store.open_catalog() as catalog:
-            location = catalog.location
             last_good = catalog.take_inventory().pins.get(LAST_GOOD)
-        with suppress(FileMissingError):
-            try:
-                restore_guard(self._guard, location.read(GUARD))
-            except GuardError as error:
-                job.notify(f"{phrases.GUARD_PREFIX} starting with a new baseline: {error}")
+        self._load_baseline()
 
         hold = job.publishing.hold
         # Either the snapshot `last-good` or the saved hold shows that publishing was held.
@@ -484,25 +472,10 @@ class PublishingGuard:
             return
         self._good_checkpoint = last_good or job.publishing.checkpoint
         hold = hold or Hold(("publishing was held when the job stopped",), job.clock.now_us())
+        self._has_own_alarm = not all(reason.startswith(_LIVE_MODEL) for reason in hold.reasons)
         self._coordinator.holds.set_hold(replace(hold, checkpoint=last_good), saves=False)
         where = "" if last_good is None else f" at the checkpoint of epoch {last_good.epoch}"
         job.notify(
             f"{phrases.GUARD_PREFIX} publishing is still held{where}; it resumes when the data is normal, or with "
             "ps-admin resume publishing"
         )
-
-    def _save_baseline(self, *, at_once: bool = False) -> None:
-        """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
-        job = self._job
-        now_s = self._job.clock.monotonic_s()
-        was_just_saved = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
-        if job.plan.store is None or (was_just_saved and not at_once):
-            return
-        self._saved_s = now_s
-        try:
-            with job.store.require_store("the guard").location.writer(GUARD) as file:
-                file.write(encode_guard(self._guard))
-        except PsError as error:
-            self._warn_once(str(error), "cannot save the baseline: ")
-        else:
-            self._reported.clear()

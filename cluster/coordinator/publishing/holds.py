@@ -287,7 +287,6 @@ class HoldManager:
         """
         state = self._job.publishing
         catalog = CheckpointCatalog(open_location(model.store))
-        hold = state.hold
         pinned = state.others.get(model.name)
         inventory = catalog.take_inventory()
         usable = [
@@ -310,12 +309,9 @@ class HoldManager:
             older = [checkpoint for checkpoint in usable if age_sort_key(checkpoint.at) <= limit]
             usable = older or usable[:1]
 
-        # During a hold, the checkpoint must not have trained beyond the event time of the job's last good one.
-        if hold is not None and hold.checkpoint is not None:
-            good = self._store.manifest_at(hold.checkpoint.epoch)
-            older = [
-                checkpoint for checkpoint in usable if checkpoint.event_ts_us <= good.event_ts_us
-            ]
+        good_until_us = self._good_until_us(model.name)
+        if good_until_us is not None:
+            older = [checkpoint for checkpoint in usable if checkpoint.event_ts_us <= good_until_us]
             if not older:
                 self._notify_once(
                     f"model {model.name} has no checkpoint as old as the last good one, so replicas "
@@ -329,6 +325,19 @@ class HoldManager:
             state.others = {**state.others, model.name: usable[-1].at}
         self._job.fleet.request_heartbeat()
         self._create_hold_snapshot(catalog, usable[-1].at)
+
+    def _good_until_us(self, name: str) -> int | None:
+        """Return the event time beyond which another job's model must not have trained during a hold, if known."""
+        hold = self._job.publishing.hold
+        if hold is None:
+            return None
+
+        limits_us = []
+        if hold.checkpoint is not None:
+            limits_us.append(self._store.manifest_at(hold.checkpoint.epoch).event_ts_us)
+        if hold.live_good_until_us and name == self._models.live_model:
+            limits_us.append(hold.live_good_until_us)
+        return min(limits_us, default=None)
 
     def _pin_own_checkpoint(self, cursor: Cursor | None) -> None:
         if cursor is not None:

@@ -110,6 +110,12 @@ class ServedModelSet:
         """The names of all models, with the job's own first."""
         return [self._job.plan.name, *(source.name for source in self.record.sources)]
 
+    @property
+    def has_own_traffic(self) -> bool:
+        """Whether a model that this job trains is live, or has a share of the requests."""
+        with_share = [name for name, share in self.record.shares.items() if share > 0]
+        return any(map(self.is_trained_here, (self.live_model, *with_share)))
+
     def followed_model(self, name: str) -> FollowedModel | None:
         """Return a served model that another job trains, or None for an unreadable or local model."""
         return self._followed.get(name)

@@ -1,16 +1,17 @@
-"""Check whether other jobs, whose models this job serves, are alive, by watching their store locks."""
+"""Watch the other jobs whose models this job serves: whether they are alive, and the verdicts of their guards."""
 
 from __future__ import annotations
 
 import threading
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import PsError
 from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.reports import Trainer
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.lease_record import newest_lease
+from trilith.ps.store.records.verdict import read_verdict
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import TrainerState
     from trilith.ps.store.location import Location
     from trilith.ps.store.records.lease_record import LeaseRecord
+    from trilith.ps.store.records.verdict import GuardVerdict
     from trilith.serving.server.served_models import FollowedModel
 
 _POLL_S = 1.0
@@ -34,6 +36,12 @@ _RENEWALS_PER_LEASE = 4
 _PAUSE_S = 5.0
 # Renewals that are closer together than this are not periodic: the holder was updating the record.
 _SHORTEST_INTERVAL_S = 4.0
+
+
+class VerdictReport(NamedTuple):
+    """The result of reading a job's store. `verdict` is None if the job's guard has never judged its model."""
+
+    verdict: GuardVerdict | None
 
 
 class TrainerLeaseMonitor:
@@ -131,9 +139,18 @@ class TrainerMonitors:
 
     def trainer_of(self, name: str) -> Trainer | None:
         """Return the state of the job that trains a model, or None if it has not been checked yet."""
+        watch = self._watch_of(name)
+        return None if watch is None else watch.current_status()
+
+    def verdict_of(self, name: str) -> VerdictReport | None:
+        """Return the last report on a model, or None if no other job trains it, or its store has not been read yet."""
+        watch = self._watch_of(name)
+        return None if watch is None else watch.verdict_report
+
+    def _watch_of(self, name: str) -> _MonitorThread | None:
         with self._lock:
             watches = [watch for (known, _), watch in self._watches.items() if known == name]
-        return watches[0].current_status() if watches else None
+        return watches[0] if watches else None
 
 
 class _MonitorThread:
@@ -141,6 +158,7 @@ class _MonitorThread:
 
     def __init__(self, model: FollowedModel, clock: Clock) -> None:
         self.is_wanted = True
+        self.verdict_report: VerdictReport | None = None
         self._model = model
         self._clock = clock
         self._last_status: Trainer | None = None
@@ -164,6 +182,7 @@ class _MonitorThread:
                     monitor = TrainerLeaseMonitor(self._model.name, location, self._clock)
                 self._last_status = monitor.poll()
                 self._last_status_s = self._clock.monotonic_s()
+                self.verdict_report = VerdictReport(read_verdict(location))
             except PsError:
                 pass  # current_status() reports a lasting failure, and the replicas report its reason
             if wait(_POLL_S):

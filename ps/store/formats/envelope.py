@@ -40,6 +40,7 @@ class FileKind(IntEnum):
     WITHDRAWALS = 10
     GRAPH = 11
     RECENT_EXAMPLES = 12
+    VERDICT = 13
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

@@ -20,6 +20,7 @@ from trilith.ps.store.names import (
     RECENT_EXAMPLES,
     RETIRED,
     SERVING,
+    VERDICT,
     WITHDRAWALS,
     base_name,
     block_end_version,
@@ -37,6 +38,7 @@ from trilith.ps.store.records.lease_record import check_lease_file
 from trilith.ps.store.records.partition_names import read_partition_names
 from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.records.serving_record import check_serving_record
+from trilith.ps.store.records.verdict import check_verdict
 from trilith.ps.store.records.withdrawals import read_withdrawals
 
 if TYPE_CHECKING:
@@ -180,6 +182,7 @@ class _Verification:
         self._run_check(DEFINITION, partial(read_definition, self.location))
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))
         self._run_check(SERVING, partial(check_serving_record, self.location))
+        self._run_check(VERDICT, partial(check_verdict, self.location))
         self._run_check(RECENT_EXAMPLES, self._check_recent_examples)
         for folder, read in ((WITHDRAWALS, read_withdrawals), (DELETIONS, read_deletions)):
             # Only the newest version of these records counts, and it is last in the listing.

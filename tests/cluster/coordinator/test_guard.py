@@ -297,6 +297,28 @@ def test_alarm_reverts_a_challenger_to_its_last_checkpoint_before_bad_data(
     assert ["may have trained on bad data" in message for message in job.messages] == [True] * warns
 
 
+@pytest.mark.parametrize(("live", "epoch"), [("other", 2), ("job", 3)])
+def test_alarm_of_the_live_models_job_reverts_that_model_to_its_own_good_data(
+    scheduler, monkeypatch, live, epoch
+):
+    job = Job(scheduler)
+    store = MemoryStore(scheduler)
+    for number in range(1, 5):
+        made = make_manifest(number, [chain(0, number, ())], created_us=number)
+        made = replace(made, event_ts_us=100 * number)
+        store.write(manifest_name(made.at), [encode_manifest(made)])
+        for name in manifest_file_names(made):
+            store.write(name, [b""])
+    monkeypatch.setattr(holds, "open_location", lambda _: store)
+
+    hold = Hold(("bad data",), 0, Cursor(350, 1), live_good_until_us=250)
+    job.publishing = Publishing(False, hold, 99)
+    state, models = make_holds(job, other=store)
+    models.live_model = live
+    state.save()
+    assert job.publishing.others == {"other": Cursor(epoch, 1)}
+
+
 @pytest.mark.parametrize(("waited_s", "commits"), [(0.9, 1), (1.1, 0)])
 def test_publishing_pause_commits_a_checkpoint_only_in_its_first_second(
     scheduler, waited_s, commits
@@ -315,10 +337,11 @@ def scripted_guard(scheduler, monkeypatch):
     job = Job(scheduler, workers=1)
     job.plan.store, job.plan.examples = None, Mock()
     for name in ("ObservedColumns", "Guard", "GuardWindows"):
-        monkeypatch.setattr(f"trilith.cluster.coordinator.operations.guard.{name}", Mock())
+        monkeypatch.setattr(f"trilith.cluster.coordinator.operations.stream_watch.{name}", Mock())
     guard = PublishingGuard(
         Mock(job=job, plan=job.plan, rolled_back=None, history_switch=None), GuardSection()
     )
+    guard._coordinator.models.trainers.verdict_of.return_value = None
     guard._windows.skipped = range(0)
     guard._guard.served_from = 0
     (

@@ -1,0 +1,178 @@
+"""The part that all guards share: collect the workers' statistics, and save the baseline and the verdict."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from trilith.base import phrases
+from trilith.base.errors import FileMissingError, PsError, error_signature
+from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
+from trilith.ingest.errors import WorkerError
+from trilith.ps.store.names import GUARD
+from trilith.ps.store.records.verdict import GuardVerdict, write_verdict
+from trilith.worker.errors import GuardError
+from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
+from trilith.worker.guard.observation import ObservedColumns
+from trilith.worker.guard.window_metrics import OF_SERVED
+from trilith.worker.guard.windows import GuardWindows
+
+if TYPE_CHECKING:
+    from collections.abc import Hashable
+
+    from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.worker.guard.observation import Observation
+    from trilith.worker.guard.settings import GuardSection
+    from trilith.worker.reporting.heartbeat import WorkerHeartbeat
+
+# Poll as often as workers report their data statistics, which is twice a second.
+_POLL_S = 0.5
+# A worker without a heartbeat for this long may be dead, so the guard does not take its silence for an idle stream.
+_SILENT_S = 2.0
+# The minimum time between two saves of the baseline, which is the guard's statistics of normal data.
+_SAVE_S = 60.0
+
+
+class StreamWatch(ABC):
+    """Checks the data and the predictions of a job's workers. A subclass decides what an alarm does."""
+
+    def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
+        self._coordinator = coordinator
+        self._job = coordinator.job
+        self._plan = plan
+        job_plan = coordinator.plan
+        columns = ObservedColumns.from_layout(
+            job_plan.examples.features.layout, job_plan.train.metrics
+        )
+        switch = coordinator.history_switch
+        until_us = None if switch is None else switch.until_us
+        self._guard = Guard(columns, plan, until_us)
+        self._windows = GuardWindows(columns, plan.window_s, until_us)
+
+        # The index of the last guard window that was closed, or -1 before the first.
+        self._latest_window = -1
+        # The event time at which the latest normal guard window began, or 0 before the first.
+        self._good_until_us = 0
+        self._saved_verdict: GuardVerdict | None = None
+
+        self._polled_s = self._job.clock.monotonic_s()
+        self._saved_s: float | None = None
+        self._reported: set[str] = set()
+
+    def run(self) -> None:
+        """Check the training data for anomalies until the job stops."""
+        job = self._job
+        while not job.lifecycle.stopped.wait(
+            max(_POLL_S, heartbeat_scan_interval_s(job.fleet.workers))
+        ):
+            try:
+                self.step()
+            except (PsError, WorkerError) as error:
+                is_over = job.lifecycle.stopped.is_set() or job.lifecycle.stop_if_replaced(error)
+                if not is_over:
+                    self._warn_once(str(error))
+
+    @abstractmethod
+    def step(self) -> None:
+        """Check the workers' latest data statistics for anomalies, and act on them."""
+
+    def _close_window(self, number: int, seen: Observation) -> None:
+        self._guard.close_window(number, seen)
+        self._latest_window = number
+        if not self._guard.alarms:
+            self._good_until_us = round(number * self._plan.window_s * 1e6)
+
+    def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
+        """Record the workers' data statistics, and return the heartbeats of the workers that are training.
+
+        Statistics and heartbeats are keyed by their *source*, which is a worker's process and assignment generation.
+        """
+        job = self._job
+        awaited = set(job.ownership.taking_turns())
+        self._windows.waits_for_all = bool(awaited)
+        live: dict[Hashable, WorkerHeartbeat] = {}
+        now_s = job.clock.monotonic_s()
+        passed_s = now_s - self._polled_s
+        self._polled_s = now_s
+
+        recently_heard = job.members.recent_heartbeats(
+            _SILENT_S + heartbeat_interval_s(job.fleet.workers)
+        )
+        latest = job.members.worker_heartbeats()
+        switch = self._coordinator.history_switch
+        # First record the final statistics of the history stage, whose heartbeats newer ones may have replaced.
+        while switch is not None and switch.heartbeats:
+            _, last = switch.heartbeats.popitem()
+            if last.observed is not None:
+                self._windows.record((last.process, last.generation), last.observed)
+
+        for worker, heartbeat in latest.items():
+            if heartbeat.observed is None:
+                continue
+            source = heartbeat.process, heartbeat.generation
+            self._windows.record(source, heartbeat.observed)
+            if heartbeat.phase == "learning" and worker in recently_heard:
+                live[source] = heartbeat
+                self._windows.add_idle_time(source, passed_s)
+                awaited.discard(worker)
+        # If workers take turns, return no heartbeats until all have sent statistics. Otherwise the guard would mistake
+        # a missing worker's batches for a drop in traffic.
+        return {} if awaited else live
+
+    def _warn_once(self, error: str, context: str = "") -> None:
+        """Log an error, unless it has already been logged since the guard last saved its baseline."""
+        if error_signature(error) not in self._reported:
+            self._reported.add(error_signature(error))
+            self._job.notify(f"{phrases.GUARD_PREFIX} {context}{error}")
+
+    def _load_baseline(self) -> None:
+        """Restore the baseline from the store, if it has one. Raises StoreError."""
+        job = self._job
+        with suppress(FileMissingError):
+            try:
+                saved = job.store.require_store("the guard").location.read(GUARD)
+                restore_guard(self._guard, saved)
+            except GuardError as error:
+                job.notify(f"{phrases.GUARD_PREFIX} starting with a new baseline: {error}")
+
+    def _save_baseline(self, *, at_once: bool = False) -> None:
+        """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
+        job = self._job
+        now_s = self._job.clock.monotonic_s()
+        was_just_saved = self._saved_s is not None and now_s - self._saved_s < _SAVE_S
+        if job.plan.store is None or (was_just_saved and not at_once):
+            return
+        self._saved_s = now_s
+        try:
+            with job.store.require_store("the guard").location.writer(GUARD) as file:
+                file.write(encode_guard(self._guard))
+        except PsError as error:
+            self._warn_once(str(error), "cannot save the baseline: ")
+        else:
+            self._reported.clear()
+
+    def _save_verdict(self) -> None:
+        """Save the verdict if an alarm has begun or ended, so that other jobs that serve the model can act on it."""
+        job = self._job
+        if job.plan.store is None:
+            return
+
+        # Served predictions may come from other models, so they say nothing about this one.
+        reasons = tuple(str(alarm) for alarm in self._guard.alarms if alarm.figure not in OF_SERVED)
+        # After a restart, the stored alarm lasts until a guard window has been checked.
+        can_judge = bool(reasons) or self._guard.is_ready(self._latest_window)
+        saved = self._saved_verdict
+        is_saved = saved is not None and bool(saved.reasons) == bool(reasons)
+        if not can_judge or is_saved:
+            return
+
+        verdict = GuardVerdict()
+        if reasons:
+            verdict = GuardVerdict(reasons, job.clock.now_us(), self._good_until_us)
+        try:
+            write_verdict(job.store.require_store("the guard").location, verdict)
+        except PsError as error:
+            self._warn_once(str(error), "cannot save the verdict: ")
+        else:
+            self._saved_verdict = verdict

@@ -1,0 +1,145 @@
+"""A promoted model is guarded, and its own job can take over from the job that serves it."""
+
+import json
+import shutil
+import signal
+import threading
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+
+import trilith
+from tests.conditions import until
+from tests.e2e.jobs import job_text
+from tests.e2e.processes import start
+from tests.e2e.served_models import is_ready, plan_of
+from tests.e2e.serving import serving
+from tests.ports import free_port
+from trilith.base.clock import SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.serving_record import ModelSource
+from trilith.ps.store.records.verdict import read_verdict
+from trilith.ps.withdrawals import WithdrawalChange
+from trilith.worker.guard import observer
+
+__all__ = ["start"]
+
+pytestmark = pytest.mark.system
+
+WINDOW_S = 500
+START_S = 1_700_000_000
+
+
+def append(folder, windows, *, has_device=True):
+    """Append a record for each second of some guard windows, and return the last event time."""
+    seconds = range(windows.start * WINDOW_S, windows.stop * WINDOW_S)
+    draws = np.random.default_rng(windows.start).integers(20, size=(len(seconds), 3)).tolist()
+    with (folder / "log.jsonl").open("a") as log:
+        for second, (item, device, noise) in zip(seconds, draws, strict=True):
+            record = {"item": item, "click": int(noise < 4 + device // 2), "ts": START_S + second}
+            log.write(json.dumps({**record, "device": device if has_device else None}) + "\n")
+    return (START_S + seconds[-1]) * 1_000_000
+
+
+def job(folder, name, features, port=0):
+    text = job_text(
+        job=name,
+        source={"format": "jsonl", "path": "log.jsonl", "follow": True},
+        event_time={"column": "ts", "unit": "s"},
+        label={"column": "click"},
+        features=[{"name": feature, "kind": "categorical"} for feature in features],
+        store={"url": name},
+        guard={"window": f"{WINDOW_S}s", "warm_up": f"{14 * WINDOW_S}s"},
+        serve={
+            "listen": f"127.0.0.1:{port}",
+            "sync_interval": "50ms",
+            "recommend": {"item": "item"},
+        },
+    )
+    (folder / f"{name}.yaml").write_text(text)
+    return ModelSource("", text, f"{name}.yaml", str(folder))
+
+
+@contextmanager
+def training(plan):
+    stop = threading.Event()
+    with LocalRun(plan, clock=SystemClock(), serve=False) as run:
+        thread = threading.Thread(target=run.run, args=(stop,))
+        thread.start()
+        try:
+            yield run
+        finally:
+            stop.set()
+            thread.join()
+
+
+def wait_for_checkpoint(store, event_ts_us):
+    catalog = CheckpointCatalog(open_location(str(store)))
+    until(lambda: (newest := catalog.newest_intact()) and newest.event_ts_us == event_ts_us)
+    return catalog
+
+
+def promote(run, challenger):
+    run.target.add_model(challenger, 0.0, new_columns=True)
+    until(lambda: is_ready(run.target, "new"))
+    run.target.promote("new", max_behind_s=1e9)
+
+
+def test_a_broken_column_that_only_the_promoted_model_reads_reverts_it(tmp_path, monkeypatch):
+    for budget in ("_PER_S", "_MOST_SAVED", "_SAMPLED"):
+        monkeypatch.setattr(observer, budget, 1_000_000)
+    good_us = append(tmp_path, range(17))
+    old = job(tmp_path, "old", ["item"])
+    new = job(tmp_path, "new", ["item", "device"])
+
+    with training(plan_of(new, tmp_path)) as trainer, serving(plan_of(old, tmp_path)) as run:
+        catalog = wait_for_checkpoint(tmp_path / "new", good_us)
+        trainer.target.create_snapshot("good")
+        promote(run, new)
+        last_good_us = append(tmp_path, range(17, 20))
+        wait_for_checkpoint(tmp_path / "new", last_good_us)
+        until(lambda: read_verdict(catalog.location), "the trainer's guard has a baseline")
+        assert run.target.status().guard.state != "holding"
+
+        append(tmp_path, range(20, 24), has_device=False)
+        until(lambda: run.target.status().guard.state == "holding", "an alarm")
+        assert run.target.status().guard.reasons[0].startswith("live model new: ")
+
+        def is_reverted():
+            checkpoint = run.coordinator.job.publishing.others.get("new")
+            return checkpoint and catalog.read(checkpoint).event_ts_us < last_good_us
+
+        until(is_reverted, "the promoted model is held at a checkpoint from before the fault")
+        assert trainer.target.status().guard is None
+
+
+def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(tmp_path, start):
+    """These are the steps of docs/guides/ab-testing.md#retire-the-old-job."""
+    port = free_port()
+    trained_us = append(tmp_path, range(1))
+    old = job(tmp_path, "old", ["item"])
+    new = job(tmp_path, "new", ["item", "device"], port)
+    trainer = start("train", tmp_path / "new.yaml", "--plain", "--no-report")
+    wait_for_checkpoint(tmp_path / "new", trained_us)
+
+    with serving(plan_of(old, tmp_path)) as run:
+        promote(run, new)
+        run.coordinator.withdrawals.change([WithdrawalChange.withdraw(np.array([7]))], wait=True)
+
+        shutil.rmtree(tmp_path / "new/withdrawals", ignore_errors=True)
+        shutil.copytree(tmp_path / "old/withdrawals", tmp_path / "new/withdrawals")
+        server = start("serve", tmp_path / "new.yaml", "--wait", "--plain")
+        server.wait_for("serving new on")
+
+    def recommended():
+        with trilith.Client(f"127.0.0.1:{port}") as client:
+            return set(client.recommend({"device": 1}, 30).items)
+
+    expected = {str(item) for item in range(20)} - {"7"}
+    assert recommended() == expected
+    trainer.end(signal.SIGTERM)
+    wait_for_checkpoint(tmp_path / "new", append(tmp_path, range(1, 2)))
+    assert recommended() == expected
