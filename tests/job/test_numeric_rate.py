@@ -39,8 +39,18 @@ def test_the_rate_falls_with_the_number_of_features(loss, numbers, rate):
     assert rate_of(job(loss, numbers)) == rate
 
 
-def test_batches_keep_the_full_rate():
-    assert rate_of(job("poisson", 200, train={"grain": "batch"})) == 0.05
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"train": {"grain": "batch"}},
+        {"tables": {"default": {"optimizer": {"kind": "adagrad"}}}},
+        {"dense": {"weight_decay": 0.01}},
+    ],
+)
+def test_batches_keep_the_full_rate_whichever_key_causes_them(keys):
+    plan = job("poisson", 200, **keys)
+    assert plan.train.grain == "batch"
+    assert rate_of(plan) == 0.05
 
 
 def test_the_entries_of_a_vector_do_not_lower_the_rate():

@@ -324,16 +324,23 @@ class Defaults:
             return optimizer.with_learning_rate(min(max(rate, _LEAST_RATE), _LARGEST_RATE))
         return optimizer
 
-    def dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
-        """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer."""
+    def dense_optimizer(
+        self, variable: str, layout: FeatureLayout, *, is_batched: bool = False
+    ) -> Optimizer:
+        """Return the optimizer of a dense variable: `linear` (bias and numeric weights) or a layer.
+
+        is_batched: Whether the model updates per batch. It affects only `linear`.
+        """
         if self.job.settings.dense.optimizer is not None:
             return self.job.settings.dense.optimizer
-        default = self._default_dense_optimizer(variable, layout)
+        default = self._default_dense_optimizer(variable, layout, is_batched=is_batched)
         # A lone bias needs no decay, because the base rate and the IDs' weights follow a change.
         is_bias = variable == LINEAR and not layout.dense_width
         return default if is_bias else self._with_decay(default)
 
-    def _default_dense_optimizer(self, variable: str, layout: FeatureLayout) -> Optimizer:
+    def _default_dense_optimizer(
+        self, variable: str, layout: FeatureLayout, *, is_batched: bool
+    ) -> Optimizer:
         if self._presets.dense_optimizer is not None:
             return self._presets.dense_optimizer
         if self.recipe.initial_bias == _EARLY_BIAS:
@@ -361,15 +368,15 @@ class Defaults:
             weight_count = 1 + layout.dense_width - layout.paired
             return AdaGrad(learning_rate=rate / weight_count**0.5)
 
-        if self.supports_per_example:
-            return self._with_shared_rate(AdaGrad(initial_accumulator=1.0), layout)
-        return AdaGrad()
+        if not self.supports_per_example:
+            return AdaGrad()
+        optimizer = AdaGrad(initial_accumulator=1.0)
+        # Batches scale their gradients down (Loss.score_gradients), so they need the full rate.
+        return optimizer if is_batched else self._with_shared_rate(optimizer, layout)
 
     def _with_shared_rate(self, optimizer: AdaGrad, layout: FeatureLayout) -> Optimizer:
         """Lower the rate of many numeric features, if a step that overshoots would be exponentiated."""
-        # Batches scale their gradients down (Loss.score_gradients), so they need the full rate.
-        is_batched = self.job.settings.train.grain == "batch"
-        if not self.recipe.shares_numeric_rate or self.loss.link != "log" or is_batched:
+        if not self.recipe.shares_numeric_rate or self.loss.link != "log":
             return optimizer
 
         # Vectors, pair counts and statistics have scales of their own, and do not count.

@@ -17,7 +17,7 @@ import numpy as np
 from trilith.job.recipe.examples import features_with_stored_names
 from trilith.job.recipe.labels import predicted_labels
 from trilith.job.recipe.provenance import Provenance
-from trilith.job.recipe.training_mode import initial_batch_size
+from trilith.job.recipe.training_mode import decide_grain, initial_batch_size
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.features import FidFeatureSection
 from trilith.job.schema.parameters import InitializerSection, TableSection
@@ -141,11 +141,13 @@ def _dense_specs(
     """Return the model's dense variables, followed by those that only training needs."""
     job = defaults.job
     learned = defaults.learned
+    is_batched = decide_grain(job, defaults.recipe, features, tables).value == "batch"
     dense = [
         DenseSpec(
             name,
             shape.shape,
-            shape.optimizer or defaults.dense_optimizer(name, features.layout),
+            shape.optimizer
+            or defaults.dense_optimizer(name, features.layout, is_batched=is_batched),
             None if shape.init_scale is None else shape.init_scale * _LIMIT_OF_DEVIATION,
             shape.parts,
             shape.initial,

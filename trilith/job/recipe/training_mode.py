@@ -82,15 +82,7 @@ def decide_training_mode(
     job = inputs.job
     settings = job.settings
     tables = shards[0].tables
-    optimizers = [table.optimizer for table in tables if table.name in features.tables]
-    has_fast_layers = recipe.fast_layers and isinstance(settings.model, DeepFmModel)
-    is_wide = (
-        recipe.batches_if_wide and has_fast_layers and features.layout.ids_per_example >= _WIDE_IDS
-    )
-
-    grain = _decide_grain(inputs, optimizers, is_wide=is_wide)
-    if grain.value != "batch" and has_traits(job.document, "dense step settings"):
-        grain = Decision("batch", "clipping, weight decay and warm-up need batches", "dense")
+    grain = decide_grain(job, recipe, features, tables)
     per_example = trains_per_example(grain.value, len(shards), is_local=is_local)
     updates = Decision("per example" if per_example else "per batch", grain.reason, grain.key)
 
@@ -207,14 +199,29 @@ def _layer_growth(first: int, values: int, *, is_fast: bool) -> BatchSizeGrowth:
     )
 
 
-def _decide_grain(
-    inputs: RecipeInputs, optimizers: Sequence[Optimizer], *, is_wide: bool
+def decide_grain(
+    job: LoadedJob, recipe: ModelRecipe, features: FeatureSpec, tables: Sequence[TableSpec]
 ) -> Decision[Grain]:
-    """Decide whether a model with these embedding optimizers updates per example or per batch.
+    """Decide whether a model with these tables updates per example or per batch.
 
     The result "auto" leaves the choice to the deployment, because per-example updates may need one local shard.
     """
-    job = inputs.job
+    optimizers = [table.optimizer for table in tables if table.name in features.tables]
+    has_fast_layers = recipe.fast_layers and isinstance(job.settings.model, DeepFmModel)
+    is_wide = (
+        recipe.batches_if_wide and has_fast_layers and features.layout.ids_per_example >= _WIDE_IDS
+    )
+
+    grain = _preferred_grain(job, recipe, optimizers, is_wide=is_wide)
+    if grain.value != "batch" and has_traits(job.document, "dense step settings"):
+        return Decision("batch", "clipping, weight decay and warm-up need batches", "dense")
+    return grain
+
+
+def _preferred_grain(
+    job: LoadedJob, recipe: ModelRecipe, optimizers: Sequence[Optimizer], *, is_wide: bool
+) -> Decision[Grain]:
+    """Return the grain that suits the job and its embedding optimizers, regardless of its `dense` section."""
     settings = job.settings
     defaults = Defaults(job)
     sampling = resolve_negative_sampling(job)
@@ -244,7 +251,7 @@ def _decide_grain(
     if is_wide and has_small_batches and settings.statistics is None:
         return _WIDE_GRAIN
 
-    if inputs.version == LEGACY_VERSION:
+    if recipe.version == LEGACY_VERSION:
         return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")
     if job.document.value_at(("cluster", "staleness")):
         return Decision("auto", f"{_LOCAL_ONLY} with pipelining", "cluster.staleness")
