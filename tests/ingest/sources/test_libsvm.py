@@ -233,3 +233,27 @@ def test_followed_file_gives_an_idle_marker_at_its_end(tmp_path, entry):
     file, reader = open_lines(tmp_path / "train", b"1 %b\n" % entry, columns, columns)
     rows, marker = islice(reader.read(replace(file, bookmarks=Bookmarks()), 0), 2)
     assert (rows.columns.num_rows, marker.is_idle_marker) == (1, True)
+
+
+@pytest.mark.parametrize(
+    ("lines", "used", "advice"),
+    [
+        (b"1:5 1:-1 2:3\n0:2 1:4\n", [], "remove the weights"),  # a label repeats an index
+        (b"1:5 7:1\n0 8:1\n", [], "remove the weights"),  # other lines have a plain label
+        (b"1:5 2:3\n2:4\n", [], None),
+        (b"9:1 3:1 2:1\n1:1 8:1 4:1\n", [], None),  # the indices are not sorted
+        (b"1:-1 2:3\n", ["weight"], "begin each with 0"),
+        (b"1:2 2:3\n2:0.5 3:1\n", ["weight"], "begin each with 0"),
+        (b"1:5 1:-1 2:3\n1:2 1:4\n", ["weight"], None),
+        (b"1:5 7:1\n0:2 8:1\n", ["weight"], None),
+        (b"-1:5 7:1\n1:2 8:1\n", ["weight"], None),
+    ],
+)
+def test_scoring_warns_if_it_may_confuse_a_weighted_label_and_an_entry(
+    tmp_path, caplog, lines, used, advice
+):
+    file, reader = open_lines(tmp_path / "test.txt", lines, ["f1"], used)
+    list(reader.read(file, 0))
+    warnings = [message for message in caplog.messages if "LABEL:WEIGHT" in message]
+    assert len(warnings) == (advice is not None)
+    assert all(advice in warning for warning in warnings)

@@ -117,9 +117,12 @@ class LibsvmReader(Reader):
                 is_complete = self.last_lines.is_complete_chunk(file, text, chunk)
                 if not is_complete:
                     continue
-                # Training quarantines a line without a label, but scoring would not notice one.
-                if text.begin == 0 and self._reads_weights and "label" not in names:
-                    self._warn_if_unlabeled(file, lines.texts)
+                # Training quarantines a line without a label, but scoring would not notice a misread one.
+                if text.begin == 0 and "label" not in names and not self.has_fields:
+                    if self._reads_weights:
+                        self._warn_if_unlabeled(file, lines.texts)
+                    elif not has_weights:
+                        self._warn_if_weighted(file, lines.texts)
 
                 line_numbers = text.offsets - comments - lines.is_comment.cumsum()
                 comments += chunk.skipped
@@ -158,14 +161,47 @@ class LibsvmReader(Reader):
         return not (may_be_unlabeled and (distinct == 1 or are_one_hot))
 
     def _warn_if_unlabeled(self, file: DataFile, lines: Any) -> None:
-        weights = _split_parts(lines, has_weights=True)[WEIGHT]
-        begin_with_pairs = len(lines) > 1 and not weights.null_count
-        if begin_with_pairs and not self._have_weights(lines):
+        """Warn if the first entry of each line may have been read as LABEL:WEIGHT."""
+        parts = _split_parts(lines, has_weights=True)
+        if not len(lines) or parts[WEIGHT].null_count or self._prove_weights(lines):
+            return
+
+        # Indices usually start at 1, so lines that begin with 0 and with 1 more likely have binary labels.
+        have_binary_labels = set(parts["label"].tolist()) == {0, 1}
+        if not have_binary_labels:
             logger.warning(
                 "the job has weights, so each line of %s is read as LABEL:WEIGHT and then its entries; "
                 "if the lines have no label, begin each with 0",
                 file,
             )
+
+    def _warn_if_weighted(self, file: DataFile, lines: Any) -> None:
+        """Warn if LABEL:WEIGHT was read as the first entry of a line."""
+        if self._prove_weights(lines):
+            logger.warning(
+                "lines of %s seem to begin with LABEL:WEIGHT, but the job has no weights and reads that pair "
+                "as an entry; remove the weights from the file",
+                file,
+            )
+
+    def _prove_weights(self, lines: Any) -> bool:
+        """Return whether some lines begin with a pair of numbers that is out of place as an entry."""
+        parts = _split_parts(lines, has_weights=True)
+        has_label = np.asarray(parts["label"].is_valid())
+        is_pair = np.asarray(parts[WEIGHT].is_valid())
+        if not is_pair.any():
+            return False
+
+        may_be_unlabeled = np.all(pc.match_substring_regex(lines, self._grammar(has_weights=False)))
+        has_plain_labels = (has_label & ~is_pair).any()
+        if has_plain_labels or not may_be_unlabeled:
+            return True
+
+        # Most writers sort a line's indices. In such a file, only a label can break the order.
+        entries = Entries(_split_parts(lines, has_weights=False)["entries"], has_fields=False)
+        is_first = np.diff(entries.rows, prepend=-1) > 0
+        is_out_of_order = ~is_first[1:] & (np.diff(entries.keys) <= 0)
+        return bool(is_out_of_order.any() and is_first[:-1][is_out_of_order].all())
 
     def _grammar(self, *, has_weights: bool) -> str:
         key = r"\d{1,9}:\d+" if self.has_fields else r"\d+"
