@@ -257,3 +257,11 @@ def test_scoring_warns_if_it_may_confuse_a_weighted_label_and_an_entry(
     warnings = [message for message in caplog.messages if "LABEL:WEIGHT" in message]
     assert len(warnings) == (advice is not None)
     assert all(advice in warning for warning in warnings)
+
+
+def test_init_does_not_take_a_larger_weight_file_for_the_data(tmp_path):
+    lines = "".join(f"{n % 2} 1:{n % 3}\n" for n in range(600))
+    (tmp_path / "train.txt.gz").write_bytes(gzip.compress(lines.encode()))
+    (tmp_path / "train.txt.weight").write_text("0.25\n" * 600)
+    sample = sample_data(str(tmp_path), FormatOptions())
+    assert (sample.source["format"], sample.weight_column) == ("libsvm", "file_weight")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
+from trilith.ingest.sources.formats.sparse.companions import COMPANION_SUFFIXES
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import Options
@@ -70,7 +71,7 @@ def _matches_only(pattern: str, names: list[str]) -> bool:
 
 
 def _group_by_columns(path: str, options: Options) -> list[list[Path]]:
-    files = DataFileFinder(path)() if Path(path).is_dir() else []
+    files = DataFileFinder(path, COMPANION_SUFFIXES)() if Path(path).is_dir() else []
     if len(files) > _MOST_FILES:
         return []
 

@@ -21,6 +21,7 @@ from trilith.ingest.sources.file_access.constant_columns import (
 from trilith.ingest.sources.file_source import natural_key
 from trilith.ingest.sources.formats.libsvm import LINE, LibsvmReader
 from trilith.ingest.sources.formats.sparse.column_names import FILE_WEIGHT, WEIGHT
+from trilith.ingest.sources.formats.sparse.companions import COMPANION_SUFFIXES
 from trilith.ingest.sources.nested.stored_columns import column_names
 from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
@@ -194,7 +195,7 @@ def _has_most_columns(reader: Reader, file: DataFile, names: Sequence[str]) -> b
 
 def _data_files(path: str) -> list[DataFile]:
     """List the files whose extension accounts for the most bytes. This leaves out files such as a README."""
-    files = DataFileFinder(path)()
+    files = DataFileFinder(path, COMPANION_SUFFIXES)()
     sizes: Counter[str] = Counter()
     for file in files[:: max(1, len(files) // 100)]:  # fewer than 200 files are measured
         sizes[file.format_suffix] += _size_bytes(file)
