@@ -8,6 +8,7 @@ import pytest
 import trilith
 from tests.e2e.jobs import write_job
 from trilith.job import load_job
+from trilith.job.data_notes.item_features import _differs
 from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
@@ -85,3 +86,10 @@ def test_a_model_warns_about_an_undeclared_attribute():
     model = trilith.Model("logistic", label="click", features=["item", "brand"], serve=RECOMMEND)
     with pytest.warns(trilith.DataWarning, match="set attribute_of: item on the feature brand"):
         model.fit(log)
+
+
+def test_vectors_are_compared_by_their_elements():
+    assert not _differs([1.0, float("nan")], [1.0, float("nan")])
+    assert _differs([float("nan"), 1.0], [float("nan"), 2.0])
+    assert _differs([1.0], [1.0, 2.0])
+    assert _differs([1.0], None)

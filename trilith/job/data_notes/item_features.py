@@ -127,10 +127,17 @@ def _find_repeats(items: U64) -> _Repeats:
 
 def _follows_item(column: Column, repeats: _Repeats) -> bool:
     """Return whether a column differs among items, but hardly ever within one."""
-    # Unlike NaN, its printed form equals itself.
-    earlier, same_item, other_item = (
-        np.array([*map(repr, column.take(indexes).to_pylist())], np.object_) for indexes in repeats
-    )
-    differences = np.count_nonzero(earlier != other_item)
-    changes = np.count_nonzero(earlier != same_item)
-    return bool(differences >= _LEAST_DIFFERENCES and changes <= _MOST_CHANGES * differences)
+    earlier, same_item, other_item = (column.take(indexes).to_pylist() for indexes in repeats)
+    differences = sum(map(_differs, earlier, other_item))
+    changes = sum(map(_differs, earlier, same_item))
+    return differences >= _LEAST_DIFFERENCES and changes <= _MOST_CHANGES * differences
+
+
+def _differs(first: object, second: object) -> bool:
+    """Return whether two values of a column differ. NaN counts as equal to NaN."""
+    if first == second:
+        return False
+    # Printing a whole vector is slow, so stop at its first difference.
+    if isinstance(first, list) and isinstance(second, list):
+        return len(first) != len(second) or any(map(_differs, first, second))
+    return repr(first) != repr(second)
