@@ -30,6 +30,7 @@ from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import diagnose, training_setup
 from trilith.ps.status import GAP_ADVICE, TableStats
+from trilith.ps.store.names import VERDICT
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
@@ -89,6 +90,8 @@ class RunningJob:
             from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 
             self._guard = TrainerGuard(coordinator, plan.active_guard)
+        elif plan.store is not None:
+            _delete_verdict(coordinator)
         self.target = JobTarget(coordinator, publishing_guard)
 
         self._incidents = incidents
@@ -475,3 +478,12 @@ def _add_metrics(progress: RunProgress, metrics: ProgressiveMetrics) -> None:
 
 def _max_or_none(seconds: Iterable[float | None]) -> float | None:
     return max((value for value in seconds if value is not None), default=None)
+
+
+def _delete_verdict(coordinator: Coordinator) -> None:
+    """Delete the verdict of an earlier run's guard, which a job without a guard would never update."""
+    job = coordinator.job
+    try:
+        job.store.require_store("the guard").location.delete([VERDICT])
+    except PsError as error:
+        job.notify(f"{phrases.GUARD_PREFIX} cannot delete the verdict of an earlier run: {error}")

@@ -19,6 +19,7 @@ from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.lifecycle.change_snapshots import KEPT_DAYS, keep_model_before_change
 from trilith.ps.store.names import GUARD
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.verdict import delete_normal_verdict
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
 if TYPE_CHECKING:
@@ -239,6 +240,7 @@ def plan_recovery(
         messages.append("reset on resume: the metrics, which described the previous model")
     if review.has_other_labels:
         store.location.delete([GUARD])  # the guard's saved baseline
+        delete_normal_verdict(store.location)
         if plan.guard is not None:
             messages.append(
                 f"{phrases.GUARD_PREFIX} starting with a new baseline, because the labels have changed"

@@ -11,7 +11,7 @@ from trilith.base.errors import FileMissingError, PsError, error_signature
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD
-from trilith.ps.store.records.verdict import GuardVerdict, write_verdict
+from trilith.ps.store.records.verdict import GuardVerdict, delete_normal_verdict, write_verdict
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
@@ -129,12 +129,13 @@ class StreamWatch(ABC):
     def _load_baseline(self) -> None:
         """Restore the baseline from the store, if it has one. Raises StoreError."""
         job = self._job
+        location = job.store.require_store("the guard").location
         with suppress(FileMissingError):
             try:
-                saved = job.store.require_store("the guard").location.read(GUARD)
-                restore_guard(self._guard, saved)
+                restore_guard(self._guard, location.read(GUARD))
             except GuardError as error:
                 job.notify(f"{phrases.GUARD_PREFIX} starting with a new baseline: {error}")
+                delete_normal_verdict(location)
 
     def _save_baseline(self, *, at_once: bool = False) -> None:
         """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""

@@ -5,10 +5,11 @@ The record exists once the guard has finished its warm-up. It is replaced atomic
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import FileMissingError
+from trilith.base.errors import CorruptFileError, FileMissingError
 from trilith.ps.block.fields import FieldReader
 from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import VERDICT
@@ -57,3 +58,13 @@ def write_verdict(location: Location, verdict: GuardVerdict) -> None:
     reasons = [[reason] for reason in verdict.reasons]
     fields: list[object] = [reasons, verdict.since_us, verdict.good_until_us]
     location.write(VERDICT, [encode_record(FileKind.VERDICT, fields)])
+
+
+def delete_normal_verdict(location: Location) -> None:
+    """Delete the verdict unless it has an alarm, because the guard has lost its baseline. Raises StoreError.
+
+    Serving jobs then warn that the model is not checked. An alarm lasts until the guard can judge the model again.
+    """
+    with suppress(CorruptFileError):  # The next verdict replaces a damaged one.
+        if read_verdict(location) == GuardVerdict():
+            location.delete([VERDICT])

@@ -9,7 +9,10 @@ import pytest
 from tests.simulation.challenger import NAME, SOURCE
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
+from trilith.cluster.fleet.running_job import RunningJob
+from trilith.cluster.status_page.incidents import IncidentLog
 from trilith.model.batch import Batch, FidColumn
+from trilith.ps.store.names import GUARD
 from trilith.ps.store.records.verdict import GuardVerdict, read_verdict, write_verdict
 from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.observer import StreamObserver
@@ -142,3 +145,26 @@ def test_a_trainer_keeps_its_alarm_only_while_a_job_holds_its_model(make_world, 
         world.scheduler.sleep(waited_s)
         window(BAD)
         assert read_verdict(world.cluster.store) == (alarm if is_kept else GuardVerdict())
+
+
+@pytest.mark.parametrize(("stored", "kept"), [(GuardVerdict(), None), (ALARM, ALARM)])
+def test_a_guard_that_lost_its_baseline_keeps_only_an_alarm(make_world, stored, kept):
+    world = make_world(lengths={"p": 80})
+    world.stream.limit = 10
+    world.start()
+    write_verdict(world.cluster.store, stored)
+    world.cluster.store.write(GUARD, [b"the baseline of other columns"])
+
+    TrainerGuard(world.coordinator, SETTINGS).step()
+    assert read_verdict(world.cluster.store) == kept
+
+
+@pytest.mark.parametrize("stored", [GuardVerdict(), ALARM])
+def test_a_job_without_a_guard_deletes_the_verdict_of_an_earlier_run(make_world, stored):
+    world = make_world(lengths={"p": 80})
+    world.stream.limit = 10
+    world.start()
+    write_verdict(world.cluster.store, stored)
+
+    RunningJob(world.coordinator, IncidentLog(world.scheduler))
+    assert read_verdict(world.cluster.store) is None

@@ -34,6 +34,8 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lifecycle.change_snapshots import expire_change_snapshots
 from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.names import GUARD, RECENT_EXAMPLES
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.verdict import GuardVerdict, read_verdict, write_verdict
 
 pytest.importorskip("torch")
 pytestmark = pytest.mark.system
@@ -126,11 +128,14 @@ def test_another_label_column_gives_a_warning_and_a_new_guard_baseline(fm, tmp_p
     job = replace(FM, labels=("like",)).write(tmp_path / "edited", after=fm)
     baseline = job.with_name("store") / GUARD
     baseline.write_bytes(b"the rate of clicks")
+    store = open_location(str(baseline.parent))
+    write_verdict(store, GuardVerdict())
 
     for use in (lambda: trilith.load(job), trilith.Job(job).train):
         with pytest.warns(DataWarning, match="weights that were trained for click"):
             use()
     assert not baseline.exists()
+    assert read_verdict(store) is None
 
 
 def test_a_rename_gives_no_consent_to_another_edit(ranker, tmp_path) -> None:
