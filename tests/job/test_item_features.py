@@ -1,5 +1,7 @@
 """A feature that describes the recommended item without `attribute_of` is reported before training."""
 
+import warnings
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -78,6 +80,18 @@ def test_context_and_declared_attributes_are_not_reported(tmp_path, order):
 
 def test_a_job_that_does_not_recommend_needs_no_attributes(tmp_path):
     assert reported(tmp_path, [{"name": "brand"}], serve={}) == []
+
+
+def test_a_user_feature_is_not_reported_if_each_item_has_one_kind_of_user():
+    rng = np.random.default_rng(5)
+    user = rng.integers(50, size=ROWS)
+    item = 4 * rng.integers(15, size=ROWS) + user % 4
+    log = {"user": user, "item": item, "country": user % 4, "click": rng.random(ROWS) < 0.3}
+    features = [{"name": name, "kind": "categorical"} for name in ("user", "item", "country")]
+    model = trilith.Model("logistic", label="click", features=features, serve=RECOMMEND)
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        model.fit(log)
+    assert not [warning for warning in caught if "attribute_of" in str(warning.message)]
 
 
 def test_a_model_warns_about_an_undeclared_attribute():

@@ -5,6 +5,7 @@ event's item, which reveals that item.
 
 The test compares a record with the previous record of the same item. A feature of the context can agree as well, if it
 changes slowly or belongs to a slate. The control for that is the next record that has another item.
+A feature of the user agrees too if each item appeals to one kind of user, so those that such an ID determines are exempt.
 """
 
 from __future__ import annotations
@@ -80,15 +81,20 @@ def check_item_features(spec: FeatureSpec, examples: pa.RecordBatch) -> Iterator
     repeats = _find_repeats(item.extract(rows, {}).fids)
 
     for column, feature in undeclared.items():
-        if column not in rows or not _follows_item(examples.column(column), repeats):
+        if column not in rows or not _is_determined(examples.column(column), repeats):
             continue
 
+        context_repeats = _context_repeats(spec, examples, rows, repeats)
+        if any(_is_determined(examples.column(column), other) for other in context_repeats):
+            continue
+
+        subject = f"the feature {feature.name}" if column in item.columns else column
         advice = f"set attribute_of: {item.name} on the feature {feature.name}"
         if isinstance(feature, Bucketised):
             advice = f"give the feature {feature.name} kind: numeric and attribute_of: {item.name}"
         yield Note(
             NoteKind.UNDECLARED_ATTRIBUTE,
-            f"{column} depends on {item.name} in the sampled records, but is not its attribute, so "
+            f"{subject} depends on {item.name} in the sampled records, but is not its attribute, so "
             f"recommendations lack it, and it can inflate the top-k metrics; {advice}",
             column,
         )
@@ -109,6 +115,19 @@ def _undeclared_features(spec: FeatureSpec) -> dict[str, Feature]:
     return undeclared
 
 
+def _context_repeats(
+    spec: FeatureSpec, examples: pa.RecordBatch, rows: InputRows, item_repeats: _Repeats
+) -> Iterator[_Repeats]:
+    """Yield the repeats of each ID feature that the item does not determine, such as the user."""
+    for feature in spec.features:
+        if not isinstance(feature, Categorical) or feature.columns[0] not in rows:
+            continue
+        if feature.name == spec.recommended or feature.attribute_of is not None:
+            continue
+        if not _is_determined(examples.column(feature.columns[0]), item_repeats):
+            yield _find_repeats(feature.extract(rows, {}).fids)
+
+
 def _find_repeats(items: U64) -> _Repeats:
     """Return the first repeats of items, given each record's item."""
     by_item = np.argsort(items, kind="stable")
@@ -125,8 +144,8 @@ def _find_repeats(items: U64) -> _Repeats:
     return _Repeats(earlier[first], later[first], run_starts[next_run[first]])
 
 
-def _follows_item(column: Column, repeats: _Repeats) -> bool:
-    """Return whether a column differs among items, but hardly ever within one."""
+def _is_determined(column: Column, repeats: _Repeats) -> bool:
+    """Return whether a column differs among the repeated IDs, but hardly ever within one."""
     earlier, same_item, other_item = (column.take(indexes).to_pylist() for indexes in repeats)
     differences = sum(map(_differs, earlier, other_item))
     changes = sum(map(_differs, earlier, same_item))
