@@ -166,7 +166,9 @@ def test_closed_loop_works_over_kafka(tmp_path: Path, workers: int) -> None:
             assert run.progress().loop["loop_clicks_per_request"] == 1
             wait_for_replicas(run)
             [liked, other] = predict.predict({"user_id": 7}, TWO).probabilities
-    assert liked > 0.5 > other
+    # The joiner may write all clicked examples before the others. That order lowers both probabilities, so compare their odds.
+    assert liked / (1 - liked) > 50 * other / (1 - other)
+    assert other < 0.1
 
 
 @pytest.mark.parametrize(
