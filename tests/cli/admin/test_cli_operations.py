@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import signal
 import threading
@@ -54,7 +55,7 @@ def waiting() -> Iterator[tuple[WaitingJob, AdminServer]]:
 
 @contextmanager
 def ctrl_c_during_operation(job: RecordingJob) -> Iterator[None]:
-    """Somebody presses Ctrl-C once the operation is under way."""
+    """Press Ctrl-C once the operation has started."""
     main = threading.get_ident()
 
     def press() -> None:
@@ -62,13 +63,16 @@ def ctrl_c_during_operation(job: RecordingJob) -> Iterator[None]:
         signal.pthread_kill(main, signal.SIGINT)
 
     thread = threading.Thread(target=press)
-    # Who spreads tests over processes has those ignore it.
+    # The processes of a parallel test run ignore SIGINT.
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    # A signal that arrives during a collection raises in Hypothesis's gc callback, where Python discards exceptions.
+    gc.disable()
     try:
         thread.start()
         yield
         thread.join(DEADLINE_S)
     finally:
+        gc.enable()
         signal.signal(signal.SIGINT, before)
 
 
