@@ -16,6 +16,7 @@ from trilith.job.opening.formats import FORMATS_TEXT
 if TYPE_CHECKING:
     from trilith.job.schema.job_file import LoadedJob
     from trilith.tools.init.drafter import Draft, Options
+    from trilith.tools.init.rival_loss import TriedDraft
 
 # The panels in which the help groups the options.
 _GUESSES = "Override a guess"
@@ -204,6 +205,7 @@ def init(
     from trilith.tools.init.drafter import Options
     from trilith.tools.init.errors import InitError
     from trilith.tools.init.log_and_catalog import without_catalog
+    from trilith.tools.init.rival_loss import choose_loss, with_rival_loss
     from trilith.tools.init.text_format import FormatOptions
 
     kinds = _parse_kinds(kind or [])
@@ -261,11 +263,18 @@ def init(
         resolve_job_config(job)  # raises if the job is invalid
         catalog_counts = _count_catalog(job, options)
 
-        if not draft.is_catalog:
+        def run_trial(offline: Draft, complete: Draft) -> TriedDraft:
             # A new closed loop has no examples yet, so the trial trains on the file.
-            trainable = without_catalog(offline) if online else draft
-            draft = _add_trial(draft, trainable, name, output, keep_going=keep_going)
-        write_output(output, text)
+            trainable = without_catalog(offline) if online else complete
+            return _add_trial(complete, trainable, name, output, keep_going=keep_going)
+
+        if not draft.is_catalog:
+            tried = run_trial(offline, draft)
+            draft = tried.draft
+            if rival := with_rival_loss(offline, options):
+                complete_rival = _complete_draft(rival, options, name, window, places)
+                draft = choose_loss(tried, run_trial(rival, complete_rival))
+        write_output(output, job_text.render_job_file(draft, name, output.name))
 
     report_draft(draft, name, output, catalog_counts, online=online, as_json=as_json)
 
@@ -319,7 +328,7 @@ def _count_catalog(job: LoadedJob, options: Options) -> dict[str, Any] | None:
 
 def _add_trial(
     draft: Draft, trainable: Draft, name: str, output: Path, *, keep_going: bool
-) -> Draft:
+) -> TriedDraft:
     """Try `trainable` on its sample, and return `draft` with the result and the notes of the trial."""
     from trilith.base.clock import SystemClock
     from trilith.base.jit.compilation import on_first_compile
@@ -327,12 +336,14 @@ def _add_trial(
     from trilith.job.data_notes.note import Note, NoteKind
     from trilith.job.schema.job_file import parse_job
     from trilith.tools.init.job_text import render_job_file
+    from trilith.tools.init.rival_loss import TriedDraft
     from trilith.tools.init.trial import try_draft
 
     features = [feature for feature in trainable.features if feature.entry["kind"] != "text"]
     if not features:
         reason = "the job was not tried, because its text encoder needs a download"
-        return replace(draft, notes=[*draft.notes, Note(NoteKind.TRIAL, reason)])
+        notes = [*draft.notes, Note(NoteKind.TRIAL, reason)]
+        return TriedDraft(replace(draft, notes=notes), held_out_losses=None)
 
     tried = replace(trainable, features=features, notes=draft.notes)
     text = render_job_file(tried, name, output.name)
@@ -340,11 +351,13 @@ def _add_trial(
     output.parent.mkdir(parents=True, exist_ok=True)  # the job's paths start there
     status = make_console(stderr=True).status("trying the job on a sample", spinner="line")
     with status, on_first_compile(status.update):
-        summary, notes = try_draft(tried, job, SystemClock(), keep_going=keep_going)
+        trial = try_draft(tried, job, SystemClock(), keep_going=keep_going)
 
+    summary = trial.summary
     if len(features) < len(trainable.features):
         summary = f"without text features, {summary}"
-    return replace(draft, reasons=draft.reasons | {"trial": summary}, notes=notes)
+    draft = replace(draft, reasons=draft.reasons | {"trial": summary}, notes=trial.notes)
+    return TriedDraft(draft, trial.held_out_losses)
 
 
 def _parse_kinds(options: list[str]) -> dict[str, str]:

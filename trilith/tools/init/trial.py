@@ -61,10 +61,14 @@ _ROW_ID_SHARE = 0.99
 
 
 class Trial(NamedTuple):
-    """The result of a trial in one sentence, and all warnings about the job."""
+    """The result of a trial in one sentence, and all warnings about the job.
+
+    held_out_losses: The model's loss on each held-out example, or None if the model was not tested.
+    """
 
     summary: str
     notes: list[Note]
+    held_out_losses: F64 | None = None
 
 
 def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -> Trial:
@@ -114,7 +118,7 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
     trial = _train_and_score(
         without_jump_limit, _in_training_order(plan, records)[:most_records], clock
     )
-    return Trial(trial.summary, merge_notes(draft.notes, [*notes, *trial.notes]))
+    return trial._replace(notes=merge_notes(draft.notes, [*notes, *trial.notes]))
 
 
 def _record_limit(plan: Plan, sample: Sample) -> int:
@@ -227,7 +231,7 @@ def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial
         return Trial(f"{summary}. {assess_job_quality(engine.ledger.metrics).text}", notes)
     held_out = replace(plan, source=MemorySource(table[trained:], table.column_names))
     score = _score_frozen(engine, held_out, len(table) - trained)
-    return Trial(f"{summary}; {score.summary}", notes + score.notes)
+    return Trial(f"{summary}; {score.summary}", notes + score.notes, score.held_out_losses)
 
 
 def _predict_frozen(engine: Engine, plan: Plan, records: int) -> F64:
@@ -281,4 +285,4 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
             )
         )
     summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
-    return Trial(summary, notes)
+    return Trial(summary, notes, losses[0])
