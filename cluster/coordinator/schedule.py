@@ -185,9 +185,9 @@ class Schedule:
         interval = IntervalTimer(every_s, job.clock.monotonic_s())
 
         pace = LIVE_PACE if job.plan.source.is_live else FINITE_PACE
-        if job.plan.guard is not None:
+        if (guard := job.plan.active_guard) is not None:
             # The guard needs a checkpoint in each window, to which it can return.
-            pace = replace(pace, longest_s=min(job.plan.guard.window_s, pace.longest_s))
+            pace = replace(pace, longest_s=min(guard.window_s, pace.longest_s))
 
         budget = SavingBudget(pace)
         if has_large_layers(job.layout.specs):  # even the first checkpoint is large

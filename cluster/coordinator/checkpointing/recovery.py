@@ -241,7 +241,7 @@ def plan_recovery(
     if review.has_other_labels:
         store.location.delete([GUARD])  # the guard's saved baseline
         delete_normal_verdict(store.location)
-        if plan.guard is not None:
+        if plan.active_guard is not None:
             messages.append(
                 f"{phrases.GUARD_PREFIX} starting with a new baseline, because the labels have changed"
             )

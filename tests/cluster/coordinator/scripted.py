@@ -104,6 +104,7 @@ class Job:
                 is_multiprocess=False,
             ),
             guard=None,
+            active_guard=None,
         )
         self.store, self.source = NoStore(), ListedSource(names, is_live=is_live)
         self.plan.source = self.source

@@ -13,6 +13,7 @@ from tests.cluster.coordinator.scripted import Attempts, Job, heartbeat
 from trilith.base.errors import FencedError
 from trilith.cluster.coordinator.schedule import IntervalTimer, Schedule
 from trilith.ps.store.settings import StoreSection
+from trilith.worker.guard.settings import GuardSection
 
 
 def due_polls(every_s: float, polls: list[float]) -> list[float]:
@@ -119,7 +120,9 @@ def test_default_interval_grows_with_the_size_of_checkpoints(
     job = Job(scheduler, workers=len(busy), is_live=settings.get("is_live", True))
     attempts = Attempts(scheduler)
     job.plan.store = StoreSection("store", settings.get("every_s"))
-    job.plan.guard = settings.get("guard")
+    # Every job with event times has guard settings, even if it runs no guard.
+    job.plan.guard = settings.get("guard", GuardSection())
+    job.plan.active_guard = settings.get("guard")
     job.members.worker_heartbeats = lambda: {
         worker: heartbeat(worker, stages={"compute": share * scheduler.monotonic_s()})
         for worker, share in enumerate(busy)
