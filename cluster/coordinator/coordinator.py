@@ -611,6 +611,7 @@ class Coordinator:
             if recovery.manifest is not None:
                 self._restore_stream(recovery.manifest)
             store.next_generation()
+            self.checkpoints.clear_row_counts()
             self.checkpoints.commit_chains()
             self.leadership.forget_errors()
 

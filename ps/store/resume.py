@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -18,6 +19,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.store.changes.compatibility import find_incompatibilities
 from trilith.ps.store.changes.reset_filter import NO_RESET, build_reset_filter, resettable_names
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.formats.base_reader import BaseReader
 from trilith.ps.store.manifest import ShardChain
 from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.merging.tasks import run_tasks_serially
@@ -272,7 +274,16 @@ class Restorer:
         if _is_small(manifest):
             restorer = Restorer(self._location, self._catalog, self._notify, self._memory_bytes)
         chains = restorer.reshard(manifest, len(specs), at, reset_filter)
-        return replace(manifest, shards=chains, description=describe_model(specs))
+        rows = self._count_rows(len(specs), at) if reset_filter.changes_anything else manifest.rows
+        return replace(manifest, shards=chains, description=describe_model(specs), rows=rows)
+
+    def _count_rows(self, shards: int, at: Cursor) -> dict[str, int]:
+        """Return the number of rows in each table of the base snapshots that were written at `at`."""
+        rows = Counter[str]()
+        for shard in range(shards):
+            for name, table in BaseReader(self._location, shard, at).tables.items():
+                rows[name] += table.row_count
+        return dict(rows)
 
     def reshard(
         self,

@@ -386,9 +386,9 @@ class Checkpoints:
             return rows
 
         newest = self._store.newest
-        if newest is None or newest.positions:
+        if newest is None:
             return {}
-        # A checkpoint without offsets is a warm start, which has rows before any shard has reported them.
+        # No shard has saved yet, so the shards hold the rows of the checkpoint that the job started from.
         tables = newest.description.tables
         return {table: count for table, count in newest.rows.items() if table in tables}
 
@@ -423,7 +423,7 @@ class Checkpoints:
         return manifest
 
     def clear_row_counts(self) -> None:
-        """Forget the row counts of the old shards after resharding."""
+        """Forget the row counts of the old shards, after resharding or a return to an older checkpoint."""
         self._rows.clear()
 
     def _seal_shards(
