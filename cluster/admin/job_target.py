@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import RunningOperation, WaitReporter
-    from trilith.cluster.coordinator.operations.guard import PublishingGuard
+    from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
     from trilith.cluster.coordinator.reports import (
         Checkpoint,
         FailoverReport,
@@ -62,7 +62,7 @@ _FORGET_S = 20.0
 class JobTarget:
     """Runs AdminClient's requests on a job's coordinator."""
 
-    def __init__(self, coordinator: Coordinator, guard: PublishingGuard | None = None) -> None:
+    def __init__(self, coordinator: Coordinator, guard: StreamWatch | None = None) -> None:
         self._coordinator = coordinator
         self._guard = guard
         self._job = coordinator.job
@@ -205,7 +205,7 @@ class JobTarget:
                 self._coordinator.holds.set_training_paused(is_paused=False)
                 return
             if self._guard is not None:
-                self._guard.release_hold()
+                self._guard.accept_alarm()
             self._coordinator.holds.resume()
 
         self._journal.record(f"resume {what}", resume, lambda _: "resumed")

@@ -81,18 +81,17 @@ class RunningJob:
         self.coordinator = coordinator
         plan = coordinator.plan
         self._guard: StreamWatch | None = None
-        publishing_guard = None
         if plan.active_guard and plan.serve.replicas:
             from trilith.cluster.coordinator.operations.guard import PublishingGuard
 
-            self._guard = publishing_guard = PublishingGuard(coordinator, plan.active_guard)
+            self._guard = PublishingGuard(coordinator, plan.active_guard)
         elif plan.active_guard:
             from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 
             self._guard = TrainerGuard(coordinator, plan.active_guard)
         elif plan.store is not None:
             _delete_verdict(coordinator)
-        self.target = JobTarget(coordinator, publishing_guard)
+        self.target = JobTarget(coordinator, self._guard)
 
         self._incidents = incidents
         self._joining = joining
@@ -262,6 +261,7 @@ class RunningJob:
             logged_share=1.0 if plan.serve.impressions is None else plan.serve.impressions.sample,
             sync_interval_s=seal_interval_s(job.shard_count, plan.serve.sync_interval_s),
             evicts=plan.shards[0].evicts,
+            guard_problems=() if self._guard is None else self._guard.problems(),
         )
 
     def _wanted_standbys(self) -> int:

@@ -56,6 +56,7 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
         [
             *_state_problems(job),
             *_guard_problems(job),
+            *job.guard_problems,
             *_store_problems(job),
             *(problem for rule in _RULES for problem in rule(job)),
             *_port_problems(job),

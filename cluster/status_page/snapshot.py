@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.cluster.coordinator.mover import BlockedMove
-    from trilith.cluster.coordinator.reports import JobStatus
+    from trilith.cluster.coordinator.reports import JobStatus, Problem
     from trilith.ingest.joiner.records import JoinCounts
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.ps.status import TableStatus
@@ -46,6 +46,7 @@ class JobSnapshot:
     evicts: Whether shards evict rows, so that full shards are intended.
     logged_share: The fraction of requests whose impressions are logged. Actions on the others match no impression.
     is_resumed: Whether the counts include earlier runs.
+    guard_problems: The problems that the guard reports, apart from a hold.
     """
 
     status: JobStatus
@@ -69,3 +70,4 @@ class JobSnapshot:
     logged_share: float = 1.0
     is_resumed: bool = False
     blocked_moves: Sequence[BlockedMove] = ()
+    guard_problems: Sequence[Problem] = ()

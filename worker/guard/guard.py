@@ -96,6 +96,7 @@ class Guard:
     has_bad_data: False if the alarms are known to involve only a drop in traffic, or served predictions.
     accepted: The names of the metrics whose anomalies raise no alarm. See accept_as_normal().
     served_from: The first window whose served predictions the caller should pass in. It is saved with the baseline.
+    overruled_us: The start of the other job's alarm that the caller should ignore, or 0. It is saved likewise.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class Guard:
         self.has_bad_data = True
         self.accepted = frozenset[str]()
         self.served_from = 0
+        self.overruled_us = 0
 
         self._metric_set = MetricSet(columns)
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
@@ -138,6 +140,10 @@ class Guard:
         """Return whether the baseline has finished its warm-up by time window `number`."""
         warm_s = (number - self._first_window) * self.settings.window_s
         return self._windows >= _LEAST_WINDOWS and warm_s >= self.settings.warm_up_s
+
+    def has_learned(self, number: int) -> bool:
+        """Return whether time window `number` is the latest that was large enough to evaluate, and normal."""
+        return number == self._last_learned_window
 
     def check_window(
         self, number: int, seen: Observation, passed: float = 0.0
@@ -378,6 +384,7 @@ class Guard:
             "live": self._live_windows,
             "accepted": sorted(self.accepted),
             "served_from": self.served_from,
+            "overruled_us": self.overruled_us,
             "rates": pack_floats(self._rates.largest.values),
             "history": self._baseline.to_dict(),
         }
@@ -396,6 +403,7 @@ class Guard:
             live = int(state.get("live", _SETTLING_WINDOWS))
             accepted = frozenset(state.get("accepted", ()))
             served_from = int(state.get("served_from", 0))
+            overruled_us = int(state.get("overruled_us", 0))
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
@@ -406,6 +414,7 @@ class Guard:
         self._last_learned_window = learned
         self.accepted = accepted
         self.served_from = served_from
+        self.overruled_us = overruled_us
         if (
             learned >= self._live_from
         ):  # a baseline that was saved during the backfill has yet to settle

@@ -17,13 +17,13 @@ the served predictions, because they come from an older model.
 
 If another job trains the live model, that job's guard judges the model, and an alarm in its verdict starts a hold too.
 The predictions of this job's own model then raise no alarm, unless that model still has a share of the traffic.
+Only the job that trains a model can roll it back, so `roll_back` then causes a warning.
 
 A hold and its end are recorded in the store, so the next coordinator continues from them after a crash.
 """
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from contextlib import suppress
 from dataclasses import replace
@@ -44,7 +44,7 @@ from trilith.cluster.coordinator.operations.snapshot import (
 from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.partitions.skip_ranges import skip_ranges_since
-from trilith.cluster.coordinator.reports import GuardStatus
+from trilith.cluster.coordinator.reports import GuardStatus, Problem
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.ps.store.names import LAST_GOOD
@@ -75,13 +75,12 @@ class _LaterCheckpoint(NamedTuple):
 
 
 class PublishingGuard(StreamWatch):
-    """Blocks model updates while the data is anomalous. Only status() and release_hold() are thread-safe."""
+    """Blocks model updates while the data is anomalous."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
         super().__init__(coordinator, plan)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
-        self._is_released = threading.Event()
 
         # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
         # latest normal guard window.
@@ -96,9 +95,10 @@ class PublishingGuard(StreamWatch):
         self._has_rolled_back = False
         # Whether this job's own data or model has raised an alarm during the current hold.
         self._has_own_alarm = False
-        # The latest verdict on a live model that another job trains, and the one that an operator has overruled.
+        # The latest verdict on a live model that another job trains.
         self._live_verdict: GuardVerdict | None = None
-        self._overruled_verdict: GuardVerdict | None = None
+        # The warning about `on_alarm` at the previous step(), which is logged only if it changes.
+        self._logged_rollback_warning: Problem | None = None
         # The live models that were reported as unchecked.
         self._unchecked_models: set[str] = set()
         # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
@@ -114,6 +114,10 @@ class PublishingGuard(StreamWatch):
             return GuardStatus("holding", hold.reasons, hold.since_us, epoch)
         return GuardStatus("watching" if self._guard.is_ready(self._latest_window) else "learning")
 
+    def problems(self) -> list[Problem]:
+        warning = self._rollback_warning()
+        return [] if warning is None else [warning]
+
     def run(self) -> None:
         """Check the training data for anomalies until the job stops."""
         super().run()
@@ -123,11 +127,13 @@ class PublishingGuard(StreamWatch):
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies. Raises rollback and store errors."""
         self._read_live_verdict()
-        if self._is_released.is_set():
-            self._is_released.clear()
+        self._log_rollback_warning()
+        if self._acceptance_requested.is_set():
+            self._acceptance_requested.clear()
             if self._job.publishing.hold is not None:
-                self._guard.accept_as_normal()
-                self._overruled_verdict = self._live_verdict
+                self._accept_as_normal()
+                if self._live_verdict is not None:
+                    self._guard.overruled_us = self._live_verdict.since_us
                 self._release_hold("an operator resumed it")
 
         live = self._collect_worker_statistics()
@@ -152,9 +158,23 @@ class PublishingGuard(StreamWatch):
             self._pin_last_good()  # retry, in case the store was down at the time of the alarm
         self._save_verdict()
 
-    def release_hold(self) -> None:
-        """Resume publishing within a second, and accept the data from now on as normal."""
-        self._is_released.set()
+    def _rollback_warning(self) -> Problem | None:
+        """Return a warning if the job should roll back after an alarm, but another job trains the live model."""
+        models = self._coordinator.models
+        name = models.live_model
+        if self._plan.on_alarm != "roll_back" or models.is_trained_here(name):
+            return None
+        return Problem(
+            "warning",
+            f"guard.on_alarm: roll_back does not roll back the live model {name}, which another job trains",
+            "remove bad data with ps-admin rollback on that job, or let that job serve its own model",
+        )
+
+    def _log_rollback_warning(self) -> None:
+        warning = self._rollback_warning()
+        if warning is not None and warning != self._logged_rollback_warning:
+            self._job.notify(f"{phrases.WARNING_PREFIX} {warning.text}; {warning.advice}")
+        self._logged_rollback_warning = warning
 
     def _read_live_verdict(self) -> None:
         """Fetch the verdict on a live model that another job trains, and warn once if that job gives none."""
@@ -185,7 +205,7 @@ class PublishingGuard(StreamWatch):
     def _live_model_reasons(self) -> tuple[str, ...]:
         """Return the alarms of the job that trains the live model, unless an operator has overruled them."""
         verdict = self._live_verdict
-        if verdict is None or verdict == self._overruled_verdict:
+        if verdict is None or verdict.since_us == self._guard.overruled_us:
             return ()
         name = self._coordinator.models.live_model
         return tuple(f"{_LIVE_MODEL}{name}: {reason}" for reason in verdict.reasons)
@@ -434,6 +454,8 @@ class PublishingGuard(StreamWatch):
     def _report_event(self, event: str, message: str) -> None:
         job = self._job
         hold = self._job.publishing.hold
+        if warning := self._rollback_warning():
+            message += f"; {warning.text}"
         job.notify(f"{phrases.GUARD_PREFIX} {message}")
         if self._webhook is not None:
             checkpoint = None if hold is None else hold.checkpoint

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import threading
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from trilith.base import phrases
-from trilith.base.errors import FileMissingError, PsError, error_signature
+from trilith.base.errors import CorruptFileError, FileMissingError, PsError, error_signature
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
 from trilith.ingest.errors import WorkerError
-from trilith.ps.store.names import GUARD
-from trilith.ps.store.records.verdict import GuardVerdict, delete_normal_verdict, write_verdict
+from trilith.ps.store.names import GUARD, VERDICT
+from trilith.ps.store.records.verdict import (
+    GuardVerdict,
+    delete_normal_verdict,
+    read_verdict,
+    write_verdict,
+)
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
@@ -22,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Hashable
 
     from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.cluster.coordinator.reports import GuardStatus, Problem
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
@@ -35,7 +42,10 @@ _SAVE_S = 60.0
 
 
 class StreamWatch(ABC):
-    """Checks the data and the predictions of a job's workers. A subclass decides what an alarm does."""
+    """Checks the data and the predictions of a job's workers. A subclass decides what an alarm does.
+
+    Only status(), problems() and accept_alarm() are thread-safe.
+    """
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         self._coordinator = coordinator
@@ -55,6 +65,9 @@ class StreamWatch(ABC):
         # The event time at which the latest normal guard window began, or 0 before the first.
         self._good_until_us = 0
         self._saved_verdict: GuardVerdict | None = None
+        # Whether the saved verdict is an alarm of an earlier run, which this run has neither confirmed nor ended.
+        self._has_restored_alarm = False
+        self._acceptance_requested = threading.Event()
 
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
@@ -76,6 +89,22 @@ class StreamWatch(ABC):
     @abstractmethod
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies, and act on them."""
+
+    def status(self) -> GuardStatus | None:
+        """Return the state of publishing, or None if the job publishes nothing."""
+        return None
+
+    @abstractmethod
+    def problems(self) -> list[Problem]:
+        """Return the health problems that status() does not show."""
+
+    def accept_alarm(self) -> None:
+        """End any alarm and its hold within a second, and accept the data from now on as normal."""
+        self._acceptance_requested.set()
+
+    def _accept_as_normal(self) -> None:
+        self._guard.accept_as_normal()
+        self._has_restored_alarm = False
 
     def _close_window(self, number: int, seen: Observation) -> None:
         self._guard.close_window(number, seen)
@@ -127,7 +156,7 @@ class StreamWatch(ABC):
             self._job.notify(f"{phrases.GUARD_PREFIX} {context}{error}")
 
     def _load_baseline(self) -> None:
-        """Restore the baseline from the store, if it has one. Raises StoreError."""
+        """Restore the baseline and any alarm from the store, if it has them. Raises StoreError."""
         job = self._job
         location = job.store.require_store("the guard").location
         with suppress(FileMissingError):
@@ -136,6 +165,13 @@ class StreamWatch(ABC):
             except GuardError as error:
                 job.notify(f"{phrases.GUARD_PREFIX} starting with a new baseline: {error}")
                 delete_normal_verdict(location)
+
+        # Serving jobs identify an alarm by its start, so a restart must continue the stored one.
+        with suppress(CorruptFileError):  # The next verdict replaces a damaged one.
+            verdict = read_verdict(location)
+            if verdict is not None and verdict.reasons:
+                self._saved_verdict = verdict
+                self._has_restored_alarm = True
 
     def _save_baseline(self, *, at_once: bool = False) -> None:
         """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
@@ -161,18 +197,30 @@ class StreamWatch(ABC):
 
         # Served predictions may come from other models, so they say nothing about this one.
         reasons = tuple(str(alarm) for alarm in self._guard.alarms if alarm.figure not in OF_SERVED)
-        # After a restart, the stored alarm lasts until a guard window has been checked.
-        can_judge = bool(reasons) or self._guard.is_ready(self._latest_window)
+        is_ready = self._guard.is_ready(self._latest_window)
+        if reasons or (is_ready and self._guard.has_learned(self._latest_window)):
+            self._has_restored_alarm = False
+
         saved = self._saved_verdict
-        is_saved = saved is not None and bool(saved.reasons) == bool(reasons)
-        if not can_judge or is_saved:
+        had_alarm = saved is not None and bool(saved.reasons)
+        is_first_verdict = saved is None and is_ready
+        is_due = is_first_verdict or had_alarm != bool(reasons)
+        if self._has_restored_alarm or not is_due:
             return
 
-        verdict = GuardVerdict()
         if reasons:
-            verdict = GuardVerdict(reasons, job.clock.now_us(), self._good_until_us)
+            self._store_verdict(GuardVerdict(reasons, job.clock.now_us(), self._good_until_us))
+        else:
+            self._store_verdict(GuardVerdict() if is_ready else None)
+
+    def _store_verdict(self, verdict: GuardVerdict | None) -> None:
+        """Replace the stored verdict. None deletes it, because the guard cannot judge the model yet."""
+        location = self._job.store.require_store("the guard").location
         try:
-            write_verdict(job.store.require_store("the guard").location, verdict)
+            if verdict is None:
+                location.delete([VERDICT])
+            else:
+                write_verdict(location, verdict)
         except PsError as error:
             self._warn_once(str(error), "cannot save the verdict: ")
         else:

@@ -1,17 +1,21 @@
 """The guard of a job that trains on a live stream without replicas (docs/design/replicas.md#challengers).
 
-It holds nothing back. It only saves its verdict, on which another job's guard acts if that job serves the model.
+It holds nothing back. It only reports its alarms, and saves its verdict for the guard of any job that serves the model.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from trilith.base import phrases
+from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
+from trilith.cluster.coordinator.reports import Problem
 from trilith.ps.store.names import HELD_BY
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.ps.store.records.verdict import GuardVerdict
     from trilith.worker.guard.settings import GuardSection
 
 # A serving job reacts to an alarm within seconds. If none holds the model after this time, the alarm has no user.
@@ -19,7 +23,7 @@ _UNHELD_S = 60.0
 
 
 class TrainerGuard(StreamWatch):
-    """Judges a model for the jobs that may serve it. Not thread-safe."""
+    """Judges a model for the jobs that may serve it."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         """Load the saved baseline. Raises StoreError."""
@@ -27,6 +31,14 @@ class TrainerGuard(StreamWatch):
         # The last time at which there was no alarm, or a serving job held the model.
         self._heeded_s = self._job.clock.monotonic_s()
         self._load_baseline()
+
+    def problems(self) -> list[Problem]:
+        """Return the current alarm, if there is one."""
+        verdict = self._saved_verdict
+        if verdict is None or not verdict.reasons:
+            return []
+        text = f"The guard has raised an alarm: {summarize_reasons(verdict.reasons)}"
+        return [Problem("bad", text, self._consequences(), "guard")]
 
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies, and save the verdict. Raises StoreError."""
@@ -43,23 +55,40 @@ class TrainerGuard(StreamWatch):
             number, seen, elapsed_share = open_window
             self._guard.check_window(number, seen.without_served_stats(), elapsed_share)
 
-        self._accept_unheeded_alarm()
+        is_requested = self._acceptance_requested.is_set()
+        self._acceptance_requested.clear()
+        if not self._guard.alarms and not self._has_restored_alarm:
+            self._heeded_s = self._job.clock.monotonic_s()
+        elif is_requested or self._is_alarm_unheeded():
+            self._accept_as_normal()
+            self._save_baseline(at_once=True)
         self._save_verdict()
 
-    def _accept_unheeded_alarm(self) -> None:
-        """Accept the data as normal if no job holds the model, because it is not live or an operator has resumed.
+    def _store_verdict(self, verdict: GuardVerdict | None) -> None:
+        super()._store_verdict(verdict)
+        if verdict is not None and verdict.reasons and verdict is self._saved_verdict:
+            reasons = summarize_reasons(verdict.reasons)
+            self._job.notify(f"{phrases.GUARD_PREFIX} alarm: {reasons}; {self._consequences()}")
+
+    def _consequences(self) -> str:
+        """Describe what the alarm does, and the settings that a job without replicas cannot apply."""
+        text = "training continues, and a job that has promoted this model holds it"
+        if self._plan.on_alarm == "roll_back":
+            text += "; guard.on_alarm: roll_back needs trilith serve, so remove bad data with ps-admin rollback"
+        if self._plan.webhook is not None:
+            text += "; only that job posts to its guard.webhook"
+        return text
+
+    def _is_alarm_unheeded(self) -> bool:
+        """Return whether no job holds the model, because it is not live or an operator has resumed.
 
         The baseline does not adapt during an alarm, so a lasting change of the data would otherwise never end it.
         """
         now_s = self._job.clock.monotonic_s()
-        if not self._guard.alarms:
-            self._heeded_s = now_s
         if now_s - self._heeded_s < _UNHELD_S:
-            return
+            return False
 
         self._heeded_s = now_s
         with self._job.store.require_store("the guard").open_catalog() as catalog:
             snapshots = catalog.take_inventory().pins
-        if not any(name.startswith(HELD_BY) for name in snapshots):
-            self._guard.accept_as_normal()
-            self._save_baseline(at_once=True)
+        return not any(name.startswith(HELD_BY) for name in snapshots)

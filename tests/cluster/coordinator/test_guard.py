@@ -127,7 +127,7 @@ def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(closed_l
 def test_predictions_served_before_an_operator_resumes_raise_no_alarm(closed_loop, restarts):
     guard, window = closed_loop
     assert window(served=GOOD, at_training=BAD) == "holding"
-    guard.release_hold()
+    guard.accept_alarm()
     states = [window(served=GOOD, restarts=restarts)]
     states += [window(served=served) for served in (GOOD, BAD, BAD, BAD, BAD, GOOD)]
     assert states == ["watching"] * 7
@@ -137,7 +137,7 @@ def test_predictions_served_before_an_operator_resumes_raise_no_alarm(closed_loo
 def test_a_restart_does_not_renew_an_acceptance_that_has_ended(closed_loop):
     guard, window = closed_loop
     assert window(served=GOOD, at_training=BAD) == "holding"
-    guard.release_hold()
+    guard.accept_alarm()
     assert window(served=GOOD, restarts=True) == "watching"
     assert window(served=GOOD, at_training=BAD) == "holding"
 
@@ -150,7 +150,7 @@ def test_an_operator_can_accept_worse_served_predictions_as_normal(
     """The labels are so late that the rest of the baseline adapts before served predictions are checked again."""
     guard, window = closed_loop
     assert window(served=BAD, at_training=at_training) == "holding"
-    guard.release_hold()
+    guard.accept_alarm()
     states = [window(served=BAD, at_training=at_training, late=15, restarts=restarts)]
     states += [window(served=BAD, at_training=at_training, late=15) for _ in range(29)]
     assert states == ["watching"] * 30
@@ -159,7 +159,7 @@ def test_an_operator_can_accept_worse_served_predictions_as_normal(
 def test_accepting_served_predictions_hides_no_other_anomaly(closed_loop):
     guard, window = closed_loop
     assert window(served=BAD) == "holding"
-    guard.release_hold()
+    guard.accept_alarm()
     assert [window(served=BAD) for _ in range(7)] == ["watching"] * 7
     assert window(served=BAD, at_training=BAD) == "holding"
 

@@ -1,5 +1,6 @@
 """After a promotion, the job that trains the live model judges it, and the serving job acts on its verdict."""
 
+from dataclasses import replace
 from itertools import count
 from unittest.mock import Mock
 
@@ -7,10 +8,12 @@ import numpy as np
 import pytest
 
 from tests.simulation.challenger import NAME, SOURCE
+from trilith.cli.admin.verdict import verdict_exit_code
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import IncidentLog
+from trilith.job.plan import Plan
 from trilith.model.batch import Batch, FidColumn
 from trilith.ps.store.names import GUARD
 from trilith.ps.store.records.verdict import GuardVerdict, read_verdict, write_verdict
@@ -37,7 +40,12 @@ def warmed_up(monkeypatch):
         observer = StreamObserver(columns, SETTINGS, count(0.0, 60.0).__next__)
         numbers = count(1)
 
-        def window(predictions=GOOD, labels=LABELS):
+        def window(predictions=GOOD, labels=LABELS, *, restarts=False):
+            """restarts: Whether a new guard takes over first, with only the state in the store."""
+            nonlocal guard
+            if restarts:
+                guard._save_baseline(at_once=True)
+                guard = type(guard)(world.coordinator, SETTINGS)
             number = next(numbers)
             ids = {name: FidColumn(np.ones(400, np.uint64)) for name in columns.ids}
             dense = np.zeros((400, len(columns.numbers)), np.float32)
@@ -93,13 +101,14 @@ def test_only_an_alarm_about_the_live_model_holds_publishing(world, warmed_up, m
     guard._roll_back.assert_not_called()  # the job's own data was never bad
 
 
-def test_an_operator_overrules_one_alarm_but_not_the_next(world, warmed_up):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_operator_overrules_one_alarm_but_not_the_next(world, warmed_up, restarts):
     guard = PublishingGuard(world.coordinator, SETTINGS)
     window = warmed_up(world, guard)
     promote(world, ALARM)
     assert window() is not None
-    guard.release_hold()
-    assert [window(), window()] == [None, None]
+    guard.accept_alarm()
+    assert [window(), window(restarts=restarts)] == [None, None]
     judge(world, GuardVerdict(("entropy",), since_us=2))
     assert window() is not None
 
@@ -168,3 +177,100 @@ def test_a_job_without_a_guard_deletes_the_verdict_of_an_earlier_run(make_world,
 
     RunningJob(world.coordinator, IncidentLog(world.scheduler))
     assert read_verdict(world.cluster.store) is None
+
+
+@pytest.fixture
+def trainer(make_world):
+    """A job without replicas."""
+    world = make_world(lengths={"p": 80})
+    world.stream.limit = 10
+    coordinator = world.start()
+    coordinator.plan = replace(coordinator.plan, serve=replace(coordinator.plan.serve, replicas=0))
+    return world
+
+
+def test_a_restart_of_the_trainer_continues_its_alarm(trainer, warmed_up):
+    window = warmed_up(trainer, TrainerGuard(trainer.coordinator, SETTINGS))
+    window(BAD)
+    alarm = read_verdict(trainer.cluster.store)
+
+    trainer.scheduler.sleep(5.0)
+    window(BAD, restarts=True)
+    assert read_verdict(trainer.cluster.store) == alarm
+    window(restarts=True)
+    assert read_verdict(trainer.cluster.store) == GuardVerdict()
+
+
+def test_a_window_that_is_too_small_to_judge_ends_no_restored_alarm(
+    trainer, warmed_up, monkeypatch
+):
+    guard = TrainerGuard(trainer.coordinator, SETTINGS)
+    warmed_up(trainer, guard)(BAD)
+    alarm = read_verdict(trainer.cluster.store)
+    guard._save_baseline(at_once=True)
+
+    restarted = TrainerGuard(trainer.coordinator, SETTINGS)
+    monkeypatch.setattr(restarted._guard, "_has_enough_data", lambda _: False)
+    monkeypatch.setattr(restarted._guard._rates, "close_window", lambda *_: (False, np.zeros(2)))
+    monkeypatch.setattr(restarted._guard._rates.largest, "add_window", Mock())
+    closed = [(22, restarted._guard._empty_observation)]
+    monkeypatch.setattr(GuardWindows, "take_closed_windows", lambda *_: closed)
+    restarted.step()
+    assert read_verdict(trainer.cluster.store) == alarm
+
+
+def test_an_unheeded_alarm_ends_also_without_a_baseline(trainer):
+    write_verdict(trainer.cluster.store, ALARM)
+    guard = TrainerGuard(trainer.coordinator, SETTINGS)
+    trainer.scheduler.sleep(61.0)
+    guard.step()
+    assert (read_verdict(trainer.cluster.store), guard.problems()) == (None, [])
+
+
+def running_job(world, monkeypatch, settings=SETTINGS):
+    monkeypatch.setattr(Plan, "active_guard", settings)
+    return RunningJob(world.coordinator, IncidentLog(world.scheduler))
+
+
+@pytest.mark.parametrize("on_alarm", ["hold", "roll_back"])
+def test_a_trainer_is_unhealthy_until_its_alarm_ends(trainer, warmed_up, monkeypatch, on_alarm):
+    running = running_job(trainer, monkeypatch, replace(SETTINGS, on_alarm=on_alarm))
+    window = warmed_up(trainer, running._guard)
+    assert verdict_exit_code(running.target.status()) == 0
+
+    for _ in range(2):
+        window(BAD)
+    status = running.target.status()
+    assert verdict_exit_code(status) == 6
+    assert "entropy" in status.problems[0].text
+    (message,) = [message for message in trainer.messages if "entropy" in message]
+    assert ("ps-admin rollback" in message) == (on_alarm == "roll_back")
+
+    running.target.resume("publishing")
+    window(BAD)
+    assert verdict_exit_code(running.target.status()) == 0
+    assert read_verdict(trainer.cluster.store) == GuardVerdict()
+
+
+@pytest.mark.parametrize("on_alarm", ["hold", "roll_back"])
+def test_a_job_reports_that_it_cannot_roll_back_the_live_model(
+    world, warmed_up, monkeypatch, on_alarm
+):
+    running = running_job(world, monkeypatch, replace(SETTINGS, on_alarm=on_alarm))
+    window = warmed_up(world, running._guard)
+
+    def warnings():
+        problems = running.target.status().problems
+        return [problem.level for problem in problems if "roll_back" in problem.text]
+
+    assert warnings() == []
+    promote(world, GuardVerdict())
+    window()
+    assert warnings() == (["warning"] if on_alarm == "roll_back" else [])
+
+    for verdict in (ALARM, GuardVerdict()):
+        judge(world, verdict)
+        window()
+    # The promotion, the hold and its end each log the warning.
+    logged = [message for message in world.messages if "does not roll back" in message]
+    assert len(logged) == (3 if on_alarm == "roll_back" else 0)
