@@ -15,6 +15,7 @@ from trilith.base.metrics import sum_records
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.coordinator.pace import seal_interval_s, shard_poll_interval_s
+from trilith.cluster.coordinator.publishing.handover import WithdrawalHandover
 from trilith.cluster.coordinator.status import (
     live_worker_heartbeats,
     replica_heartbeats,
@@ -91,6 +92,7 @@ class RunningJob:
             self._guard = TrainerGuard(coordinator, plan.active_guard)
         elif plan.store is not None:
             _delete_verdict(coordinator)
+        self._handover = None if plan.store is None else WithdrawalHandover(coordinator)
         self.target = JobTarget(coordinator, self._guard)
 
         self._incidents = incidents
@@ -149,8 +151,8 @@ class RunningJob:
         self._admin = admin
         self.coordinator.job.store.publish_admin_address(admin.address)
 
-    def stop_admin(self) -> None:
-        """Stop the status page and the admin service, completing requests in flight. Idempotent."""
+    def close(self) -> None:
+        """Stop the status page, the admin service and the handover, completing work in flight. Idempotent."""
         page = self._page
         self._page = None
         if page is not None:
@@ -159,12 +161,16 @@ class RunningJob:
         self._admin = None
         if admin is not None:
             admin.stop()
+        if self._handover is not None:
+            self._handover.close()
 
     def mark_training_started(self) -> None:
-        """Mark the start of training: reset the elapsed time and start the anomaly guard."""
+        """Mark the start of training: reset the elapsed time, and start the guard and the handover."""
         self._began_s = self.coordinator.job.clock.monotonic_s()
         if self._guard is not None:
             threading.Thread(target=self._guard.run, name="guard", daemon=True).start()
+        if self._handover is not None:
+            self._handover.start()
 
     def refresh_table_stats(self) -> None:
         """Fetch the leaders' table statistics. An unavailable shard keeps its previous values."""

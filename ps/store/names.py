@@ -9,6 +9,7 @@ commits/e000000000042-g000002.commit           a checkpoint's manifest, written 
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
 retired/g000000000007.offsets                  the stream offsets of deleted input files
 withdrawals/v00000000008589934592.list         the withdrawn items; the highest version wins
+handover/v00001799067232000000.list            the withdrawals of a job that has promoted this model, until merged
 model.definition                               the job keys that concern the model
 model.origin                                   a hash of the init_from that the model started from
 stream.partitions                              where the job began to read a topic
@@ -39,6 +40,7 @@ LEASES = "claims"
 SNAPSHOTS = "snapshots"
 RETIRED = "retired"
 WITHDRAWALS = "withdrawals"
+HANDOVER = "handover"
 IDENTITY = "store.identity"
 DEFINITION = "model.definition"
 ORIGIN = "model.origin"
@@ -63,7 +65,7 @@ BEFORE_CHANGE = "before-change-"
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
 _RETIRED = re.compile(rf"{RETIRED}/g\d{{12}}\.offsets")
-_VERSIONED = re.compile(rf"(?:{WITHDRAWALS}|{DELETIONS})/v(\d{{20}})\.list")
+_VERSIONED = re.compile(rf"(?:{WITHDRAWALS}|{HANDOVER}|{DELETIONS})/v(\d{{20}})\.list")
 _SHARD = re.compile(rf"(?:{BLOCKS}|{BASES})/shard-(\d{{4,}})/[^/]+")
 _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/(.+)\.snapshot")
 _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")

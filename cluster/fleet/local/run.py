@@ -271,7 +271,7 @@ class LocalRun(CloseOnExit):
         self._is_closed = True
 
         self._ports.release()
-        self.job.stop_admin()
+        self.job.close()
         if not self.coordinator.job.lifecycle.stopped.is_set():
             self.coordinator.simulate_crash(join_s=0.0)  # stop it without a checkpoint
         self.coordinator.job.store.close()

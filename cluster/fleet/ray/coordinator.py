@@ -318,7 +318,7 @@ class CoordinatorActor:
 
                 fleet.wait_for_exit(_END_S, but_replicas=hands_over)  # 3
                 fleet.stop_events_actor(_END_S)
-                running.stop_admin()
+                running.close()
                 fleet.close()
                 self._ended.set()
             result = self._result

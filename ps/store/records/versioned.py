@@ -50,7 +50,7 @@ class VersionedRecord:
                 if not attempts_left:
                     raise
             except CorruptFileError as error:
-                # The folder is named after its contents, "deletions" or "withdrawals".
+                # The folder is named after its contents, such as "deletions" or "withdrawals".
                 remedy = f"restore it from a backup, or delete it and repeat the {self.folder}"
                 raise CorruptFileError(name, f"the file is corrupt; {remedy}") from error
         return None
@@ -67,6 +67,9 @@ class VersionedRecord:
         older = (old for old in self._versions(location) if old < version)
         location.delete([versioned_record_name(self.folder, old) for old in older])
         return version
+
+    def delete(self, location: Location, version: int) -> None:
+        location.delete([versioned_record_name(self.folder, version)])
 
     def _versions(self, location: Location) -> list[int]:
         versions = (parse_record_version(file.name) for file in location.list(self.folder))

@@ -1,4 +1,4 @@
-"""The stored list of a job's withdrawn items."""
+"""The stored list of a job's withdrawn items, and the list that another job hands over to it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.store.formats.envelope import FileKind
-from trilith.ps.store.names import WITHDRAWALS
+from trilith.ps.store.names import HANDOVER, WITHDRAWALS
 from trilith.ps.store.records.versioned import VersionedRecord
 from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 
@@ -18,16 +18,18 @@ if TYPE_CHECKING:
     from trilith.ps.withdrawals import ServedWithdrawals
 
 _RECORD = VersionedRecord(WITHDRAWALS, FileKind.WITHDRAWALS)
+# A job that does not hold the store writes this record, and the holder deletes it once it has merged the list.
+_HANDOVER = VersionedRecord(HANDOVER, FileKind.WITHDRAWALS)
 
 
 def read_withdrawals(location: Location, known: Withdrawals | None = None) -> Withdrawals:
     """Return the newest withdrawals, which may be the `known` ones. Raises StoreError."""
     known = known or Withdrawals()
     newer = _RECORD.read_newer(location, known.version)
-    if newer is None:
-        return known
+    return known if newer is None else _decode(*newer)
 
-    version, fields = newer
+
+def _decode(version: int, fields: FieldReader) -> Withdrawals:
     changes = [_read_entries(fields, is_withdrawn=True)]
     # The ended withdrawals come last, because earlier releases neither write nor read them.
     if fields.length > 2:
@@ -53,8 +55,30 @@ def refresh_withdrawals(location: Location, served: ServedWithdrawals) -> None:
 
 def write_withdrawals(location: Location, withdrawals: Withdrawals, term: int) -> Withdrawals:
     """Store the withdrawals, and return them as stored. `term` is the writer's fencing token. Raises StoreError."""
+    version = _RECORD.write(location, _encode(withdrawals), withdrawals.version, term)
+    return replace(withdrawals, version=version)
+
+
+def write_handover(location: Location, withdrawals: Withdrawals, now_us: int) -> None:
+    """Leave withdrawals in another job's store. Raises StoreError."""
+    # The time is the version, because the lists of different jobs have unrelated versions.
+    _HANDOVER.write(location, _encode(withdrawals), now_us, term=0)
+
+
+def read_handover(location: Location) -> Withdrawals | None:
+    """Return the newest withdrawals that another job has left in the store, if any. Raises StoreError."""
+    newest = _HANDOVER.read_newer(location, known=0)
+    return None if newest is None else _decode(*newest)
+
+
+def delete_handover(location: Location, merged: Withdrawals) -> None:
+    """Delete a result of read_handover(), but no list that has arrived since. Raises StoreError."""
+    _HANDOVER.delete(location, merged.version)
+
+
+def _encode(withdrawals: Withdrawals) -> list[object]:
     fields: list[object] = []
     for selected in (withdrawals.is_withdrawn, ~withdrawals.is_withdrawn):
         fields.append(withdrawals.keys[selected].astype("<i8").tobytes())
         fields.append(withdrawals.times_us[selected].astype("<i8").tobytes())
-    return replace(withdrawals, version=_RECORD.write(location, fields, withdrawals.version, term))
+    return fields

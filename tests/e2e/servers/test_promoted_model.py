@@ -1,7 +1,6 @@
 """A promoted model is guarded, and its own job can take over from the job that serves it."""
 
 import json
-import shutil
 import signal
 import threading
 from contextlib import contextmanager
@@ -17,12 +16,12 @@ from tests.e2e.served_models import is_ready, plan_of
 from tests.e2e.serving import serving
 from tests.ports import free_port
 from trilith.base.clock import SystemClock
+from trilith.cli.admin.verdict import verdict_exit_code
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import ModelSource
 from trilith.ps.store.records.verdict import read_verdict
-from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.guard import observer
 
 __all__ = ["start"]
@@ -31,6 +30,7 @@ pytestmark = pytest.mark.system
 
 WINDOW_S = 500
 START_S = 1_700_000_000
+ITEMS = {str(item) for item in range(20)}
 
 
 def append(folder, windows, *, has_device=True):
@@ -114,6 +114,12 @@ def test_a_broken_column_that_only_the_promoted_model_reads_reverts_it(tmp_path,
 
         until(is_reverted, "the promoted model is held at a checkpoint from before the fault")
         assert trainer.target.status().guard is None
+        assert verdict_exit_code(trainer.target.status()) == 6
+
+
+def recommended(port):
+    with trilith.Client(f"127.0.0.1:{port}") as client:
+        return set(client.recommend({"device": 1}, 30).items)
 
 
 def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(tmp_path, start):
@@ -126,20 +132,39 @@ def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(tmp_pat
     wait_for_checkpoint(tmp_path / "new", trained_us)
 
     with serving(plan_of(old, tmp_path)) as run:
+        run.target.withdraw(["6", "7"])
         promote(run, new)
-        run.coordinator.withdrawals.change([WithdrawalChange.withdraw(np.array([7]))], wait=True)
-
-        shutil.rmtree(tmp_path / "new/withdrawals", ignore_errors=True)
-        shutil.copytree(tmp_path / "old/withdrawals", tmp_path / "new/withdrawals")
         server = start("serve", tmp_path / "new.yaml", "--wait", "--plain")
         server.wait_for("serving new on")
+        assert recommended(port) == ITEMS - {"6", "7"}
 
-    def recommended():
-        with trilith.Client(f"127.0.0.1:{port}") as client:
-            return set(client.recommend({"device": 1}, 30).items)
+        # Item calls continue until the old job stops.
+        run.target.withdraw(["6"], restore=True)
+        run.target.withdraw(["8"])
 
-    expected = {str(item) for item in range(20)} - {"7"}
-    assert recommended() == expected
+    expected = ITEMS - {"7", "8"}
+    until(lambda: recommended(port) == expected, "the last changes reach the new servers")
     trainer.end(signal.SIGTERM)
     wait_for_checkpoint(tmp_path / "new", append(tmp_path, range(1, 2)))
-    assert recommended() == expected
+    assert recommended(port) == expected
+
+
+def test_a_stopped_job_starts_with_the_withdrawals_of_the_job_that_served_it(tmp_path):
+    """A closed loop stops both jobs first."""
+    port = free_port()
+    trained_us = append(tmp_path, range(1))
+    old = job(tmp_path, "old", ["item"])
+    new = job(tmp_path, "new", ["item", "device"], port)
+    with training(plan_of(new, tmp_path)) as trainer:
+        wait_for_checkpoint(tmp_path / "new", trained_us)
+        trainer.target.withdraw(["5"])
+
+    with serving(plan_of(old, tmp_path)) as run:
+        promote(run, new)
+        run.target.withdraw(["7"])
+
+    with serving(plan_of(new, tmp_path)) as run:
+        assert recommended(port) == ITEMS - {"5", "7"}
+        run.target.withdraw(["7"], restore=True)
+    with serving(plan_of(new, tmp_path)):
+        assert recommended(port) == ITEMS - {"5"}
