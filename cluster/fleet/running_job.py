@@ -92,8 +92,13 @@ class RunningJob:
             self._guard = TrainerGuard(coordinator, plan.active_guard)
         elif plan.store is not None:
             _delete_verdict(coordinator)
-        self._handover = None if plan.store is None else WithdrawalHandover(coordinator)
         self.target = JobTarget(coordinator, self._guard)
+
+        self._handover: WithdrawalHandover | None = None
+        if plan.store is not None:
+            self._handover = WithdrawalHandover(
+                coordinator.job, coordinator.models, coordinator.withdrawals
+            )
 
         self._incidents = incidents
         self._joining = joining

@@ -12,7 +12,9 @@ from trilith.ps.store.records.withdrawals import delete_handover, read_handover,
 from trilith.ps.withdrawals import WithdrawalChange
 
 if TYPE_CHECKING:
-    from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
+    from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
 
 _POLL_S = 1.0
 # A job that recommends nothing only keeps the list for a later run, so it spares its store most requests.
@@ -27,10 +29,13 @@ class WithdrawalHandover:
     The job must have a store. A step that fails is retried.
     """
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(
+        self, job: CoordinatorContext, models: ServedModelSet, withdrawals: WithdrawalList
+    ) -> None:
         """Merge the withdrawals that arrived while the job was stopped. Call this before replicas start."""
-        self._coordinator = coordinator
-        self._job = coordinator.job
+        self._job = job
+        self._models = models
+        self._withdrawals = withdrawals
         self._thread = threading.Thread(target=self._run, name="handover", daemon=True)
         # The URL of the store that got the last list, and that list's version.
         self._sent: tuple[str, int] | None = None
@@ -53,9 +58,8 @@ class WithdrawalHandover:
         self._send()
 
     def _send(self) -> None:
-        models = self._coordinator.models
-        live = models.followed_model(models.live_model)
-        withdrawals = self._coordinator.withdrawals.current
+        live = self._models.followed_model(self._models.live_model)
+        withdrawals = self._withdrawals.current
         if live is None or live.shares_replica or not len(withdrawals.keys):
             return
 
@@ -81,7 +85,7 @@ class WithdrawalHandover:
             if received is None:
                 return
             change = WithdrawalChange(received.keys, received.is_withdrawn, received.times_us)
-            self._coordinator.change_withdrawals([change], wait=True)
+            self._withdrawals.change([change], wait=True)
             # If the list stayed, each start would merge it again, and could undo a later restoration.
             delete_handover(location, received)
         except (StoreUnavailableError, JobBusyError):
