@@ -1,5 +1,7 @@
 """The features that trilith.Model infers, and its warnings about them."""
 
+from operator import itemgetter
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.csv
@@ -29,28 +31,110 @@ def warns(pattern):
     return pytest.warns(trilith.DataWarning, match=pattern)
 
 
-def test_tables_files_and_init_infer_the_same_feature_kinds(tmp_path):
-    genres = [f"g{item % 3}|g{item % 7}" for item in ITEM]
-    table = pa.table(LOG | {"x1": 1.0 * ITEM, "age": NOISE, "genres": genres})
-    expected = USUAL | {"x1": "categorical", "age": "categorical", "genres": "multi_valued"}
-    expected |= {"x1_number": "numeric", "age_number": "numeric"}
-    files = [str(tmp_path / "a.parquet"), str(tmp_path / "a.csv")]
-    pq.write_table(table, files[0])
-    pyarrow.csv.write_csv(table, files[1])
-    for data in (table, *files):
-        with warns("inferred as"):
-            assert kinds(model_of(features=None).fit(data)) == expected
-    # The data of a Model may be the start of a stream, but init needs evidence for a quantity.
-    del expected["x1_number"], expected["age_number"]
-    for file in files:
-        drafted = draft_job(file, Options(label="click")).features
-        assert {feature.entry["name"]: feature.entry["kind"] for feature in drafted} == expected
+def varied_columns():
+    """Return a table's label, and the values and expected kinds of its other columns."""
+    rng = np.random.default_rng(2)
+    shop, level, age = rng.integers(40, size=(3, ROWS))
+    count = rng.lognormal(2, 1.5, ROWS).astype(int)
+    logits = rng.normal(size=40)[shop] + age / 10 - 2
+    columns = {
+        "shop": (shop, ["categorical"]),
+        "whole_floats": (1.0 * shop, ["categorical"]),
+        "noise": (level, ["categorical"]),
+        "age": (age, ["numeric"]),
+        "count": (count, ["numeric"]),
+        "hashed": (rng.integers(2**40, size=40)[shop], ["categorical"]),
+        "seller_id": (1.0 * age, ["categorical"]),
+        "flag": (1.0 * (shop % 2), ["categorical"]),
+        "price": (rng.lognormal(2, 2, ROWS), ["numeric"]),
+        "quoted": ((level / 7).astype(str), ["numeric"]),
+        "power": ([f"{value} kW" for value in age], ["numeric"]),
+        "gaps": (np.where(shop == 0, "?", age.astype(str)), ["numeric"]),
+        "rooms": (np.where(age > 30, "many", (age % 5).astype(str)), ["categorical"]),
+        "genres": ([f"g{value % 3}|g{value % 7}" for value in shop], ["multi_valued"]),
+        "title": ([f"a w{a} w{b}" for a, b in zip(shop, level, strict=True)], ["multi_valued"]),
+        "printed": ([f"[{value:.3f}, 0.5]" for value in rng.random(ROWS)], ["vector"]),
+    }
+    return 1 * (rng.logistic(size=ROWS) < logits), columns
 
 
-def test_numbers_stored_as_strings_are_ids_with_a_warning():
-    with warns("x: treated as categorical, but.*`features`"):
-        model = model_of(features=None).fit(LOG | {"x": (NOISE / 7).astype(str)})
-    assert kinds(model)["x"] == "categorical"
+def write(table, path):
+    (pq.write_table if path.suffix == ".parquet" else pyarrow.csv.write_csv)(table, path)
+    return str(path)
+
+
+def features_of(model):
+    return model.settings["features"]
+
+
+def drafted_features(file, **options):
+    return [feature.entry for feature in draft_job(file, Options(label="y", **options)).features]
+
+
+def kinds_of_column(features, name):
+    return [entry["kind"] for entry in features if entry.get("column", entry["name"]) == name]
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv"])
+@pytest.mark.parametrize("label", ["binary", "threshold", "amount"])
+def test_tables_files_and_init_infer_the_same_features(label, suffix, tmp_path):
+    clicked, columns = varied_columns()
+    ratings = 3 * clicked + NOISE % 3
+    labels, options = {
+        "binary": (clicked, {}),
+        "threshold": (ratings, {"positive_if": ">= 3"}),
+        "amount": (ratings + NOISE / 100, {"loss": "squared"}),
+    }[label]
+    table = pa.table({name: values for name, (values, _) in columns.items()} | {"y": labels})
+    file = write(table, tmp_path / f"a.{suffix}")
+
+    drafted = drafted_features(file, **options)
+    for name, (_, expected) in columns.items():
+        assert kinds_of_column(drafted, name) == expected, name
+    for data in (table, file):
+        features = features_of(trilith.Model(label="y", **options).fit(data))
+        assert sorted(features, key=itemgetter("name")) == sorted(drafted, key=itemgetter("name"))
+
+
+@pytest.mark.parametrize(("suffix", "kind"), [("parquet", "categorical"), ("csv", "numeric")])
+def test_strings_of_digits_are_ids_if_the_format_can_store_numbers(suffix, kind, tmp_path):
+    labels, columns = varied_columns()
+    table = pa.table({"x": columns["age"][0].astype(str), "y": labels})
+    file = write(table, tmp_path / f"a.{suffix}")
+    assert drafted_features(file)[0] == {"name": "x", "kind": kind}
+    assert kinds(trilith.Model(label="y").fit(file))["x"] == kind
+
+
+def test_numbers_of_a_dictionary_column_are_ids():
+    table = pa.table(LOG | {"x": pa.array(NOISE / 7).dictionary_encode()})
+    assert kinds(model_of(features=None).fit(table))["x"] == "categorical"
+
+
+def test_fit_and_init_leave_out_a_row_id_but_a_first_batch_keeps_it(tmp_path):
+    table = pa.table({"row": [f"r{row}" for row in range(ROWS)], "x": ITEM, "y": LOG["click"]})
+    assert not kinds_of_column(drafted_features(write(table, tmp_path / "a.csv")), "row")
+    with warns("row is not used.*row ID"):
+        assert "row" not in kinds(trilith.Model(label="y").fit(table))
+    assert "row" in kinds(trilith.Model(label="y").partial_fit(table))
+
+
+def test_a_first_batch_rules_out_no_kind():
+    features = features_of(model_of(features=None).partial_fit(LOG | {"x": NOISE, "z": 0.0 * ITEM}))
+    assert kinds_of_column(features, "x") == ["categorical", "numeric"]
+    assert kinds_of_column(features, "z") == ["numeric"]
+
+
+def test_fit_keeps_a_constant_column_for_later_data():
+    assert "month" in kinds(model_of(features=None).fit(LOG | {"month": ["may"] * ROWS}))
+
+
+@pytest.mark.parametrize(("shape", "transform"), [(np.abs, None), (np.log, "signed_log1p")])
+def test_a_long_tail_is_compressed_unless_the_label_follows_it(shape, transform, tmp_path):
+    x = np.random.default_rng(3).lognormal(3, 1, ROWS)
+    table = pa.table({"x": x, "y": shape(x) * (1 + NOISE / 90)})
+    drafted = drafted_features(write(table, tmp_path / "a.csv"), loss="squared", keep=["x"])
+    fitted = features_of(trilith.Model(label="y", loss="squared").fit(table))
+    assert drafted[0].get("transform") == fitted[0].get("transform") == transform
 
 
 def test_all_null_float_column_stays_numeric():

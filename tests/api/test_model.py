@@ -61,7 +61,7 @@ def test_every_input_data_type_gives_the_same_model(tmp_path):
 
 def test_feature_kinds_are_inferred_from_column_types():
     table = clicks(80).append_column("image", [[[0.5, 1.0, 2.0]] * 80])
-    model = trilith.Model("deepfm", label="click", time="ts").fit(table)
+    model = trilith.Model("deepfm", label="click", time="ts").partial_fit(table)
     assert {feature["name"]: feature["kind"] for feature in model.settings["features"]} == {
         **dict.fromkeys(["user", "item", "slate"], "categorical"),
         "slate_number": "numeric",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trilith.api.inferred_features import infer_kinds
+from trilith.api.inferred_features import DataSample, infer_kinds
 from trilith.api.model_keys import job_from_keys, require_keys
 from trilith.api.table_data import required_columns, with_metrics_window
 from trilith.ingest.errors import SourceSpecError
@@ -43,11 +43,13 @@ class FileData:
         inferred: Keys = {}
         # A sample of the first records, or None if the configured format is not one that can be sampled.
         self._first: Any = None
+        self._is_sample_complete = False
         self._weight_column: str | None = None
         if configured.get("format") in (None, *FORMATS):
             sample = sample_data(path, FormatOptions(configured.get("format"), **options))
             inferred = sample.source
             self._first = sample.records
+            self._is_sample_complete = sample.is_complete
             self._weight_column = sample.weight_column
 
         # The `source` section of the job that reads these files.
@@ -60,11 +62,14 @@ class FileData:
         if self._section["format"] in FORMATS:
             self._section["shuffle"] = False
 
-    def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
+    def keys_with_feature_kinds(
+        self, varies: Keys, earlier: Keys | None = None, *, is_stream_start: bool
+    ) -> Keys:
         """Return the job's keys with a kind for every feature, inferred from the first records.
 
         varies: For each column whose role is known, whether it describes a bandit's item.
         earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
+        is_stream_start: Whether the data is only the first batch of a stream.
         """
         first = self._first
         if first is None:
@@ -79,16 +84,15 @@ class FileData:
         if self._weight_column is not None and not keys.get("weight"):
             keys = keys | {"weight": {"column": self._weight_column}}
 
-        names = first.schema.names
         file_format = FILE_FORMATS.get(self._section["format"])
-        keys = infer_kinds(
-            keys,
-            names,
+        sample = DataSample(
+            first.schema.names,
             lambda name: first.column(name) if first.schema.get_all_field_indices(name) else None,
-            varies,
-            earlier=earlier,
-            are_texts=file_format is None or not file_format.has_types,
+            has_types=file_format is not None and file_format.has_types,
+            is_complete=self._is_sample_complete,
+            is_stream_start=is_stream_start,
         )
+        keys = infer_kinds(keys, sample, varies, earlier=earlier)
 
         # Some formats imply a time column. Put it in the keys, so that it also applies to later data in other formats.
         time = model_definition(self._load_job(keys)).get("event_time")

@@ -118,9 +118,18 @@ class Fitted:
 
     @classmethod
     def create_untrained(
-        cls, opened: TableData | FileData, given: Keys, folder: Path, varies: Keys
+        cls,
+        opened: TableData | FileData,
+        given: Keys,
+        folder: Path,
+        varies: Keys,
+        *,
+        is_stream_start: bool,
     ) -> Fitted:
-        """Return an untrained model. The kinds that the `given` keys lack are inferred from the data."""
+        """Return an untrained model. The kinds that the `given` keys lack are inferred from the data.
+
+        is_stream_start: Whether the data is only the first batch or the first records of a stream.
+        """
         # `earlier` has the keys of the base model, or of the model to start from. It is empty if there is neither.
         path = (given.get("base") or {}).get("job") or (given.get("init_from") or {}).get("store")
         earlier: Keys = {}
@@ -136,7 +145,7 @@ class Fitted:
             for entry in earlier["features"]:
                 is_attribute = entry["name"] in (bandit.get("attributes") or ())
                 varies = {**varies, entry.get("column") or entry["name"]: is_attribute}
-        keys = opened.keys_with_feature_kinds(varies, earlier)
+        keys = opened.keys_with_feature_kinds(varies, earlier, is_stream_start=is_stream_start)
 
         init_from = None
         if keys.get("init_from"):
@@ -290,9 +299,11 @@ class Fitted:
         fitted = self
         folder = self.job.document.folder
         data = TableData([*trained, record], self._given, folder)
-        keys = data.keys_with_feature_kinds(self.varies)
+        keys = data.keys_with_feature_kinds(self.varies, is_stream_start=True)
         if must_rebuild or any(keys.get(name) != self.keys.get(name) for name in _INFERRED):
-            fitted = Fitted.create_untrained(data, self._given, folder, self.varies)
+            fitted = Fitted.create_untrained(
+                data, self._given, folder, self.varies, is_stream_start=True
+            )
             fitted.guesses.revisions = self.guesses.revisions
             fitted.engine.stored = self.engine.stored
             for kept_record in trained:

@@ -1,4 +1,4 @@
-"""Infer the features of a Model by the rules of `trilith init`, and check them against later data (docs/design/library.md#inference).
+"""Infer the features of a Model by the rule of `trilith init`, and check them against later data (docs/design/library.md#inference).
 
 *Keys* are the settings of a job file as a dict. An *entry* is one element of their list `features`, such as
 {"name": "price"}, and inference adds its "kind". A column that acts both as an ID and as a number gets a *second*
@@ -7,29 +7,26 @@ feature. `explode` turns a record with lists into one example for each element.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.api.column_kinds import (
-    ColumnKinds,
-    earlier_kinds,
-    exclusion_reason,
-    infer_column_kinds,
-)
 from trilith.api.errors import warn
 from trilith.api.model_keys import as_section, is_recommender
 from trilith.base.errors import SpecError
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.job.schema.job_file import escape_ranges
 from trilith.job.tasks.task import IN_ORDER
-from trilith.model.columns.arrow import is_list, to_simplest_type
+from trilith.model.columns.arrow import is_list
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.labeling.labels import binary_labels
 from trilith.model.loss import LOSSES
 from trilith.tools.init.columns import ColumnProfile
+from trilith.tools.init.event_time import holds_evident_times
+from trilith.tools.init.features import exclude_by_name, exclude_row_id, infer_features
 from trilith.tools.init.pairs import select_feature_crosses
 
 if TYPE_CHECKING:
@@ -37,7 +34,6 @@ if TYPE_CHECKING:
 
     from trilith.api.model_keys import Keys
     from trilith.base.arrays import F64
-    from trilith.model.columns.arrow import Column
 
     # Returns some values of a column, or None if the data has no such column.
     ColumnOf = Callable[[str], Any]
@@ -48,43 +44,46 @@ _FLOATS = (float, np.floating)
 _ANY_KIND = ("features", "train", "source", "pairs")
 # The kinds of model that accept an additional feature.
 _ANY_FEATURES = (None, "logistic", "fm", "deepfm", "dcn")
+# An earlier model's feature is reused only if it has no other settings.
+_PLAIN_SETTINGS = {"name", "kind", "column", "transform", "number_format", "ignore_invalid"}
 
 
-def infer_kinds(
-    keys: Keys,
-    names: Sequence[str],
-    column_of: ColumnOf,
-    varies: Keys,
-    *,
-    earlier: Keys | None,
-    are_texts: bool,
-) -> Keys:
+@dataclass(frozen=True, slots=True)
+class DataSample:
+    """The records from which features are inferred.
+
+    names: The data's columns.
+    has_types: Whether the data can store a number as a number, unlike a CSV file.
+    is_complete: Whether the sample has all records of the data.
+    is_stream_start: Whether the data is only the first batch or the first records of a stream.
+    """
+
+    names: Sequence[str]
+    column_of: ColumnOf
+    has_types: bool
+    is_complete: bool
+    is_stream_start: bool
+
+
+def infer_kinds(keys: Keys, sample: DataSample, varies: Keys, *, earlier: Keys | None) -> Keys:
     """Return the keys with a kind for every feature. Without `features`, all unused columns are features.
 
     `pairs: auto` is replaced by the pairs that the data suggests. A bandit without `attributes` gets the features that
     describe its item.
 
-    names: The data's columns.
     varies: For each column whose role is known, True if it describes a bandit's item, and False if it is context.
     earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
-    are_texts: Whether the data stores numbers as strings, as a CSV file does.
     """
-    entries = _feature_entries(keys, names)
-    _warn_of_unused_times(keys, names, column_of)
+    column_of = sample.column_of
+    entries = _feature_entries(keys, sample.names)
+    _warn_of_unused_times(keys, sample.names, column_of)
 
-    label = _first_label(keys)
-    labels = column_of(label.get("column", ""))
-    # The rows of exploded lists do not line up with the labels.
-    target = None if labels is None or _exploded_lists(keys) else _label_numbers(labels)
-
-    inference = _KindInference(keys, entries, names, column_of, target, earlier, are_texts)
+    target = _training_labels(keys, column_of)
+    inference = _KindInference(keys, entries, sample, target, earlier)
     features = inference.infer()
     keys = _with_bandit_attributes(keys, features, column_of, varies)
 
     if keys.get("pairs") == "auto":
-        # Pairs are chosen by the label as training reads it, so a binary label becomes 0 or 1.
-        if target is not None and not LOSSES[label.get("loss", "logistic")].of_numbers:
-            target = binary_labels(labels, label.get("positive_if"))[0]
         keys = {**keys, "pairs": select_feature_crosses(features, column_of, target)}
     if inference.missing_markers:  # the user's own `missing` takes precedence
         keys = {"missing": [*sorted(inference.missing_markers), *USUAL], **keys}
@@ -98,22 +97,18 @@ class _KindInference:
         self,
         keys: Keys,
         entries: list[Keys],
-        names: Sequence[str],
-        column_of: ColumnOf,
+        sample: DataSample,
         target: F64 | None,
         earlier: Keys | None,
-        are_texts: bool,
     ) -> None:
         self._keys = keys
         self._entries = entries
-        self._names = names
-        self._column_of = column_of
+        self._sample = sample
         self._target = target
         self._earlier = earlier
-        self._are_texts = are_texts
 
         self._referenced_names = _referenced_names(keys, entries)
-        self._taken_names = {*names, *(entry.get("name") for entry in entries)}
+        self._taken_names = {*sample.names, *(entry.get("name") for entry in entries)}
 
         # The numeric features of columns that are used both as an ID and as a number.
         self._second_features: list[Keys] = []
@@ -147,37 +142,52 @@ class _KindInference:
             return None
 
         feature = {"name": entry.get("name"), **inferred, **entry}  # the user's settings win
-        if (
-            "column" in inferred and "column" not in entry
-        ):  # the column's name is too long for a feature
-            feature["name"] = inferred["name"]
+        if "column" in inferred and "column" not in entry:
+            feature["name"] = inferred["name"]  # the column's own name is invalid for a feature
+
         # A job file expands a range in a name into several features, so a real column with such a name is escaped.
         looks_like_range = escape_ranges(str(name)) != name
-        if looks_like_range and "column" not in entry and name in self._names:
+        if looks_like_range and "column" not in entry and name in self._sample.names:
             feature |= {"name": escape_ranges(name), "column": name}
         return feature
 
     def _infer_settings(self, name: str, entry: Keys) -> Keys | None:
         """Return the kind and related settings for the column `name`, or None if it is no feature."""
-        column = self._read_column(name)
-        if column is None:
+        values = self._read_column(name)
+        if values is None:
             return {"kind": "categorical"}
 
-        if self._keys.get("features") is None:
-            is_needed = self._is_relied_on(name) or len(self._entries) == 1
-            reason = exclusion_reason(name, column, is_needed=is_needed)
-            if reason:
-                warn(f"{name} is not used, unless `features` lists it: {reason}")
-                return None
+        column = ColumnProfile(name, values, has_types=self._sample.has_types)
+        if self._keys.get("features") is None and (reason := self._exclusion_reason(column)):
+            warn(f"{name} is not used, unless `features` lists it: {reason}")
+            return None
 
-        kinds = self._choose_kinds(name, entry, column)
-        self._record(name, column, kinds)
+        has_only_name = len(entry) == 1
+        entries = _earlier_entries(name, self._earlier) if self._earlier and has_only_name else []
+        settings, *second = entries or self._infer_entries(column, entry)
+        self._second_features += [other for other in second if other not in self._second_features]
+        if any(feature["kind"] == "numeric" for feature in (settings, *second)):
+            self.missing_markers.update(column.missing_markers)
 
-        settings = kinds.entries[0]
         # A bandit chooses the positions, so requests cannot have one. It scores each item as if at position 0.
-        if self._keys.get("bandit") and name == "position" and pt.is_integer(column.type):
+        if self._keys.get("bandit") and name == "position" and pt.is_integer(values.type):
             settings["in_requests"] = 0
         return settings
+
+    def _exclusion_reason(self, column: ColumnProfile) -> str | None:
+        """Return why a column is no feature by default, or None. A needed column is excluded only for its type."""
+        is_needed = self._is_relied_on(column.name) or len(self._entries) == 1
+        if pt.is_timestamp(column.column.type) or (not is_needed and holds_evident_times(column)):
+            return f"it holds times; if they are the event times, pass time={column.name!r}"
+        if is_needed:
+            return None
+
+        excluded = exclude_by_name(column.name)
+        if not (
+            excluded or self._sample.is_stream_start
+        ):  # the IDs of a first batch may recur later
+            excluded = exclude_row_id(column, is_complete=self._sample.is_complete)
+        return excluded.reason if excluded else None
 
     def _read_column(self, name: str) -> Any:
         """Return some values of a column, or None if the data lacks it. Exploded lists give their elements."""
@@ -187,44 +197,54 @@ class _KindInference:
             )
 
         lists = _exploded_lists(self._keys)
-        column = self._column_of(lists.get(name, name))
+        column = self._sample.column_of(lists.get(name, name))
         if column is not None and name in lists and is_list(column.type):
             return column.flatten()
         return column
 
-    def _choose_kinds(self, name: str, entry: Keys, column: Any) -> ColumnKinds:
-        """Return the inferred kinds of a column, or those of the earlier model if the entry has only a name."""
+    def _infer_entries(self, column: ColumnProfile, entry: Keys) -> list[Keys]:
+        """Return the settings of a column's feature, followed by any second feature. Record a doubtful kind."""
+        name = column.name
         has_settings = bool(entry.keys() - {"name", "column"})
-        is_fixed = has_settings or self._is_relied_on(name)
-        may_add = not is_fixed and _accepts_second_feature(self._keys, name)
-        taken = self._taken_names if may_add else None
-        kinds = infer_column_kinds(
-            name, column, taken, self._target, are_texts=self._are_texts, is_fixed=is_fixed
+        first, *second = infer_features(
+            column,
+            self._taken_names if _accepts_second_feature(self._keys, name) else None,
+            self._target,
+            is_stream_start=self._sample.is_stream_start,
+            is_fixed=has_settings or self._is_relied_on(name),
         )
 
-        has_only_name = len(entry) == 1
-        if self._earlier and has_only_name:
-            return earlier_kinds(name, self._earlier) or kinds
-        return kinds
+        # The features in statistics.of must be IDs, so their kind is not in doubt.
+        counted = as_section(self._keys.get("statistics"), "kind").get("of") or ()
+        if first.rejected_kind and name not in counted:
+            warning = f"treated as {first.entry['kind']}, but may be {first.rejected_kind}"
+            self._columns_by_warning.setdefault(warning, []).append(name)
+
+        # predict() reads each row's own position, and a feature has the name of its column, if that has one.
+        ignored = ("in_requests",) if column.is_open_list else ("in_requests", "name", "column")
+        settings = {key: value for key, value in first.entry.items() if key not in ignored}
+        return [settings, *(feature.entry for feature in second)]
 
     def _is_relied_on(self, name: str) -> bool:
         """Return whether another setting, such as a cross, may rely on the kind of the column's type."""
         return bool(self._keys.get("init_from")) or name in self._referenced_names
 
-    def _record(self, name: str, column: Any, kinds: ColumnKinds) -> None:
-        """Collect a column's second features, its warning and its markers of missing numbers."""
-        for entry in kinds.entries[1:]:
-            if entry not in self._second_features:
-                self._second_features.append(entry)
 
-        # The features in statistics.of must be IDs, so their kind is not in doubt.
-        counted = as_section(self._keys.get("statistics"), "kind").get("of") or ()
-        if name not in counted and kinds.warning:
-            self._columns_by_warning.setdefault(kinds.warning, []).append(name)
+def _earlier_entries(name: str, earlier: Keys) -> list[Keys]:
+    """Return an earlier model's feature of this name, followed by its other numeric features of that column.
 
-        has_number = kinds.entries[-1]["kind"] == "numeric"
-        if has_number and pt.is_string(to_simplest_type(column).type):
-            self.missing_markers.update(ColumnProfile(name, column).missing_markers)
+    Only features with no settings beyond _PLAIN_SETTINGS count. The list is empty if none has this name.
+    """
+    plain = {
+        entry["name"]: entry
+        for entry in earlier["features"]
+        if entry.keys() <= _PLAIN_SETTINGS and entry.get("column", entry["name"]) == name
+    }
+    if name not in plain:
+        return []
+
+    first = plain.pop(name)
+    return [first, *(entry for entry in plain.values() if entry["kind"] == "numeric")]
 
 
 def _exploded_lists(keys: Keys) -> dict[str, str]:
@@ -256,15 +276,16 @@ def _warn_of_unused_times(keys: Keys, names: Sequence[str], column_of: ColumnOf)
                 warn(f"the rows are taken in their order, one second apart; pass time={name!r}")
 
 
-def _first_label(keys: Keys) -> Keys:
-    label: Keys | None = keys["labels"][0] if keys.get("labels") else keys.get("label")
-    return label or {}
-
-
-def _label_numbers(labels: Column) -> F64:
-    numbers = parse_numbers(labels).values
-    are_words = np.isnan(numbers).all()  # such as yes and no
-    return binary_labels(labels)[0] if are_words else numbers
+def _training_labels(keys: Keys, column_of: ColumnOf) -> F64 | None:
+    """Return the first label of each record as training reads it, or None if it is unknown."""
+    label: Keys = (keys["labels"][0] if keys.get("labels") else keys.get("label")) or {}
+    labels = column_of(label.get("column", ""))
+    # The rows of exploded lists do not line up with the labels.
+    if labels is None or _exploded_lists(keys):
+        return None
+    if LOSSES[label.get("loss", "logistic")].of_numbers:
+        return parse_numbers(labels).values
+    return binary_labels(labels, label.get("positive_if"))[0]
 
 
 def _referenced_names(keys: Keys, entries: list[Keys]) -> set[str]:

@@ -142,8 +142,13 @@ class Model:
         Raises:
             UnusableDataError: If too many records are invalid.
         """
+        return self._train_new_model(data, y, shuffle=shuffle, is_stream_start=False)
+
+    def _train_new_model(self, data: Any, y: Any, *, shuffle: bool, is_stream_start: bool) -> Self:
         opened = self._open_data(data, y, self._given, shuffle)
-        fitted = Fitted.create_untrained(opened, self._given, self._folder, self._varies)
+        fitted = Fitted.create_untrained(
+            opened, self._given, self._folder, self._varies, is_stream_start=is_stream_start
+        )
         fitted.train(opened, is_first=True)
         self._fitted = fitted
         self._untrained = None
@@ -164,7 +169,7 @@ class Model:
         """
         shuffle = task_type(self._given).shuffles_updates if shuffle is None else shuffle
         if self._fitted is None:
-            return self.fit(data, y, shuffle=shuffle)
+            return self._train_new_model(data, y, shuffle=shuffle, is_stream_start=True)
         self._fitted.train(self._open_data(data, y, self._job_keys, shuffle), is_first=False)
         return self
 
@@ -659,7 +664,9 @@ class Model:
     def _new_model(self, records: list[dict[str, Any]]) -> Fitted:
         """Return an untrained model whose feature kinds come from these records."""
         data = TableData(records, self._given, self._folder)
-        return Fitted.create_untrained(data, self._given, self._folder, self._varies)
+        return Fitted.create_untrained(
+            data, self._given, self._folder, self._varies, is_stream_start=True
+        )
 
 
 def _to_record(x: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from trilith.api.errors import warn
 from trilith.api.frames import Frame
-from trilith.api.inferred_features import infer_kinds
+from trilith.api.inferred_features import DataSample, infer_kinds
 from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import SourceSpecError
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.tools.scoring.records import ExampleReader
 
-# If a column's type does not show its feature kind, the kind is inferred from this many evenly spaced slices of rows.
+# Feature kinds are inferred from this many evenly spaced slices of rows.
 _SLICES = 20
 _SLICE_ROWS = 1_000
 # The possible lengths of a metrics window, in seconds. The shortest is used that splits the data into at most
@@ -79,20 +79,23 @@ class TableData:
         # The row indices in training order. None means not computed, and an empty array means already in order.
         self._order: Any = None
 
-    def keys_with_feature_kinds(self, varies: Keys, earlier: Keys | None = None) -> Keys:
+    def keys_with_feature_kinds(
+        self, varies: Keys, earlier: Keys | None = None, *, is_stream_start: bool
+    ) -> Keys:
         """Return the keys with the feature kinds and the metrics window that the table suggests.
 
         varies: For each column whose role in a bandit is known, whether it describes the item.
         earlier: The keys of a model whose weights are reused, and whose columns therefore keep their kinds.
+        is_stream_start: Whether the data is only the first batch of a stream.
         """
-        keys = infer_kinds(
-            self._keys,
+        sample = DataSample(
             self.frame.names,
             self._sample_column,
-            varies,
-            earlier=earlier,
-            are_texts=False,
+            has_types=True,
+            is_complete=self.frame.rows <= _SLICES * _SLICE_ROWS,
+            is_stream_start=is_stream_start,
         )
+        keys = infer_kinds(self._keys, sample, varies, earlier=earlier)
         name = keys.get("event_time", {}).get("column")
         times = self._read_column(name) if name and self._has_column(name) else None
         return with_metrics_window(keys, self._folder, times, self.frame.rows)

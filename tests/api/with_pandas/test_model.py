@@ -83,10 +83,9 @@ def test_the_index_can_hold_the_time_in_any_order():
     assert Model(label="y", time="ts").fit(data).digest() == expected.digest()
 
 
-def test_ids_that_pandas_converted_to_floats_are_reported():
+def test_ids_that_pandas_converted_to_floats_stay_ids():
     data = CLICKS.assign(item=ITEM.mask(ITEM == 5))
-    with pytest.warns(trilith.DataWarning, match="item: inferred as categorical"):
-        assert kinds(Model(label="y").fit(data))["item"] == "categorical"
+    assert kinds(Model(label="y").fit(data))["item"] == "categorical"
     model = Model(label="y", features={"item": "categorical"}).fit(data)
     assert model.embeddings("item")["id"].to_pylist() == [0, 1, 2, 3, 4]
 

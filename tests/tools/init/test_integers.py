@@ -8,9 +8,9 @@ from trilith.tools.init.integers import supported_kinds
 ROWS = 20_000
 
 
-def kinds(numbers, logits, *, may_recur=False):
+def kinds(numbers, logits, *, is_stream_start=False):
     labels = np.random.default_rng(9).logistic(size=ROWS) < logits
-    return supported_kinds(1.0 * numbers, 1.0 * labels, may_recur=may_recur)
+    return supported_kinds(1.0 * numbers, 1.0 * labels, is_stream_start=is_stream_start)
 
 
 @pytest.mark.parametrize("bits", [20, 32, 45])
@@ -20,7 +20,7 @@ def test_a_hash_is_never_a_quantity(bits):
         ids = rng.zipf(1.2, ROWS) % size
         hashes, logits = rng.integers(2**bits, size=size)[ids], rng.normal(size=size)[ids]
         assert kinds(hashes, logits) == ["categorical"]
-        assert kinds(hashes, logits, may_recur=bits > 24) == ["categorical"]
+        assert kinds(hashes, logits, is_stream_start=bits > 24) == ["categorical"]
 
 
 @pytest.mark.parametrize("slope", [0, 0.05, 0.5])

@@ -108,10 +108,14 @@ class ColumnProfile:
     is_typed_list, is_typed_number: Whether Arrow's type is a list, or an integer or a float.
     is_nested: Whether Arrow's type is nested but no list, such as a struct or a map.
     has_objects: Whether the column is nested in that way, or has strings such as '{"a": 1}'.
+    has_types: Whether the data can store a number as a number. A CSV file cannot, so its strings show nothing.
+    is_dictionary: Whether Arrow's type is a dictionary, as that of a pandas category is.
     """
 
-    def __init__(self, name: str, column: Column) -> None:
+    def __init__(self, name: str, column: Column, *, has_types: bool = False) -> None:
         self.name = name
+        self.has_types = has_types
+        self.is_dictionary = pt.is_dictionary(column.type)
         self.words = name_words(name)
         self.column = to_simplest_type(column)
         self.is_typed_list = is_list(self.column.type)
@@ -194,6 +198,13 @@ class ColumnProfile:
         by_code = np.append(np.where(np.isfinite(parsed), parsed, np.nan), np.nan)
         by_record: F64 = by_code[self.codes]
         return by_record
+
+    @property
+    def has_quoted_numbers(self) -> bool:
+        """Whether the data stores numbers as strings by choice, and not because of its format or of a bad cell."""
+        if not (self.has_types and pt.is_string(self.column.type)):
+            return False
+        return parse_numbers(self.column).unreadable is None
 
     @cached_property
     def number_format(self) -> str | None:
@@ -315,12 +326,12 @@ def _to_strings(column: Column) -> Any:
     return as_strings(column)[0]
 
 
-def profile_columns(records: pa.RecordBatch) -> dict[str, ColumnProfile]:
+def profile_columns(records: pa.RecordBatch, *, has_types: bool) -> dict[str, ColumnProfile]:
     """Return the profile of each column. An object is left out if its members have columns, such as user.id."""
     names = records.schema.names
     parents = {name.rpartition(".")[0] for name in names}
     return {
-        name: ColumnProfile(name, records[name])
+        name: ColumnProfile(name, records[name], has_types=has_types)
         for name in names
         if name not in parents or not pt.is_nested(records[name].type)
     }

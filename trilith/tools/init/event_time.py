@@ -250,6 +250,12 @@ def _candidate_formats(column: ColumnProfile, *, is_certain: bool) -> list[str]:
     return formats
 
 
+def holds_evident_times(column: ColumnProfile) -> bool:
+    """Return whether a column holds times, unless only the size of its numbers suggests so. IDs can have that size."""
+    has_evidence = column.numbers is None or column.name_has_any_word(_TIMES)
+    return has_evidence and parse_times(column) is not None
+
+
 def _looks_like_unix_time(
     column: ColumnProfile, low: float, high: float, *, is_rising: bool
 ) -> bool:

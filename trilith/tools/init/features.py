@@ -1,5 +1,7 @@
 """Infer the kind of feature that each column becomes, for `trilith init`, Model and its adapters.
 
+infer_features() is the one rule, and its arguments are all that differs between them (docs/design/library.md#inference).
+
 A column's profile has its distinct `values`, their `counts`, and the `words` of its name. For each record, it has
 `present`, `codes` (the index in `values`, or -1 if missing) and `numbers` (None unless the column is numeric).
 `amounts` is like `numbers`, but also reads values with a unit, such as "74 kW", for which `number_format` is set.
@@ -22,8 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import as_lists, is_list, to_simplest_type
-from trilith.model.columns.numbers import parse_numbers
+from trilith.model.columns.arrow import as_lists
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, effect_size, word_set
 from trilith.tools.init.event_time import DAY_US, HOUR_US
 from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
@@ -49,12 +50,14 @@ _FEW = 24
 _FEWEST_ROW_IDS = 10
 # A column with a longer name gets a feature with a shortened name.
 _LONGEST_NAME = 100
-# A time feature needs an effect that is clearly beyond chance, and large enough to matter.
+# A time feature needs an effect that is clearly beyond chance.
 _LEAST_Z_SCORE = 5
+# An effect matters if it explains this share of the variance of the labels.
 _LEAST_EXPLAINED = 0.003
 _HUGE = 2**46  # a numeric input is clipped near this size
 # Ends the reason for a kind that the data does not decide.
 _GUESS_SUFFIX = "; a guess, which --kind overrides"
+_VECTOR_REASON = "lists of numbers of one length"
 
 # Lists of floats are vectors if this share of them has the full size. The others may be damaged.
 _FULL_VECTOR_SHARE = 0.9
@@ -73,9 +76,8 @@ _PROSE_WORDS = 3
 _PROSE_DISTINCT_SHARE = 0.2
 # A long tail ends this many interquartile ranges above the median.
 _TAIL_RANGES = 8
-# Small numbers need no compression even with such a tail, and huge numbers always need it.
+# Small numbers need no compression even with such a tail.
 _SMALL_NUMBER = 20
-_HUGE_NUMBER = 1e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,11 +85,13 @@ class Feature:
     """An entry of the job's `features`, and the reason for its kind.
 
     is_guess: Whether the data leaves the kind in doubt.
+    rejected_kind: The kind that the column's name or values suggest, if the feature has that of its type instead.
     """
 
     entry: dict[str, Any]
     reason: str
     is_guess: bool = False
+    rejected_kind: str | None = None
 
     @classmethod
     def guessed(cls, entry: dict[str, Any], reason: str) -> Feature:
@@ -104,29 +108,19 @@ class _KindChoice(NamedTuple):
     is_guess: bool = False
 
 
-def kind_from_type(column: Any) -> tuple[dict[str, Any], bool]:
-    """Return the kind that an Arrow column's type suggests, as an entry, and whether the type decides it."""
-    arrow_type = column.type
-    if is_list(arrow_type):
-        sizes = np.diff(as_lists(to_simplest_type(column)).offsets)
+def _kind_from_type(column: ColumnProfile) -> dict[str, Any]:
+    """Return the settings that a column's Arrow type implies."""
+    arrow_type = column.column.type
+    if column.is_typed_list:
+        sizes = np.diff(as_lists(column.column).offsets)
         size = int(sizes.max(initial=1))
         have_one_size = (sizes == size).sum() >= _FULL_VECTOR_SHARE * (sizes > 0).sum()
         if pt.is_floating(arrow_type.value_type) and have_one_size:
-            return {"kind": "vector", "size": size}, True
-        return {"kind": "multi_valued"}, True
-    if pt.is_floating(arrow_type) or pt.is_decimal(arrow_type):
-        fractions, _ = np.modf(parse_numbers(column).values)
-        return {"kind": "numeric"}, bool(np.nan_to_num(fractions).any())
-    return {"kind": "categorical"}, pt.is_dictionary(arrow_type)
+            return {"kind": "vector", "size": size}
+        return {"kind": "multi_valued"}
 
-
-def exclusion_reason_by_name(name: str) -> str | None:
-    """Return why a column's name rules it out as a default feature, or None."""
-    if re.fullmatch(r"__index_level_\d+__|Unnamed: 0(\.\d+)?", name):
-        return "it is the index that pandas stored"
-    if re.search(r"(?i)propensity|(?<![a-z])pscore|^(sampled|greedy)_score$", name):
-        return "it describes the logging policy, not the request"
-    return None
+    is_float = pt.is_floating(arrow_type) or pt.is_decimal(arrow_type)
+    return {"kind": "numeric" if is_float and not column.is_dictionary else "categorical"}
 
 
 def exclude_if_useless(column: ColumnProfile, *, is_complete: bool) -> ExcludedColumn | None:
@@ -147,10 +141,24 @@ def exclude_if_useless(column: ColumnProfile, *, is_complete: bool) -> ExcludedC
         return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it is empty")
     if len(column.values) == 1 and column.present.all():
         return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it is constant")
-    if reason := exclusion_reason_by_name(name):
-        return ExcludedColumn(name, Exclusion.UNINFORMATIVE, reason)
+    return exclude_by_name(name) or exclude_row_id(column, is_complete=is_complete)
+
+
+def exclude_by_name(name: str) -> ExcludedColumn | None:
+    """Return why a column's name rules it out as a default feature, or None."""
+    if re.fullmatch(r"__index_level_\d+__|Unnamed: 0(\.\d+)?", name):
+        reason = "it is the index that pandas stored"
+    elif re.search(r"(?i)propensity|(?<![a-z])pscore|^(sampled|greedy)_score$", name):
+        reason = "it describes the logging policy, not the request"
+    else:
+        return None
+    return ExcludedColumn(name, Exclusion.UNINFORMATIVE, reason)
+
+
+def exclude_row_id(column: ColumnProfile, *, is_complete: bool) -> ExcludedColumn | None:
+    """Return the exclusion of a column that identifies rows, or None. `is_complete` describes the sample."""
     if _is_row_id(column, is_complete=is_complete):
-        return ExcludedColumn(name, Exclusion.ROW_ID, "it is a row ID")
+        return ExcludedColumn(column.name, Exclusion.ROW_ID, "it is a row ID")
     return None
 
 
@@ -175,20 +183,59 @@ def _is_row_id(column: ColumnProfile, *, is_complete: bool) -> bool:
 
 
 def infer_features(
-    column: ColumnProfile, taken: Container[str], labels: F64 | None, *, may_recur: bool = False
+    column: ColumnProfile,
+    taken: Container[str] | None,
+    labels: F64 | None,
+    *,
+    is_stream_start: bool = False,
+    is_fixed: bool = False,
 ) -> list[Feature]:
     """Return a column's features: usually one, but two for integers that act both as IDs and as quantities.
 
-    taken: The names in use. labels: Each record's label, if known.
-    may_recur: Whether the sample may be the start of a stream, and so cannot rule out a kind by lack of evidence.
+    taken: The names that a second feature must avoid, or None if the model gives each column one role.
+    labels: Each record's label, if known.
+    is_stream_start: Whether the sample is only the first batch of a stream, which may be a single record.
+    is_fixed: Whether the user's other settings, such as a cross, may rely on the kind of the column's type.
     """
-    feature = infer_feature(column)
-    if _evident_kind(column) or "in_requests" in feature.entry or column.amounts is None:
-        return [feature]
+    feature = infer_feature(column, labels=labels)
+    if is_fixed:
+        return [_feature_by_type(column, feature)]
 
+    is_ambiguous = _evident_kind(column) is None and "in_requests" not in feature.entry
+    if is_ambiguous and taken is not None:
+        return _integer_features(column, taken, labels, is_stream_start=is_stream_start)
+
+    # A guess can be wrong for the rest of a stream, or for the column's role, so the type is better evidence.
+    if feature.is_guess and (is_stream_start or taken is None):
+        return [_feature_by_type(column, feature)]
+    return [feature]
+
+
+def _feature_by_type(column: ColumnProfile, inferred: Feature) -> Feature:
+    """Return the feature that a column's type implies, in place of the one that its name and values suggest."""
+    if column.is_open_list:
+        return inferred
+
+    settings = _kind_from_type(column)
+    kind = inferred.entry["kind"]
+    # Fractions are floats, even if the file's format, a unit or a bad cell has made strings of them.
+    if kind == "numeric" and _has_fraction(column.amounts) and not column.has_quoted_numbers:
+        settings = {"kind": kind}
+        if column.number_format:
+            settings["number_format"] = column.number_format
+
+    is_flag = kind == "categorical" and len(column.values) <= 2  # it works as either kind
+    rejected_kind = None if is_flag or kind == settings["kind"] else kind
+    return Feature(_naming(column) | settings, "its type", rejected_kind=rejected_kind)
+
+
+def _integer_features(
+    column: ColumnProfile, taken: Container[str], labels: F64 | None, *, is_stream_start: bool
+) -> list[Feature]:
+    """Return the features that the sample supports for integers, which may be IDs, quantities or both."""
     ids = Feature(infer_feature(column, "categorical").entry, f"{len(column.values):,} values")
-    number = infer_feature(column, "numeric").entry
-    kinds = supported_kinds(column.amounts, labels, may_recur=may_recur)
+    number = infer_feature(column, "numeric", labels).entry
+    kinds = supported_kinds(np.asarray(column.amounts), labels, is_stream_start=is_stream_start)
     if kinds == ["numeric"]:
         return [Feature(number, "integers that behave like quantities")]
     if kinds == ["categorical"] and not column.number_format:  # a unit shows a quantity
@@ -201,29 +248,25 @@ def infer_features(
     return [ids, Feature(number, "the same integers as quantities")]
 
 
-def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
-    """Return one feature for a column. `kind` overrides the inferred kind."""
+def infer_feature(
+    column: ColumnProfile, kind: str | None = None, labels: F64 | None = None
+) -> Feature:
+    """Return one feature for a column. `kind` overrides the inferred kind, and `labels` has each record's label."""
     if kind is None:
         choice = _evident_kind(column) or _guess_integer_kind(column)
     else:
         choice = _KindChoice(kind, "as given")
     kind = choice.kind
 
-    entry: dict[str, Any] = {"name": column.name, "kind": kind}
-    is_invalid_name = re.search(r"[{}@]", column.name) or len(column.name) > _LONGEST_NAME
-    if is_invalid_name:
-        shortened = "_".join(column.words)[:_LONGEST_NAME] or "feature"
-        entry["name"] = "other_entries" if column.is_open_list else shortened
-        entry["column"] = column.name
-
+    entry = {"name": column.name, "kind": kind} | _naming(column)
     if kind in ("multi_valued", "sequence", "weights"):
         entry |= _list_settings(column, kind)
     elif kind == "vector":
-        entry["size"] = max(map(len, column.lists))
+        entry["size"] = _kind_from_type(column).get("size") or max(map(len, column.lists))
     elif kind == "numeric" and column.amounts is not None:
         if column.number_format:
             entry["number_format"] = column.number_format
-        if _is_skewed(column.amounts[~np.isnan(column.amounts)]):
+        if _needs_logarithm(column.amounts, labels):
             entry["transform"] = "signed_log1p"
     elif kind == "categorical" and column.numbers is not None and column.has_name_in(_POSITIONS):
         entry["in_requests"] = int(np.nanmin(column.numbers))
@@ -232,6 +275,14 @@ def infer_feature(column: ColumnProfile, kind: str | None = None) -> Feature:
     if choice.is_guess:
         return Feature.guessed(entry, choice.reason)
     return Feature(entry, choice.reason)
+
+
+def _naming(column: ColumnProfile) -> dict[str, Any]:
+    """Return a feature's `name`, and also its `column` if the column's name is invalid for a feature."""
+    if not re.search(r"[{}@]", column.name) and len(column.name) <= _LONGEST_NAME:
+        return {"name": column.name}
+    shortened = "_".join(column.words)[:_LONGEST_NAME] or "feature"
+    return {"name": "other_entries" if column.is_open_list else shortened, "column": column.name}
 
 
 def _list_settings(column: ColumnProfile, kind: str) -> dict[str, str]:
@@ -283,35 +334,41 @@ def _evident_kind(column: ColumnProfile) -> _KindChoice | None:
     if column.is_open_list:
         kind = "weights" if "entries" in column.words else "multi_valued"
         return _KindChoice(kind, "all other indices, including new ones")
+    typed_kind = _kind_from_type(column)["kind"]
+    if typed_kind == "vector":
+        return _KindChoice("vector", _VECTOR_REASON)
     if (column.is_list or column.has_objects) and column.has_weighted_ids:
         return _KindChoice("weights", "IDs with weights")
     if not column.is_list and column.amounts is not None:
         return _evident_number_kind(column, column.amounts)
 
-    typed, _ = kind_from_type(column.column)
     if column.is_list:
         sizes = {len(row) for row in column.lists if row}
         is_printed_vector = len(sizes) == 1 and has_fractions(column) and column.is_stringified_list
-        if is_printed_vector or typed["kind"] == "vector":
-            return _KindChoice("vector", "lists of numbers of one length")
+        if is_printed_vector:
+            return _KindChoice("vector", _VECTOR_REASON)
         return _KindChoice("multi_valued", "lists")
 
     if column.values and _is_prose(column):
         reason = "text, split into words (kind: text uses an encoder)"
         return _KindChoice("multi_valued", reason, is_guess=True)
-    return _KindChoice(typed["kind"], f"{len(column.values):,} values")
+    return _KindChoice(typed_kind, f"{len(column.values):,} values")
 
 
 def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | None:
     """Return the kind of a numeric column, or None for integers that may be IDs or quantities."""
     distinct = f"{len(column.values):,} values"
-    typed, is_decided = kind_from_type(column.column)
+    is_float = _kind_from_type(column)["kind"] == "numeric"
+    has_fraction = _has_fraction(numbers)
     has_leading_zeros = any(map(re.compile(r"0\d+").fullmatch, column.values[:_PROBED_VALUES]))
-    if not is_decided and (column.is_id or has_leading_zeros):
+    has_id_form = (column.is_id or has_leading_zeros) and not (is_float and has_fraction)
+    # A table that could have stored numbers marks IDs by storing them as categories, or as strings of digits.
+    has_id_type = column.is_dictionary or (column.has_quoted_numbers and not has_fraction)
+    if has_id_form or (has_id_type and column.has_types and not column.number_format):
         return _KindChoice("categorical", f"IDs, {distinct}")
 
     present = numbers[~np.isnan(numbers)]
-    if (present % 1 != 0).any() or pt.is_duration(column.column.type):
+    if has_fraction or pt.is_duration(column.column.type):
         return _KindChoice("numeric", f"numbers from {present.min():g} to {present.max():g}")
     if np.median(np.abs(np.unique(present))) > _HUGE:
         return _KindChoice("categorical", f"hashed IDs, {distinct}")
@@ -323,7 +380,7 @@ def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | N
     has_levels = has_other_strings and len(column.values) <= _FEW
     is_flag = len(column.values) <= 2
     if has_levels or is_flag:
-        return _KindChoice("categorical", distinct, is_guess=typed["kind"] == "numeric")
+        return _KindChoice("categorical", distinct, is_guess=is_float)
     return None
 
 
@@ -335,6 +392,10 @@ def _guess_integer_kind(column: ColumnProfile) -> _KindChoice:
         return _KindChoice("numeric", "integers", is_guess=True)
     is_float = pt.is_floating(column.column.type)
     return _KindChoice("categorical", f"{len(column.values):,} values", is_guess=is_float)
+
+
+def _has_fraction(numbers: F64 | None) -> bool:
+    return numbers is not None and bool((numbers[np.isfinite(numbers)] % 1 != 0).any())
 
 
 def has_fractions(column: ColumnProfile) -> bool:
@@ -351,9 +412,28 @@ def _is_prose(column: ColumnProfile) -> bool:
     )
 
 
-def _is_skewed(numbers: F64) -> bool:
-    """Return whether the numbers are huge, or have a tail of many interquartile ranges."""
+def _needs_logarithm(numbers: F64, labels: F64 | None) -> bool:
+    """Return whether numbers would be clipped, or have a long tail that the labels do not follow."""
+    present = numbers[~np.isnan(numbers)]
+    if np.abs(present).max() > _HUGE:
+        return True
+    return _has_long_tail(present) and not (labels is not None and _is_linear(numbers, labels))
+
+
+def _is_linear(numbers: F64, labels: F64) -> bool:
+    """Return whether the labels are amounts that follow the numbers more closely than their logarithms."""
+    known = np.isfinite(numbers) & np.isfinite(labels)
+    numbers, labels = numbers[known], labels[known]
+    if len(np.unique(labels)) <= 2 or not np.ptp(numbers):
+        return False
+
+    logarithms = np.sign(numbers) * np.log1p(np.abs(numbers))
+    plain, logarithmic = np.corrcoef([labels, numbers, logarithms])[0, 1:] ** 2
+    return bool(plain - logarithmic > _LEAST_EXPLAINED)
+
+
+def _has_long_tail(numbers: F64) -> bool:
+    """Return whether the numbers have a tail of many interquartile ranges."""
     low, median, high = np.quantile(numbers, [0.25, 0.5, 0.75])
     largest = np.abs(numbers).max()
-    has_long_tail = largest > _SMALL_NUMBER and numbers.max() - median > _TAIL_RANGES * (high - low)
-    return bool(largest > _HUGE_NUMBER or has_long_tail)
+    return bool(largest > _SMALL_NUMBER and numbers.max() - median > _TAIL_RANGES * (high - low))

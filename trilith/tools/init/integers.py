@@ -35,10 +35,10 @@ _LEAST_DEVIATION = 1e-9
 _LARGEST_CORRELATION = 0.999
 
 
-def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> list[str]:
+def supported_kinds(numbers: F64, labels: F64 | None, *, is_stream_start: bool) -> list[str]:
     """Return "categorical", "numeric" or both. NaN is a missing number or label.
 
-    may_recur: Whether the sample may be the start of a stream, and so cannot rule out a kind by lack of evidence.
+    is_stream_start: Whether the sample is only the first batch of a stream, and so cannot rule out a kind by lack of evidence.
     """
     values, counts = np.unique(numbers[np.isfinite(numbers)], return_counts=True)
     has_trend, has_own_effects = (False, False) if labels is None else _effects(numbers, labels)
@@ -49,7 +49,7 @@ def supported_kinds(numbers: F64, labels: F64 | None, *, may_recur: bool) -> lis
     largest = np.abs(values).max()
     least_records_per_value = 20 if largest < _SMALL else 2
     is_rare = counts.mean() < least_records_per_value and largest < EXACT
-    if may_recur or (labels is None and not is_rare):
+    if is_stream_start or (labels is None and not is_rare):
         return ["categorical", "numeric"]
 
     # Without any sign of a quantity, the integers are IDs. With one, they are also IDs if single values stand out.

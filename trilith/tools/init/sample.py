@@ -103,7 +103,8 @@ class Sample:
 
     @cached_property
     def columns(self) -> dict[str, ColumnProfile]:
-        return profile_columns(self.records)
+        has_types = FILE_FORMATS[self.source["format"]].has_types
+        return profile_columns(self.records, has_types=has_types)
 
 
 def sample_data(path: str, options: FormatOptions) -> Sample:
