@@ -137,6 +137,12 @@ def test_a_long_tail_is_compressed_unless_the_label_follows_it(shape, transform,
     assert drafted[0].get("transform") == fitted[0].get("transform") == transform
 
 
+def test_floats_with_many_infinities_are_no_row_id():
+    ratios = np.where(NOISE < 5, np.inf, np.random.default_rng(4).random(ROWS))
+    with warns("x"):
+        assert kinds(model_of(features=None).fit(LOG | {"x": ratios}))["x"] == "numeric"
+
+
 def test_all_null_float_column_stays_numeric():
     assert kinds(model_of(features=None).fit(LOG | {"x": np.nan * NOISE}))["x"] == "numeric"
 

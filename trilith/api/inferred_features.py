@@ -108,7 +108,7 @@ class _KindInference:
         self._earlier = earlier
 
         self._referenced_names = _referenced_names(keys, entries)
-        self._taken_names = {*sample.names, *(entry.get("name") for entry in entries)}
+        self._taken_names: set[Any] = {*sample.names, *(entry.get("name") for entry in entries)}
 
         # The numeric features of columns that are used both as an ID and as a number.
         self._second_features: list[Keys] = []

@@ -170,7 +170,8 @@ def _is_row_id(column: ColumnProfile, *, is_complete: bool) -> bool:
     if recurs or count < _FEWEST_ROW_IDS or column.has_name_in(USER_WORDS | ITEM_WORDS):
         return False
     if column.amounts is None:
-        return not (column.is_list or _is_prose(column))
+        # Typed numbers have no `amounts` if many of them are infinite.
+        return not (column.is_typed_number or column.is_list or _is_prose(column))
     if column.is_id:
         return True
 
