@@ -183,9 +183,8 @@ class _KindInference:
             return None
 
         excluded = exclude_by_name(column.name)
-        if not (
-            excluded or self._sample.is_stream_start
-        ):  # the IDs of a first batch may recur later
+        # The IDs of a first batch may recur later.
+        if excluded is None and not self._sample.is_stream_start:
             excluded = exclude_row_id(column, is_complete=self._sample.is_complete)
         return excluded.reason if excluded else None
 
