@@ -342,7 +342,7 @@ def test_job_on_a_file_sorted_by_label_resumes_and_learns_as_much_as_a_model(tmp
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(("by", "drifts"), [("x", True), ("city", False)])
+@pytest.mark.parametrize(("by", "drifts"), [("x", True), ("city", False), ("y", False)])
 def test_the_verdict_reports_a_drift_that_the_shuffle_hides(tmp_path, by, drifts):
     write(tmp_path / "data" / "a.csv", table(6_000, by))
     job = job_from_keys(job_keys(tmp_path, store={"url": str(tmp_path / "store")}), tmp_path)

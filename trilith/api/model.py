@@ -518,6 +518,8 @@ class Model:
 
     @_with_lock
     def __repr__(self) -> str:
+        from trilith.tools.report.outcome import likely_cause
+
         kind = model_kind(self._job_keys)
         fitted = self._fitted
         if fitted is None:
@@ -528,6 +530,8 @@ class Model:
         )
         kinds = ", ".join(f"{feature['name']} ({feature['kind']})" for feature in features)
         verdict = assess_job_quality(ledger.metrics).text
+        if cause := likely_cause(fitted.flushed_engine().progress(), ledger.metrics):
+            verdict += f" Likely cause: {cause}."
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 
     @_with_lock

@@ -57,7 +57,7 @@ def show_run_results(results: dict[str, Any], json_file: Path | None) -> None:
         style = "bold red" if label["verdict_good"] is False else ""
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
 
-    for key in ("expiry_notice", "served_notice", "freshness_verdict"):
+    for key in ("expiry_notice", "served_notice"):
         if notice := results.get(key):
             screen.print(notice, soft_wrap=True, highlight=False, markup=False)
     if reason := results.get("idle_workers_reason"):

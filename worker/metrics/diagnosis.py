@@ -6,7 +6,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
 from trilith.worker.metrics.summary import combine_summaries
-from trilith.worker.metrics.verdict import judge_vs_random_order
+from trilith.worker.metrics.verdict import (
+    follows_mean_label,
+    is_miscalibrated,
+    judge_vs_base_rate,
+    judge_vs_random_order,
+    unreliable_reason,
+)
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progressive import ProgressiveMetrics
@@ -25,6 +31,19 @@ _LARGE_DELAY_SHARE = 0.01
 _MISCALIBRATED = 0.25
 # Below this AUC, the features carry little signal.
 _WEAK_AUC = 0.6
+# With fewer examples, or fewer of the rarer label, a useful model is often within the sampling error of a constant.
+_ENOUGH_EXAMPLES = 1_000
+_ENOUGH_OF_CLASS = 100
+# A model that only fits noise stays below this multiple of the baseline's loss.
+_DIVERGED = 1.5
+# The root mean squared error is 1.25 times the mean absolute error if errors are normal. Outliers raise it above this.
+_HEAVY_TAILED = 3.0
+# IDs hardly recur if the model has more than this many for each example.
+_IDS_PER_EXAMPLE = 0.8
+
+_LARGE_STEPS = (
+    "the learning rate is too high for this stream; search for better settings with `trilith tune`"
+)
 
 
 class Underperformance(NamedTuple):
@@ -74,6 +93,42 @@ def diagnose_underperformance(
     return Underperformance(text, _likely_cause(recent, metrics, skew, setup))
 
 
+def explain_missing_gain(metrics: ProgressiveMetrics, ids: int) -> str | None:
+    """Return the likeliest cause and its remedy if a model is no better than a constant, however short its run.
+
+    ids: The number of IDs that have received an embedding.
+    """
+    # The verdicts on a closed loop and on unreliable metrics name their own causes.
+    spec = metrics.spec
+    if not spec.has_labels or spec.is_ranked or spec.loop or unreliable_reason(metrics):
+        return None
+    if not judge_vs_base_rate(metrics).lacks_gain:
+        return None
+
+    total = metrics.totals()
+    if cause := _cause_in_labels(total, metrics):
+        return cause
+    has_diverged = (total.share_of_baseline or 0) > _DIVERGED
+    if ids > _IDS_PER_EXAMPLE * total.examples and not has_diverged:
+        return (
+            f"the model has {ids:,} IDs for {total.examples:,} examples, so most IDs hardly recur; add "
+            "features whose values recur, such as categories, or train on more records"
+        )
+    return _cause_in_fit(total)
+
+
+def lack_of_examples(metrics: MetricSummary) -> str | None:
+    """Describe the shortage if there are too few examples or labels of one class to show a gain, else return None."""
+    if metrics.examples < _ENOUGH_EXAMPLES:
+        return f"{metrics.examples:,} examples are too few"
+
+    negatives = metrics.examples - metrics.positives
+    if metrics.errors is not None or min(metrics.positives, negatives) >= _ENOUGH_OF_CLASS:
+        return None
+    rarer = "positive" if metrics.positives < negatives else "negative"
+    return f"there are too few {rarer}s ({min(metrics.positives, negatives):,})"
+
+
 def _recent_summary(metrics: ProgressiveMetrics, total: MetricSummary) -> MetricSummary:
     """Combine just enough of the latest windows. Return `total` if there are too few, as without event times."""
     windows = []
@@ -105,12 +160,8 @@ def _likely_cause(
             "the loss includes negatives that later clicks corrected, which inflates it if clicks are "
             "frequent; judge the loop by its lift (serve.random_share)"
         )
-    if recent.calibration is not None and abs(recent.calibration - 1) > _MISCALIBRATED:
-        bias = ", and check train.initial_bias" if metrics.spec.takes_initial_bias else ""
-        return (
-            f"the mean prediction is {recent.calibration:.2f} times the mean label; check whether the "
-            f"label rate has changed{bias}"
-        )
+    if cause := _cause_in_labels(recent, metrics):
+        return cause
 
     if setup.per_example_without_statistics:
         # See "Training example by example" in docs/concepts/parallel-training.md.
@@ -119,9 +170,47 @@ def _likely_cause(
             "set train.grain: batch, or add `statistics: auto`"
         )
 
-    if recent.auc is not None and recent.auc < _WEAK_AUC:
+    return _cause_in_fit(recent)
+
+
+def _cause_in_labels(summary: MetricSummary, metrics: ProgressiveMetrics) -> str | None:
+    """Return a cause that lies in the number, the mean, the order or the spread of the labels, or None."""
+    if is_miscalibrated(summary, _MISCALIBRATED) and summary.examples >= _ENOUGH_EXAMPLES:
+        bias = ", and check train.initial_bias" if metrics.spec.takes_initial_bias else ""
         return (
-            f"the features carry little signal (AUC {recent.auc:.2f}), so the model fits noise; add "
-            "`statistics: auto` or more features"
+            f"the mean prediction is {summary.calibration:.2f} times the mean label; check whether the "
+            f"label rate has changed{bias}"
         )
-    return "the learning rate is too high for this stream; search for better settings with `trilith tune`"
+    if shortage := lack_of_examples(summary):
+        return f"{shortage}; train on more records"
+
+    if follows_mean_label(metrics):
+        shuffle = ", or shuffle sorted rows (source.shuffle)" if metrics.spec.unordered else ""
+        return (
+            "the mean label changes along the stream, and the features add nothing to its running average; "
+            f"add features that differ among simultaneous records{shuffle}"
+        )
+
+    errors = summary.errors
+    has_diverged = (summary.share_of_baseline or 0) > _DIVERGED
+    if (
+        errors is not None
+        and errors.rmse > _HEAVY_TAILED * errors.mean_absolute
+        and not has_diverged
+    ):
+        return (
+            "a few extreme labels dominate the squared error; cap them, or predict their logarithm"
+        )
+    return None
+
+
+def _cause_in_fit(summary: MetricSummary) -> str:
+    """Tell steps that are too large from features that carry no signal."""
+    ranks_well = summary.auc is not None and summary.auc >= _WEAK_AUC
+    if ranks_well or (summary.share_of_baseline or 0) > _DIVERGED:
+        return _LARGE_STEPS
+
+    auc = "" if summary.auc is None else f" (AUC {summary.auc:.2f})"
+    return (
+        f"the features carry little signal{auc}; check the label, and add features that bear on it"
+    )

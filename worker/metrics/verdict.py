@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 # Report a larger calibration error even if the log loss is good.
 _CALIBRATED_WITHIN = 0.1
+# A calibration error within this many standard errors of the number of positives is noise.
+_CALIBRATION_ERRORS = 3
 # Suggest train.initial_bias if predictions are this many times too high and positives are this rare.
 _FAR_TOO_MANY = 2.0
 _RARE = 0.01
@@ -46,7 +48,7 @@ _SORTED = 0.95
 _IN_BLOCKS = 0.5
 # Mention train.floor only if it shrank more than this share of the predictions, because a healthy model may lose to the
 # base rate at its start.
-_OFTEN_SHRUNK = 0.1
+_OFTEN_SHRUNK = 0.5
 # Warn of overfitting if unchecked extra passes exceed this share of the examples. A deep model can overfit within a
 # fraction of its second pass.
 _OFTEN_REPEATED = 0.25
@@ -56,11 +58,6 @@ _FRESH_SHARE = 0.5
 _LEAST_KEPT = 0.1
 # A model is bad if the whole interval of its AUC is below this value, and includes that of a random order.
 _USEFUL_AUC = 0.6
-_NEIGHBORS = (
-    "Likely cause: neighboring rows reveal each other's labels, or the data drifts quickly. Name the "
-    "request ID (train.metrics.impression), shuffle grouped rows (source.shuffle), or state when labels "
-    "arrive (label.delay)."
-)
 _LAST_ROWS = (
     "THE SAVED MODEL MAY FIT ONLY THE LAST ROWS, whose labels differ from the others. Sort the rows by "
     "time (source.order_by), or shuffle them (source.shuffle, without event_time). During training: "
@@ -91,10 +88,14 @@ class _Leak(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """A one-line assessment of model quality. `good` is None if the result is mixed or cannot be judged."""
+    """A one-line assessment of model quality. `good` is None if the result is mixed or cannot be judged.
+
+    lacks_gain: Set by judge_vs_base_rate() if the model loses to the baseline, or is not clearly better.
+    """
 
     good: bool | None
     text: str
+    lacks_gain: bool = False
 
 
 def recent_metrics(windows: Sequence[WindowSummary]) -> MetricSummary | None:
@@ -150,7 +151,7 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
         f"WORSE THAN {baseline.upper()} over the latest half ({_loss_comparison(recent)}), better in total "
         f"({_loss_comparison(total)})."
     )
-    return Verdict(False, text + notes)
+    return Verdict(False, text + notes, lacks_gain=True)
 
 
 def _judge_total_gain(metrics: ProgressiveMetrics, total: MetricSummary, notes: str) -> Verdict:
@@ -183,7 +184,9 @@ def _judge_total_gain(metrics: ProgressiveMetrics, total: MetricSummary, notes: 
         # `lead` is the advantage of the side that won against the constant. It may be negative for the running rate.
         lead = gain if beats_constant else -gain
         if lead <= running.margin:
-            return Verdict(None, f"No clear gain over {baseline}: {compared}.{notes}")
+            return Verdict(
+                None, f"No clear gain over {baseline}: {compared}.{notes}", lacks_gain=True
+            )
 
     if beats_constant:
         verdict = _check_frozen(metrics, gain, f"{baseline}: {compared}.{notes}")
@@ -194,7 +197,15 @@ def _judge_total_gain(metrics: ProgressiveMetrics, total: MetricSummary, notes: 
     rate = total.click_rate or 0.0
     constant = f"{100 * rate:.3g} %" if total.errors is None else f"{rate:.4g}"
     text = f"WORSE THAN {baseline.upper()}, which always predicts {constant}: {compared}."
-    return Verdict(False, text + notes)
+    return Verdict(False, text + notes, lacks_gain=True)
+
+
+def follows_mean_label(metrics: ProgressiveMetrics) -> bool:
+    """Return whether the running base rate clearly beats the constant, and the model does too."""
+    running = metrics.running.losses()
+    _, constant_loss = _model_and_base_loss(metrics.totals())
+    has_drift = running.examples > 0 and constant_loss - running.baseline > running.margin
+    return has_drift and running.model < constant_loss
 
 
 def _baseline_name(metrics: MetricSummary) -> str:
@@ -295,7 +306,7 @@ def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> 
     losses = _loss_comparison(total, (check.frozen_loss, check.constant_loss))
     if metrics.spec.is_ranked:
         losses = f"{metrics.spec.loss_name} = {check.frozen_loss:.4f} against 0.5"
-    evidence = f"{losses} for a constant, on {check.examples:,} later examples. {_NEIGHBORS}"
+    evidence = f"{losses} for a constant, on {check.examples:,} later examples. {_frozen_cause(metrics.spec)}"
 
     if kept > check.constant_margin + _LEAST_KEPT * gain:
         return Verdict(True, f"{better} A frozen model loses most of that gain: {evidence}")
@@ -303,6 +314,16 @@ def _check_frozen(metrics: ProgressiveMetrics, gain: float, comparison: str) -> 
     if loses_most and is_worse_than_constant and sample_gain > check.constant_margin:
         return Verdict(False, f"THE METRICS ARE UNRELIABLE: a frozen model has {evidence}")
     return Verdict(None, f"No clear gain once frozen, so the metrics may be unreliable: {evidence}")
+
+
+def _frozen_cause(spec: MetricsSpec) -> str:
+    """Explain why a frozen model loses the gain, with the remedy that applies to the job."""
+    remedy = "If labels arrive late in production, set label.delay to measure the gain that remains"
+    if spec.unordered:
+        remedy = "Shuffle grouped rows (source.shuffle)"
+    if not spec.impressions:
+        remedy += ". If several rows form one request, set train.metrics.impression to its ID"
+    return f"Likely cause: neighboring rows reveal each other's labels, or the data drifts quickly. {remedy}."
 
 
 def frozen_check_results(metrics: ProgressiveMetrics) -> dict[str, float] | None:
@@ -517,6 +538,15 @@ def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None 
     return f"log loss {model:.4f} against {baseline:.4f}"
 
 
+def is_miscalibrated(metrics: MetricSummary, tolerance: float) -> bool:
+    """Return whether the predicted number of positives is off by more than a share, and by more than chance."""
+    if metrics.calibration is None:
+        return False
+    # A count has the variance of its expected value.
+    noise = _CALIBRATION_ERRORS * math.sqrt(metrics.calibration / max(metrics.positives, 1))
+    return abs(metrics.calibration - 1) > max(tolerance, noise)
+
+
 def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: MetricsSpec) -> str:
     """Return a sentence that warns of a miscalibrated model, or "" if the model is calibrated.
 
@@ -529,8 +559,8 @@ def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: Met
             return ""
         return f" The mean prediction is {mean:.4g}, but the mean label is {label:.4g}."
 
-    calibration = metrics.calibration
-    if calibration is None or abs(calibration - 1.0) <= _CALIBRATED_WITHIN:
+    calibration = metrics.calibration or 0.0
+    if not is_miscalibrated(metrics, _CALIBRATED_WITHIN):
         return ""
     when = " It predicts" if metrics is total else " Over the latest half it predicts"
     text = f"{when} {calibration:.3g} times as many positives as there were."

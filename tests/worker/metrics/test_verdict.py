@@ -59,6 +59,14 @@ def test_model_worse_than_the_baseline_gets_a_prominent_warning() -> None:
     assert "train.initial_bias: -6.2" in text
 
 
+@pytest.mark.parametrize(("examples", "is_reported"), [(2_000, False), (200_000, True)])
+def test_a_calibration_error_within_chance_is_not_reported(
+    examples: int, is_reported: bool
+) -> None:
+    _, text = verdict_on((0.013, examples, examples // 100))
+    assert ("1.3 times as many positives" in text) == is_reported
+
+
 def test_verdict_ignores_poor_early_predictions_of_a_now_good_model() -> None:
     good, text = verdict_on((0.99, 100, 1), (0.01, 60, 0), (0.99, 60, 60))
     assert good is None

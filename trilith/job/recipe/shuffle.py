@@ -59,4 +59,5 @@ def shuffle_rule(job: LoadedJob, spec: ModelSpec) -> ShuffleRule | None:
         may_have_counts=examples.weight is not None and examples.weight.counts is not False,
         is_forced=is_forced,
         time=time.column if time else None,
+        label=next(iter(examples.label.label_columns), None),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from trilith.worker.metrics.diagnosis import explain_missing_gain
 from trilith.worker.metrics.loop_diagnosis import diagnose_closed_loop
 from trilith.worker.metrics.verdict import (
     assess_job_quality,
@@ -42,12 +43,11 @@ def run_results(
         results["loop_problem"] = None if problem is None else str(problem)
 
     verdict = assess_job_quality(metrics, progress.drifting_columns)
-    underperformance = progress.underperformance
     new_examples = progress.examples - progress.examples_before
     results |= {
         "verdict": verdict.text,
         "verdict_good": verdict.good,
-        "likely_cause": None if underperformance is None else underperformance.cause,
+        "likely_cause": likely_cause(progress, metrics),
         "elapsed_s": progress.elapsed_s,
         "examples": progress.examples,
         "examples_before": progress.examples_before,
@@ -69,6 +69,13 @@ def run_results(
     if digest is not None:
         results["digest"] = digest
     return results
+
+
+def likely_cause(progress: RunProgress, metrics: ProgressiveMetrics) -> str | None:
+    """Return why a run's model is no better than a constant, and what to change. Return None for a better model."""
+    if progress.underperformance is not None:
+        return progress.underperformance.cause
+    return explain_missing_gain(metrics, progress.rows_admitted)
 
 
 def _overall_metrics(metrics: ProgressiveMetrics) -> dict[str, Any]:

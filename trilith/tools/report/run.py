@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from trilith.tools.report.outcome import likely_cause
 from trilith.worker.metrics.summary import combine_summaries
 from trilith.worker.metrics.verdict import Verdict, assess_job_quality
 
@@ -39,10 +40,10 @@ class Run:
     def verdict(self) -> Verdict:
         """Whether the model beats the baselines, with the likely cause if it does not."""
         verdict = assess_job_quality(self.metrics, self.final.drifting_columns)
-        diagnosis = self.final.underperformance
-        if diagnosis is None:
+        cause = likely_cause(self.final, self.metrics)
+        if cause is None:
             return verdict
-        return Verdict(verdict.good, f"{verdict.text} Likely cause: {diagnosis.cause}.")
+        return Verdict(verdict.good, f"{verdict.text} Likely cause: {cause}.")
 
 
 @dataclass(frozen=True, slots=True)

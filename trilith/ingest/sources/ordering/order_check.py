@@ -59,11 +59,14 @@ def check_order(
     columns: Mapping[str, bool],
     slate: str | None,
     length: int = 0,
+    *,
+    label: str | None = None,
 ) -> OrderFindings:
     """Compare the means of blocks of consecutive records, and of files, with those of a random order.
 
     columns: The columns to test, and whether each holds IDs. slate: Only a slate's first record is tested.
     length: The number of records of a source that cannot count them.
+    label: The label's column. Records that are sorted by it are in no time order, so nothing counts as drifting.
     """
     chosen = np.linspace(0, len(files) - 1, min(len(files), _FILES)).astype(int).tolist()
     total_rows = min(_ROWS, _VALUES // max(1, len(columns)))
@@ -85,7 +88,16 @@ def check_order(
 
     if not file_numbers:
         return OrderFindings(is_ordered=False, files_differ=False, drifting=())
-    return _test_sample(dict(zip(columns, np.hstack(parts), strict=True)), np.array(file_numbers))
+    sample = dict(zip(columns, np.hstack(parts), strict=True))
+    findings = _test_sample(sample, np.array(file_numbers))
+    if label is not None and label in sample and _has_one_run_per_value(sample[label]):
+        return findings._replace(drifting=())
+    return findings
+
+
+def _has_one_run_per_value(values: F64) -> bool:
+    distinct, codes = np.unique(values, return_inverse=True)
+    return 1 < len(distinct) == 1 + np.count_nonzero(np.diff(codes))
 
 
 def _test_sample(columns: Mapping[str, F64], file_numbers: I64) -> OrderFindings:

@@ -59,7 +59,7 @@ _COUNTS_RUN = 32
 class ShuffleRule:
     """How a job shuffles its new records.
 
-    columns, slate: See check_order().
+    columns, slate, label: See check_order().
     may_have_counts: Whether the examples have weights that may be counts. See COUNTS_BLOCK.
     is_forced: Whether to shuffle records that seem to be in a random order.
     time: If set, records move only within a run of equal values in this column.
@@ -71,6 +71,7 @@ class ShuffleRule:
     may_have_counts: bool = False
     is_forced: bool = False
     time: str | None = None
+    label: str | None = None
 
 
 class _Piece(NamedTuple):
@@ -133,7 +134,9 @@ class Shuffler:
     def _check_order(self, rule: ShuffleRule, files: Sequence[str], read: Read) -> OrderFindings:
         key = tuple(files)
         if key not in self._findings:
-            self._findings[key] = check_order(read, files, rule.columns, rule.slate)
+            self._findings[key] = check_order(
+                read, files, rule.columns, rule.slate, label=rule.label
+            )
         return self._findings[key]
 
     def name_part(self, part: FilePart, order: RecordOrder) -> FilePart:

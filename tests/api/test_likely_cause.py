@@ -1,0 +1,55 @@
+"""A model that is no better than a constant gets the cause that its data was built to have."""
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from trilith import Model
+
+pytestmark = pytest.mark.system
+
+ROWS = 6_000
+RNG = np.random.default_rng(0)
+GROUPS = RNG.integers(20, size=ROWS)
+CHANCE = RNG.random(ROWS)
+AT = np.arange(ROWS)
+PREDICTABLE = np.where(GROUPS % 2, 0.7, 0.3) > CHANCE
+
+
+def fit(labels, groups=GROUPS, **settings):
+    size = len(labels)
+    table = pa.table({"group": groups[:size], "ts": 1_700_000_000 + 60 * AT[:size], "y": labels})
+    model = Model("fm", features={"group": "categorical"}, label="y", time="ts", **settings)
+    return model.fit(table)
+
+
+LARGE_STEPS = {
+    "tables": {"default": {"optimizer": {"kind": "sgd", "learning_rate": 5.0}}},
+    "train": {"floor": False},
+}
+
+
+@pytest.mark.parametrize(
+    ("labels", "settings", "cause"),
+    [
+        (CHANCE[:200] < 0.5, {}, "200 examples are too few"),
+        (CHANCE < 0.005, {}, "too few positives"),
+        (CHANCE > 0.005, {}, "too few negatives"),
+        (CHANCE < 0.5, {}, "the features carry little signal"),
+        (PREDICTABLE, {"groups": AT}, "most IDs hardly recur"),
+        (np.where(AT < ROWS / 2, 0.1, 0.6) > CHANCE, {}, "the mean label changes along the stream"),
+        (1 / CHANCE, {"loss": "squared"}, "a few extreme labels"),
+        (PREDICTABLE, LARGE_STEPS, "the learning rate is too high"),
+    ],
+)
+def test_the_cause_of_a_missing_gain_is_named(labels, settings, cause):
+    model = fit(labels, **settings)
+    assert not model.metrics["verdict_good"]
+    assert cause in model.metrics["likely_cause"]
+    assert repr(model).count("Likely cause") == 1
+
+
+def test_a_good_model_has_no_cause():
+    model = fit(PREDICTABLE)
+    assert model.metrics["likely_cause"] is None
+    assert "Likely cause" not in repr(model)
