@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 from tests.e2e.jobs import write_job
 from trilith.cli.app import app
 from trilith.job import load_job
+from trilith.job.data_notes.condense import merge_columns
 from trilith.job.data_notes.notes import check_values
 from trilith.job.planner import resolve_job_config, resolve_plan
 
@@ -103,6 +104,11 @@ def id_notes(folder: Path, users: list[Any], **changes: Any) -> str:
 
 
 USERS = [f"u{at % 50}" for at in range(100)]
+WITH_HISTORY = [
+    {"name": "user", "kind": "categorical"},
+    {"name": "item", "kind": "categorical"},
+    {"name": "before", "kind": "history", "of": "item", "by": "user"},
+]
 
 
 @pytest.mark.parametrize(
@@ -130,7 +136,7 @@ def test_an_id_that_a_spreadsheet_formatted_is_reported(tmp_path: Path, user: st
 
 def test_ids_within_lists_are_checked(tmp_path: Path) -> None:
     tags = [{"name": "user", "kind": "multi_valued"}]
-    slates = {"explode": {"columns": ["user"]}}
+    slates = {"explode": {"columns": ["user"]}, "features": WITH_HISTORY}
     for changes in ({"features": tags}, slates):
         notes = id_notes(tmp_path, [["a", "b\u200b"], ["undefined", 7]], **changes)
         assert "U+200B" in notes
@@ -143,14 +149,23 @@ def test_ids_within_lists_are_checked(tmp_path: Path) -> None:
 )
 def test_a_placeholder_is_reported_unless_it_counts_as_missing(tmp_path: Path, user: Any) -> None:
     users = USERS + [user] * 20
-    assert f"'{user}' in 20 of 120 sampled values" in id_notes(tmp_path, users)
-    assert not id_notes(tmp_path, users, missing=[str(user)])
+    assert f"'{user}' in 20 of 120 sampled values" in id_notes(
+        tmp_path, users, features=WITH_HISTORY
+    )
+    assert not id_notes(tmp_path, users, features=WITH_HISTORY, missing=[str(user)])
+
+
+@pytest.mark.parametrize("category", ["undefined", "none", "unknown", 0, -1])
+def test_a_placeholder_in_a_plain_category_is_not_reported(tmp_path: Path, category: Any) -> None:
+    assert not id_notes(tmp_path, USERS + [category] * 200)
 
 
 def test_padding_is_advised_only_for_lists(tmp_path: Path) -> None:
     lists = [{"name": "user", "kind": "multi_valued"}]
     assert "`padding`" in id_notes(tmp_path, [[user, "0"] for user in USERS], features=lists)
-    assert id_notes(tmp_path, USERS + ["0"] * 20).endswith("`computed` column")
+    assert id_notes(tmp_path, USERS + ["0"] * 20, features=WITH_HISTORY).endswith(
+        "`computed` column"
+    )
 
 
 def test_a_word_of_a_text_is_no_placeholder(tmp_path: Path) -> None:
@@ -159,24 +174,17 @@ def test_a_word_of_a_text_is_no_placeholder(tmp_path: Path) -> None:
     assert "'undefined'" in id_notes(tmp_path, ["u1 u2", "u3 undefined"], features=split)
 
 
-def test_zero_is_no_placeholder_in_a_quantity(tmp_path: Path) -> None:
-    both = [{"name": "user", "kind": "categorical"}]
-    both.append({"name": "amount", "kind": "numeric", "column": "user"})
-    assert not id_notes(tmp_path, [*range(50), *[0] * 20], features=both)
-    assert "'-1' in 20" in id_notes(tmp_path, [*range(50), *[-1] * 20], features=both)
-
-
 def test_ids_that_rounding_merges_are_reported(tmp_path: Path) -> None:
     assert "IDs that merge" in id_notes(tmp_path, [f"12345.67890{n:02}" for n in range(100)])
     assert not id_notes(tmp_path, [f"2401.123{n:02}" for n in range(100)])
 
 
 def test_validate_reports_an_id_once_across_all_samples(tmp_path: Path) -> None:
-    lines = [line.replace(",u6,", ",undefined,") for line in records(40)]
+    lines = [line.replace(",u6,", ", u6,") for line in records(40)]
     lines[-1] = lines[-1].replace(",u", ",\u200bu")
     validated, trained = outputs(tmp_path, lines, order_by="ts")
-    assert validated.count("U+200B") == validated.count("seems to have placeholders") == 1
-    assert "seems to have placeholders" in trained
+    assert validated.count("U+200B") == validated.count("has spaces around") == 1
+    assert "has spaces around" in trained
 
 
 def test_ordinary_ids_are_not_reported(tmp_path: Path) -> None:
@@ -187,9 +195,7 @@ def test_ordinary_ids_are_not_reported(tmp_path: Path) -> None:
 
 
 def test_user_id_that_dominates_a_history_feature_is_reported(tmp_path: Path) -> None:
-    features = [{"name": name, "kind": "categorical"} for name in ("user", "item")]
-    features.append({"name": "before", "kind": "history", "of": "item", "by": "user"})
-    assert "'kiosk' in 50" in id_notes(tmp_path, USERS + ["kiosk"] * 50, features=features)
+    assert "'kiosk' in 50" in id_notes(tmp_path, USERS + ["kiosk"] * 50, features=WITH_HISTORY)
 
 
 def test_a_job_trains_only_on_the_current_files_of_a_delta_table(tmp_path: Path) -> None:
@@ -223,15 +229,15 @@ def test_a_job_trains_only_on_the_current_files_of_a_delta_table(tmp_path: Path)
     assert json.loads(metrics.read_text())["examples"] == len(rows)
 
 
-def test_a_problem_of_many_columns_is_explained_three_times(tmp_path: Path) -> None:
+def test_a_problem_of_many_columns_is_explained_once(tmp_path: Path) -> None:
     names = [f"c{at}" for at in range(50)]
-    features = [{"name": name, "kind": "categorical"} for name in names]
+    features = [{"name": name, "kind": "multi_valued"} for name in names]
     spec = resolve_job_config(load_job(write_job(tmp_path, features=features))).examples
     chunks = [
         pa.record_batch({name: [*range(30), *[-1] * 9] for name in names}),
         pa.record_batch({name: [-1] for name in names} | {"c0": ["-1"], "c49": [" a"]}),
     ]
-    *placeholders, spaces = (note.text for note in check_values(spec, chunks))
-    assert ["'-1' in 10 of 40" in note for note in placeholders] == [True] * 3
-    assert placeholders[-1].endswith(f"the same problem: {', '.join(names[3:])}")
+    placeholders, spaces = (note.text for note in merge_columns(check_values(spec, chunks)))
+    assert placeholders.startswith("c0 seems to have placeholders: '-1' in 10 of 40")
+    assert placeholders.endswith(f"the same problem: {', '.join(names[1:])}")
     assert spaces.startswith("c49 has spaces")

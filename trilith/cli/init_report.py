@@ -11,6 +11,7 @@ from rich.text import Text
 
 from trilith.base.formatting import limit_similar
 from trilith.cli.terminal.console import make_console
+from trilith.job.data_notes.condense import merge_columns
 from trilith.tools.init import job_text
 from trilith.tools.init.closed_loop import example_commands
 
@@ -34,7 +35,7 @@ def report_draft(
     as_json: bool,
 ) -> None:
     """Print each inferred setting with its reason, the notes, and the command to run next."""
-    notes = [note.text for note in draft.notes]
+    notes = [note.text for note in merge_columns(draft.notes)]
     store = job_text.store_path(name)
     if (output.parent / store).exists():
         notes.append(f"the job will resume from {store}; to train a new model, give another --name")

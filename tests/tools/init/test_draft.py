@@ -468,6 +468,6 @@ def test_a_history_is_not_the_item_of_a_recommender(tmp_path):
 def test_a_label_that_is_guessed_by_its_position_comes_with_the_alternative(tmp_path):
     rows = np.column_stack([random(0).integers(300, size=(N, 2)), random(1).integers(1, 6, N)])
     np.savetxt(tmp_path / "visits.txt", rows, "%d", "\t")
-    assert (
-        "--model recommender" in draft_job(str(tmp_path / "visits.txt"), Options()).notes[-1].text
-    )
+    draft = draft_job(str(tmp_path / "visits.txt"), Options())
+    assert "--model recommender" in draft.reasons["model"]
+    assert not draft.notes

@@ -133,7 +133,8 @@ def test_time_of_day_is_not_inferred_as_an_id(tmp_path):
     (tmp_path / "log.csv").write_text("".join(lines))
     draft, _ = draft_and_validate(tmp_path / "log.csv")
     assert (draft.sections["model"]["user"], draft.item) == ("c3", "c4")
-    assert "c1 has no time of day" in draft.notes[1].text
+    assert draft.sections["event_time"]["column"] == "c1"
+    assert "without a time of day" in draft.reasons["event_time"]
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import re
 
 import numpy as np
 import pyarrow as pa
@@ -27,23 +28,28 @@ WORDS = random(21).choice(["a", "b", "c"], N)
 
 
 def notes_and_warnings(folder, columns, *options):
-    """Return the notes of `init`, and the warnings of `train` for its job."""
+    """Return the notes of `init`, and the warnings of `train` for its job without the comments."""
     log, job = folder / "log.csv", folder / "job.yaml"
     csv.write_csv(pa.table(BASE | columns), log)
     command = ["init", str(log), "--label", "clicked", "-o", str(job), "--json", *options]
     result = CliRunner().invoke(app, command)
     assert result.exit_code == 0, result.output
+    bare = folder / "bare.yaml"
+    bare.write_text(re.sub("(?m)^#.*", "", job.read_text()))
+    return json.loads(result.stdout)["notes"], warnings_of_train(bare)
+
+
+def warnings_of_train(job):
     plan = resolve_plan(load_job(job), only_trains=True)
-    return json.loads(result.stdout)["notes"], [*plan.warnings, *plan.data_notes(plan.source)]
+    return [*plan.warnings, *plan.data_notes(plan.source)]
 
 
 @pytest.mark.parametrize("step", [1, -1])
 def test_train_gives_no_warning_that_init_did_not_give(tmp_path, step):
     columns = {
         "ts": BASE["ts"][::step],
-        "user": np.where(SOME, "guest", BASE["user"]),
+        "user": np.where(SOME, " u1", BASE["user"]),
         "shop": np.where(SOME, "a\u200b", WORDS),
-        "hidden": SOME & (Y == 0),
         "copy": Y,
     }
     notes, warnings = notes_and_warnings(tmp_path, columns, "--keep", "copy")
@@ -51,14 +57,25 @@ def test_train_gives_no_warning_that_init_did_not_give(tmp_path, step):
     assert all(sum(note.startswith(warning) for note in notes) == 1 for warning in warnings)
 
 
+def test_train_repeats_no_warning_of_init_but_reports_a_new_one(tmp_path):
+    [note], _ = notes_and_warnings(tmp_path, {"copy": Y}, "--keep", "copy")
+    assert note.startswith("copy may leak")
+    assert warnings_of_train(tmp_path / "job.yaml") == []
+
+    changed = {"copy": Y, "user": np.where(SOME, " u1", BASE["user"])}
+    csv.write_csv(pa.table(BASE | changed), tmp_path / "log.csv")
+    [warning] = warnings_of_train(tmp_path / "job.yaml")
+    assert warning.startswith("user has spaces")
+
+
 @pytest.mark.parametrize(
     ("placeholder", "negative", "is_safe"),
     [("0", "0", False), ("-1", "-1", False), ("unknown", "unknown", False), ("guest", "0", True)],
 )
 def test_missing_is_not_advised_for_a_value_of_the_label(tmp_path, placeholder, negative, is_safe):
-    columns = {"user": np.where(SOME, placeholder, BASE["user"])}
+    columns = {"tags": np.char.add(np.where(SOME, f"{placeholder}|", ""), BASE["user"])}
     columns["clicked"] = np.where(Y, "yes" if negative.isalpha() else "1", negative)
-    _, [warning] = notes_and_warnings(tmp_path, columns)
+    _, [warning] = notes_and_warnings(tmp_path, columns, "--kind", "tags=multi_valued")
     assert ("under `missing`" in warning) == is_safe
 
 
@@ -73,15 +90,17 @@ def test_markers_of_missing_numbers_cost_no_records(tmp_path):
 def test_one_sided_columns_are_reported_whatever_their_name(tmp_path):
     certain = {"a": ~(SOME & (Y == 1)), "not_clicked": SOME & (Y == 0)}
     suspicious = {
-        "b": SOME & (Y == 0),
         "c": np.where(SOME & (Y == 1), "d", WORDS),
-        "d": np.where(SOME & (Y == 0), "d", WORDS),
         "e": [f"s{code}" for code in 2 * random(23).integers(40, size=N) + Y],
     }
-    draft, facts = draft_from_columns(tmp_path, certain | suspicious, label="clicked")
+    # A condition such as "out of stock" rules out a positive label honestly.
+    honest = {"b": SOME & (Y == 0), "d": np.where(SOME & (Y == 0), "d", WORDS)}
+    draft, facts = draft_from_columns(tmp_path, certain | suspicious | honest, label="clicked")
     assert {entry.column for entry in draft.left_out if entry.is_leak} == {*certain}
-    for notes in ([note.text for note in draft.notes], facts.notes):
-        assert {note.split()[0] for note in notes if "may leak" in note} == {*suspicious}
+    assert {note.column for note in draft.notes} == {*suspicious}
+    [note] = facts.notes
+    assert note.startswith("c may leak")
+    assert note.endswith("the same problem: e")
 
 
 def test_leaks_of_a_numeric_label_are_reported(tmp_path):

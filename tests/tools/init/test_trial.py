@@ -40,7 +40,55 @@ def test_held_out_loss_is_that_of_the_true_probabilities_even_if_the_file_is_sor
 def test_latest_records_are_scored_by_a_frozen_model():
     times = np.random.default_rng(1).permutation(ROWS)
     report = init({"ts": 1_700_000_000 + 60 * times, "click": CLICKS ^ (times >= 0.8 * ROWS)})
-    assert any("worse than a constant" in note for note in report["notes"])
+    [note] = report["notes"]
+    assert (
+        "worse than a constant. Likely cause: it gains only while it trains on the latest" in note
+    )
+
+
+def test_a_shift_of_the_held_out_labels_is_named_as_the_cause():
+    at = np.arange(ROWS)
+    # The ads that were clicked most get no clicks at the end, and the others keep their rate.
+    clicks = CLICKS & ((at < 0.8 * ROWS) | (ADS % 2 == 0))
+    [note] = init({"ts": 1_700_000_000 + 60 * at, "click": clicks})["notes"]
+    assert re.search(r"the mean label changes from 0\.[45]\d* to 0\.[01]\d* in the held-out", note)
+
+
+def test_a_trial_on_noise_blames_the_features():
+    [note] = init({"click": np.random.default_rng(4).random(ROWS) < 0.5})["notes"]
+    assert "Likely cause: the features carry little signal" in note
+
+
+def test_a_trial_with_too_few_positives_gives_no_warning():
+    report = init({"click": np.random.default_rng(4).random(ROWS) < 0.01})
+    assert report["notes"] == []
+    assert "because there are too few positives" in report["reasons"]["trial"]
+
+
+def test_an_amount_that_is_mostly_zero_is_no_slate():
+    rng = np.random.default_rng(5)
+    points = np.where(CLICKS & (rng.random(ROWS) < 0.2), 1 + rng.permutation(ROWS), 0)
+    points[np.flatnonzero(~CLICKS)[:20]] = ROWS + 1 + np.arange(20)
+    report = init({"points": points})
+    assert "it identifies a slate" not in [entry["reason"] for entry in report["left_out"]]
+
+
+def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_without_a_warning():
+    # The first one-hot field gives the label in all but 1% of the lines.
+    labels = (ADS % 2) ^ (np.arange(ROWS) % 100 == 0)
+    fields = 1 + np.column_stack([ADS, *(10 * k + np.arange(ROWS) % (4 + k) for k in range(1, 6))])
+    lines = (f"{labels[at]} {':1 '.join(map(str, row))}:1\n" for at, row in enumerate(fields))
+    Path("easy.svm").write_text("".join(lines))
+    report = json.loads(run("init", "easy.svm", "--json").stdout)
+    assert (report["left_out"], report["notes"]) == ([], [])
+
+
+def test_an_unnamed_index_is_listed_as_left_out():
+    lines = (f"{at},a{ad},{int(CLICKS[at])}\n" for at, ad in enumerate(ADS))
+    Path("log.csv").write_text(",ad,label\n" + "".join(lines))
+    report = json.loads(run("init", "log.csv", "--json").stdout)
+    assert report["notes"] == []
+    assert [entry["reason"] for entry in report["left_out"]] == ["it has no name"]
 
 
 def test_each_mostly_rejected_feature_is_named_and_no_job_is_written():
@@ -69,7 +117,9 @@ def test_features_that_never_recur_or_give_away_the_label_are_reported():
     }
     honest = {"tags": [*tags], "picture": [*rng.random((ROWS, 40)) + ADS[:, None] % 2]}
     notes = init(leaks | honest | {"tokens": [*rng.integers(2**40, size=(ROWS, 2))]})["notes"]
-    assert {*re.findall(r"--drop (\w+)", " ".join(notes))} - {"columns"} == {*leaks, "tokens"}
+    row_ids, leaking = notes
+    assert row_ids.endswith("give --drop tokens")
+    assert {*re.findall(r"\w+", leaking)} & {*leaks, *honest} == {*leaks}
 
 
 @pytest.mark.parametrize("rows", [300, ROWS])
@@ -159,7 +209,7 @@ def test_libsvm_index_that_is_left_out_is_in_no_list(options):
 
 def test_speed_of_a_wide_job_is_reported(monkeypatch):
     monkeypatch.setattr("trilith.tools.init.trial._WIDE", 1)
-    assert any("examples per second" in note for note in init({})["notes"])
+    assert "per second" in init({})["reasons"]["trial"]
 
 
 def test_a_job_without_a_trial_says_so():

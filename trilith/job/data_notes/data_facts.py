@@ -15,6 +15,7 @@ from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError, UnusableDataError
 from trilith.ingest.sources.file_access.parts import in_file_order
 from trilith.ingest.stream.source import BEYOND
+from trilith.job.data_notes.condense import merge_columns, relevant_notes
 from trilith.job.data_notes.labels import read_numbers
 from trilith.job.data_notes.note import Note, NoteKind, merge_notes
 from trilith.job.data_notes.notes import check_values, collect_notes
@@ -148,7 +149,7 @@ def profile_with_notes(
 
     facts = sampled.to_data_facts(len(names), len(chosen), total, failure)
     notes = sampled.to_notes(advises_drop=advises_drop)
-    return replace(facts, notes=[note.text for note in notes]), notes
+    return replace(facts, notes=[note.text for note in merge_columns(notes)]), notes
 
 
 def partitions_to_sample(names: Sequence[str], most: int = _PARTITIONS_PER_GROUP) -> list[str]:
@@ -298,7 +299,7 @@ class _SampleTotals:
         notes = merge_notes(first_notes, sample_notes)
         for column in dict.fromkeys(self._nondeterministic):
             notes.append(Note(NoteKind.SETTING, nondeterminism_warning(column), column))
-        return notes
+        return relevant_notes(notes, plan.task.job)
 
 
 def _column_facts(features: FeatureSpec, chunks: list[pa.RecordBatch]) -> Iterator[ColumnFacts]:

@@ -20,6 +20,7 @@ from trilith.model.columns.values import SHOWN_CHARS, as_strings
 from trilith.model.features import History, MultiValued, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
+from trilith.model.recommender.events import EventWeights
 from trilith.ps.state.names import MOST_NAME_BYTES
 
 if TYPE_CHECKING:
@@ -85,12 +86,7 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
         if name in rows
     }
     owner_columns = _owner_columns(spec.features)
-    numeric_columns = {
-        column
-        for feature in spec.features.features
-        if feature.reads == "number"
-        for column in feature.columns
-    }
+    event_columns = spec.label.columns if isinstance(spec.label, EventWeights) else ()
 
     for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
         feature = features_by_column[column]
@@ -99,13 +95,12 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
         if feature.name == spec.features.recommended:
             yield from _check_id_lengths(column, ids)
 
-        # find_placeholders() searches the column again, so call it only if it can find something.
-        if any(map(_is_placeholder, odd_ids)) or _dominant_id_index(ids.counts) is not None:
-            placeholders = find_placeholders(
-                ids.values, ids.counts, is_owner=column in owner_columns
-            )
-            if column in numeric_columns:
-                placeholders.pop("0", None)  # in a column of numbers, 0 is an ordinary value
+        # In any other feature, a placeholder gets one embedding, as a missing value does, so it does no harm.
+        is_owner = column in owner_columns
+        is_identity = column in event_columns or feature.name == spec.features.recommended
+        may_be_padded = feature.has_many and feature.attribute_of is None
+        if is_owner or is_identity or may_be_padded:
+            placeholders = find_placeholders(ids.values, ids.counts, is_owner=is_owner)
             yield from _report_placeholders(placeholders, feature, ids, spec, rows)
 
 

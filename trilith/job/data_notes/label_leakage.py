@@ -81,9 +81,25 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
         return one_sided
     if share < suspicious:
         return one_sided
+    # A copy of a binary label has two values. A category with more values must fit as well as a copied number.
+    if not is_number and codes.max() > 2:
+        copied = _NUMERIC_SHARES[1]
     if share >= copied and (is_number or codes.max() <= MOST_VALUES):
         return Leak("it determines the label", is_certain=True)
     return Leak(f"it explains {share:.0%} of the label's variance")
+
+
+def rules_out_positives(values: F64, labels: F64) -> bool:
+    """Return whether some values occur only with the lowest label. Honest features often do, so this alone is no leak."""
+    is_known = ~np.isnan(labels)
+    codes = sorted_codes(values[is_known])
+    if not codes.any():
+        return False
+
+    is_positive = labels[is_known] > labels[is_known].min()
+    positives = np.bincount(codes, is_positive)
+    negatives = np.bincount(codes, ~is_positive)
+    return _is_set_only_for(negatives, positives) or _has_pure_value(negatives, positives)
 
 
 def find_summary_leak(summarize: Callable[[F64], Iterable[Any]], labels: F64) -> Leak | None:
@@ -207,13 +223,8 @@ def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
     # A condition such as "out of stock" may rule out positives honestly, so this needs nearly all negatives.
     if _are_pure(_PRESENT, negatives, positives, coverage=0.9):
         return Leak("it is set only for negatives", is_certain=True)
-    if _is_set_only_for(negatives, positives):
-        return Leak("some of its values rule out a positive label")
-
     if _has_pure_value(positives, negatives):
         return Leak("one of its values implies a positive label")
-    if _has_pure_value(negatives, positives):
-        return Leak("one of its values rules out a positive label")
     return None
 
 

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.formatting import limit_similar
 from trilith.ingest.arrow import concat_batches
 from trilith.job.data_notes import ids, item_features, labels, partitions, repeats, texts, times
+from trilith.job.data_notes.condense import merge_columns, relevant_notes, without_shown
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.data_notes.preview import DataPreview, first_records
 from trilith.job.opening.feedback import missing_join_reason
@@ -41,27 +40,18 @@ def check_values(
 ) -> Iterator[Note]:
     """Yield warnings about the IDs and leaks in sampled examples.
 
-    If many columns have the same problem, only a few get a warning, and the last of those lists the others.
-
     advises_drop: Whether the warning about a leak names the `--drop` option of `trilith init`.
     """
     if not chunks:
         return
 
     examples = concat_batches(chunks)
-    notes: list[Note] = []
     with suppress(FeatureError):  # Training reports a missing column.
-        notes += ids.check_ids(spec, examples)
-        notes += item_features.check_item_features(spec.features, examples)
+        yield from ids.check_ids(spec, examples)
+        yield from item_features.check_item_features(spec.features, examples)
     with suppress(FeatureError):
         for column, leak in labels.find_leaking_columns(spec, examples):
-            notes.append(leak.to_note(column, advises_drop=advises_drop))
-
-    for note, omitted in limit_similar(notes, lambda note: note.kind):
-        if omitted:
-            others = ", ".join(str(other.column) for other in omitted)
-            note = replace(note, text=f"{note.text}. These columns have the same problem: {others}")
-        yield note
+            yield leak.to_note(column, advises_drop=advises_drop)
 
 
 def _check_first_values(preview: DataPreview) -> Iterator[Note]:
@@ -159,8 +149,12 @@ _CHECKS: Sequence[Callable[[DataPreview], Iterable[Note]]] = (
 def collect_data_warnings(
     job: LoadedJob, examples: ExampleSpec, source: Source | None, *, workers: int = 1
 ) -> list[str]:
-    """Return one-line warnings about the first records. Without a source, only the settings are checked."""
-    return [note.text for note in collect_notes(job, examples, source, workers=workers)]
+    """Return one-line warnings about the first records, except those that `trilith init` has already shown.
+
+    Without a source, only the settings are checked.
+    """
+    notes = relevant_notes(collect_notes(job, examples, source, workers=workers), job)
+    return [note.text for note in merge_columns(without_shown(notes, job))]
 
 
 def collect_notes(

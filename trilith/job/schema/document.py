@@ -79,6 +79,7 @@ class Document:
     folder: The base folder for relative paths.
     written: Maps each value expanded from environment variables to its unexpanded text.
     source_key: The key at which errors about `source` are reported. See LoadedJob.with_source().
+    comments: The lines that hold only a comment.
     """
 
     file: str
@@ -87,6 +88,7 @@ class Document:
     lines: Mapping[KeyPath, int] = field(repr=False)
     written: Mapping[str, str] = field(default_factory=dict, repr=False)
     source_key: KeyPath = ("source",)
+    comments: frozenset[str] = field(default=frozenset(), repr=False, compare=False)
 
     def line_number(self, path: KeyPath) -> int | None:
         """Return the line number of a key, or of its nearest ancestor in the file."""
@@ -250,7 +252,8 @@ def parse_document(text: str, file: str, folder: Path, environment: Mapping[str,
 
     reader = _Reader(file, environment)
     root: dict[str, Any] = reader.read_value(node, ())
-    return Document(file, folder, root, reader.lines, reader.written)
+    comments = frozenset(line for line in text.splitlines() if line.startswith("#"))
+    return Document(file, folder, root, reader.lines, reader.written, comments=comments)
 
 
 def _hidden_whitespace_hint(lines: Sequence[str]) -> str:

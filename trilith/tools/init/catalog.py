@@ -28,7 +28,6 @@ from trilith.tools.init.attributes import (
     availability_columns,
     date_formats,
     infer_attribute,
-    is_flag,
     is_negated_flag,
     is_status,
 )
@@ -348,14 +347,6 @@ class CatalogDrafter(RecommenderDrafter):
             return self._computed_stock(
                 LISTED
             )  # the rules fill in this column, which the file lacks
-        if flags := [c.name for c in self._unused_columns(used) if is_flag(c)]:
-            self._notes.append(
-                Note(
-                    NoteKind.GUESS,
-                    f"no column withdraws items; if one of {', '.join(flags)} should, give it as --available "
-                    "or --hidden. To predict it instead, give it as --label",
-                )
-            )
         return None
 
     def _computed_stock(self, name: str) -> ColumnProfile:

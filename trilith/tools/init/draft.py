@@ -149,10 +149,13 @@ def _draft_from_log(sample: Sample, options: Options, *, may_list_items: bool) -
     has_doubtful_name = options.may_be_feed and not has_outcome_name(chosen, LABELS | ACTIONS)
     # A log of events typically has a user, an item, an amount and a time.
     may_list_events = not (are_named or options.wants_label) and len(sample.columns) <= 4
-    if (may_list_items or has_doubtful_name or may_list_events) and not label.explode:
+    reasons = dict(draft.reasons)
+    if (may_list_items or has_doubtful_name) and not label.explode:
         text = "if the file lists items, or events such as purchases or visits, give --model recommender"
         notes.append(Note(NoteKind.GUESS, text))
-    return replace(draft, notes=notes)
+    elif may_list_events and not label.explode:
+        reasons["model"] += "; to recommend items instead, give --model recommender"
+    return replace(draft, reasons=reasons, notes=notes)
 
 
 def add_pair_counts(draft: Draft) -> Draft:

@@ -19,6 +19,7 @@ from trilith.tools.init.event_time import (
     parse_times,
     time_problem,
 )
+from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
 from trilith.tools.init.features import KINDS
 from trilith.tools.init.text_format import FormatOptions
 
@@ -26,7 +27,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from trilith.tools.init.event_time import TimeColumn
-    from trilith.tools.init.exclusions import ExcludedColumn
     from trilith.tools.init.features import Feature
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
@@ -138,6 +138,10 @@ class Drafter:
         self._train: dict[str, Any] = {}
         self._notes = [Note(NoteKind.FILE_FORMAT, text) for text in sample.notes]
         self._excluded: list[ExcludedColumn] = []
+        if sample.has_unnamed_index:
+            self._excluded.append(
+                ExcludedColumn("the first column", Exclusion.UNREADABLE, "it has no name")
+            )
         self._times = {
             name: times for name, column in sample.columns.items() if (times := parse_times(column))
         }

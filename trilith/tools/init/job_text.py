@@ -11,6 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import redact_url
+from trilith.job.data_notes.condense import shown_comments
 from trilith.job.schema.document import escape_variables
 from trilith.tools.init.closed_loop import example_commands
 from trilith.tools.init.features import Feature
@@ -111,6 +112,12 @@ def render_job_file(draft: Draft, name: str, file: str) -> str:
                 paragraph += _section_lines(key, draft.sections[key], draft.reasons)
         if paragraph:
             lines += ["", *paragraph]
+    if shown := shown_comments(draft.notes):
+        lines += [
+            "",
+            "# Training does not repeat these warnings, unless you remove their lines.",
+            *shown,
+        ]
     return "\n".join(lines) + "\n"
 
 

@@ -19,6 +19,7 @@ from trilith.job.data_notes.label_leakage import (
     explained_share,
     find_leak,
     normalized_ranks,
+    rules_out_positives,
     sorted_codes,
 )
 from trilith.model.columns.arrow import as_lists
@@ -75,11 +76,12 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
         return Leak(f"it is a function of {label.column.name}", is_certain=True)
 
     # The remaining evidence is certain only together with a name.
-    if leak is not None and _has_opposite_name(column, label.column):
+    is_opposite = _has_opposite_name(column, label.column)
+    if is_opposite and (leak is not None or rules_out_positives(_values(column), label.target)):
         return _OTHER_OUTCOME
     if auc > _RATING_AUC and has_outcome_name(column, RATINGS):
         return _OTHER_OUTCOME
-    if leak is None and auc > _ANY_NAME_AUC:
+    if leak is None and label.is_binary and auc > _ANY_NAME_AUC:
         return Leak(f"it alone predicts the label very well ({auc:.2f})")
     return leak
 
@@ -114,7 +116,8 @@ def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
         return False
 
     positives = np.bincount(groups, labels)
-    if (positives <= 1).mean() <= _SINGLE_CHOICE_SHARE:
+    # Count records, and not values. An amount that is mostly 0 has one huge group, and many groups of one record.
+    if (positives[groups] <= 1).mean() <= _SINGLE_CHOICE_SHARE:
         return False
 
     # Count the positives after each group's first. With independent labels, that count is about Poisson-distributed.

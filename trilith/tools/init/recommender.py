@@ -115,7 +115,9 @@ class RecommenderDrafter(Drafter):
             used.append(event)
 
         features += self._infer_attributes(visitors, item, model["item"], used)
-        self._add_caveats(time, used)
+        if time is not None and not (time.valid_times_us % DAY_US).any():
+            self._reasons["event_time"] += "; dates without a time of day"
+        self._note_refunds(used)
         self._set_max_unusable(1 - item.present.mean(), "item")
         anonymous = np.mean(visitors < 0)
         if anonymous > NOTABLE_SHARE:
@@ -252,18 +254,8 @@ class RecommenderDrafter(Drafter):
                 "with a basket ID and one item on each line; otherwise, give --user and --item"
             )
 
-    def _add_caveats(self, time: TimeColumn | None, used: Sequence[ColumnProfile]) -> None:
-        """Note times that are whole days, and columns whose few negative numbers may be refunds."""
-        if time is not None and not (time.valid_times_us % DAY_US).any():
-            self._notes.append(
-                Note(
-                    NoteKind.LIMITATION,
-                    f"{time.column.name} has no time of day, so the events of one day have no order; to use "
-                    "the order of the file, give --time none",
-                    time.column.name,
-                )
-            )
-
+    def _note_refunds(self, used: Sequence[ColumnProfile]) -> None:
+        """Note the columns whose few negative numbers may be refunds."""
         for column in self._unused_columns(used):
             count = 0 if column.numbers is None else (column.numbers < 0).sum()
             if 0 < count < len(column.codes) / 2:

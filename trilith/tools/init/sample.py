@@ -83,6 +83,7 @@ class Sample:
     is_complete: Whether the sample has all records.
     notes, rejected: Messages for the user about the data, and the sampled records that were invalid.
     pattern: A glob pattern that matches the data files within their folder, if there is one.
+    has_unnamed_index: Whether the first column is not read, because it has no name.
     """
 
     source: dict[str, Any]
@@ -92,6 +93,7 @@ class Sample:
     notes: Sequence[str] = ()
     rejected: Sequence[RejectedRecord] = ()
     pattern: str | None = None
+    has_unnamed_index: bool = False
 
     @property
     def weight_column(self) -> str | None:
@@ -143,7 +145,9 @@ def _sample_files(path: str, options: FormatOptions) -> Sample:
         sample = _read_sample(settings, reads, len(files), _LINE_VALUES, can_count=can_count)
         names = line_reader.choose_columns(sample.records[LINE], largest)
 
-    names = _unique_names(names, notes)
+    # pandas and R write their row numbers as a first column without a name.
+    has_index = len(names) > 1 and not names[0]
+    names = _unique_names(names[1:] if has_index else names, notes)
     wanted = list(dict.fromkeys([*names, *hive_partition_values(largest.path)]))
     reader = ConstantColumnsReader(
         make_reader(section, ReadOptions(wanted, are_final=True)), wanted
@@ -158,7 +162,12 @@ def _sample_files(path: str, options: FormatOptions) -> Sample:
         separators = infer_separators(largest, sample.records, section.delimiter)
         records = to_plain_numbers(sample.records, separators) if separators else sample.records
         sample = replace(sample, source=settings | separators, records=records)
-    return replace(sample, pattern=_glob_pattern(largest, files), notes=[*notes, *sample.notes])
+    return replace(
+        sample,
+        pattern=_glob_pattern(largest, files),
+        notes=[*notes, *sample.notes],
+        has_unnamed_index=has_index,
+    )
 
 
 def _size_bytes(file: DataFile) -> int:
@@ -170,7 +179,9 @@ def _unique_names(names: Sequence[str], notes: list[str]) -> list[str]:
     unusable = [name for name, count in Counter(names).items() if count > 1 or not name]
     if unusable:
         shown = ", ".join(name or "(unnamed)" for name in unusable)
-        notes.append(f"columns without a unique name are left out: {shown}")
+        notes.append(
+            f"columns without a unique name are left out: {shown}; rename them to use them"
+        )
 
     usable = [name for name in names if name not in unusable]
     if not usable:

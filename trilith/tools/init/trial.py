@@ -12,6 +12,7 @@ import pyarrow as pa
 from trilith.engine.engine import Engine
 from trilith.ingest.errors import UnusableDataError
 from trilith.ingest.sources.memory import MemorySource
+from trilith.job.data_notes.condense import relevant_notes
 from trilith.job.data_notes.data_facts import profile_with_notes, read_span
 from trilith.job.data_notes.note import Note, NoteKind, merge_notes
 from trilith.job.data_notes.notes import check_values
@@ -25,6 +26,7 @@ from trilith.model.features.slates import equal_run_bounds
 from trilith.model.features.vector import Vector
 from trilith.tools.init.errors import InitError
 from trilith.worker.accounting.usability import UsabilityMonitor
+from trilith.worker.metrics.diagnosis import explain_missing_gain, lack_of_examples
 from trilith.worker.metrics.verdict import assess_job_quality
 from trilith.worker.settings import TrainSection
 from trilith.worker.stream.preparation import prepare_batches
@@ -55,6 +57,9 @@ _BLAMED_SHARE = 0.001
 _SUSPICIOUS_LOSS = 0.2
 # The speed of a job is reported from this many IDs and numbers per example.
 _WIDE = 500
+# The held-out labels have shifted if their mean differs by this many standard errors, and by this share of their spread.
+_SHIFT_ERRORS = 4
+_SHIFT_SPREAD = 0.2
 
 # A feature identifies rows if more than this share of its IDs are distinct. The margin allows for duplicate records.
 _ROW_ID_SHARE = 0.99
@@ -118,7 +123,13 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
     trial = _train_and_score(
         without_jump_limit, _in_training_order(plan, records)[:most_records], clock
     )
-    return trial._replace(notes=merge_notes(draft.notes, [*notes, *trial.notes]))
+    notes = merge_notes(draft.notes, notes)
+    # A column that may leak the label already explains a nearly perfect model.
+    has_leak = any(note.kind is NoteKind.POSSIBLE_LEAK for note in notes)
+    notes += [
+        note for note in trial.notes if not (has_leak and note.kind is NoteKind.POSSIBLE_LEAK)
+    ]
+    return trial._replace(notes=relevant_notes(notes, job))
 
 
 def _record_limit(plan: Plan, sample: Sample) -> int:
@@ -215,23 +226,16 @@ def _train_and_score(plan: Plan, records: pa.RecordBatch, clock: Clock) -> Trial
     )
     summary = f"trained on {engine.ledger.examples:,} examples"
 
-    notes = []
     width = plan.examples.features.layout.values_per_example
     if width >= _WIDE and len(marks) > 2:
         seconds, count = np.subtract(marks[-1], marks[0])  # the first batch loads the kernels
-        text = (
-            f"an example has about {width:,} inputs, so the trial trained only {count / seconds:,.0f} "
-            "examples per second; for more speed, --drop columns"
-        )
-        if plan.examples.features.statistics:
-            text += ", or remove `statistics` from the job"
-        notes.append(Note(NoteKind.TRIAL, text))
+        summary += f" with about {width:,} inputs each ({count / seconds:,.0f} per second)"
 
     if not has_labels:  # a recommender predicts each event before it trains on it
-        return Trial(f"{summary}. {assess_job_quality(engine.ledger.metrics).text}", notes)
+        return Trial(f"{summary}. {assess_job_quality(engine.ledger.metrics).text}", [])
     held_out = replace(plan, source=MemorySource(table[trained:], table.column_names))
     score = _score_frozen(engine, held_out, len(table) - trained)
-    return Trial(f"{summary}; {score.summary}", notes + score.notes, score.held_out_losses)
+    return score._replace(summary=f"{summary}; {score.summary}")
 
 
 def _predict_frozen(engine: Engine, plan: Plan, records: int) -> F64:
@@ -265,24 +269,46 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
         losses = -labels * np.log(predictions) - (1 - labels) * np.log1p(-predictions)
     losses *= weights / weights.mean()
     loss, constant = losses.mean(axis=1)
-    margin = 2 * np.std(losses[0] - losses[1]) / np.sqrt(len(labels))  # two standard errors
+    model_losses, constant_losses = losses
+    margin = 2 * np.std(model_losses - constant_losses) / np.sqrt(len(labels))  # two standard errors
 
-    notes = []
-    if loss > constant - margin:
-        rating = "worse than" if loss > constant + margin else "not clearly better than"
-        notes.append(
-            Note(
-                NoteKind.TRIAL,
-                f"the trial's model is {rating} a constant; more records may help, but check the guesses "
-                "above, which --label, --time, --keep and --kind correct",
-            )
-        )
-    elif is_binary and loss < _SUSPICIOUS_LOSS * constant:
-        notes.append(
-            Note(
-                NoteKind.TRIAL,
-                "the trial's model is nearly perfect; --drop columns that requests will lack",
-            )
-        )
     summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
-    return Trial(summary, notes, losses[0])
+    if is_binary and loss < _SUSPICIOUS_LOSS * constant:
+        text = "the trial's model is nearly perfect; --drop columns that requests will lack"
+        return Trial(summary, [Note(NoteKind.POSSIBLE_LEAK, text)], model_losses)
+    if loss <= constant - margin:
+        return Trial(summary, [], model_losses)
+
+    is_worse = loss > constant + margin
+    cause = _explain_held_out_loss(engine, labels, is_worse=is_worse)
+    if cause is None:
+        shortage = lack_of_examples(engine.ledger.metrics.totals()) or "the test is too small"
+        return Trial(f"{summary}; no clear difference, because {shortage}", [], model_losses)
+    rating = "worse than" if is_worse else "not clearly better than"
+    text = f"the trial's model is {rating} a constant. Likely cause: {cause}"
+    return Trial(summary, [Note(NoteKind.TRIAL, text)], model_losses)
+
+
+def _explain_held_out_loss(engine: Engine, labels: F64, *, is_worse: bool) -> str | None:
+    """Return why a model does not beat a constant on held-out labels, or None if the trial is too small to tell."""
+    metrics = engine.ledger.metrics
+    trained = metrics.totals()
+    if lack_of_examples(trained) and not is_worse:
+        return None
+
+    mean_label = trained.click_rate or 0
+    shift = abs(labels.mean() - mean_label)
+    if shift > labels.std() * max(_SHIFT_SPREAD, _SHIFT_ERRORS / np.sqrt(len(labels))):
+        return (
+            f"the mean label changes from {mean_label:.3g} to {labels.mean():.3g} in the held-out records; "
+            "keep training as new records arrive, or give --time none if their order does not matter"
+        )
+
+    if cause := explain_missing_gain(metrics, engine.progress().rows_admitted):
+        return cause
+    if not is_worse:
+        return None
+    return (
+        "it gains only while it trains on the latest labels, as if new items replace old ones; keep "
+        "training as new records arrive"
+    )
