@@ -83,6 +83,12 @@ def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_without_a_warning(
     assert (report["left_out"], report["notes"]) == ([], [])
 
 
+def test_a_libsvm_flag_that_occurs_only_in_positives_is_kept():
+    lines = (f"{ad % 2} {1 + ad}:1 {11 + at % 7}:1\n" for at, ad in enumerate(ADS))
+    Path("easy.svm").write_text("".join(lines))
+    assert json.loads(run("init", "easy.svm", "--json").stdout)["left_out"] == []
+
+
 def test_an_unnamed_index_is_listed_as_left_out():
     lines = (f"{at},a{ad},{int(CLICKS[at])}\n" for at, ad in enumerate(ADS))
     Path("log.csv").write_text(",ad,label\n" + "".join(lines))

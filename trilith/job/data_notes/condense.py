@@ -31,12 +31,12 @@ _ABOUT_VALUES = frozenset(
     }
 )
 # These formats hold prepared features under numbers. A feature that predicts the label well is their purpose.
-_PREPARED_FORMATS = ("libsvm", "libffm")
+PREPARED_FORMATS = ("libsvm", "libffm")
 
 
 def relevant_notes(notes: Iterable[Note], job: LoadedJob) -> list[Note]:
     """Return the notes that apply to the job's file format."""
-    is_prepared = job.settings.source.format in _PREPARED_FORMATS
+    is_prepared = job.settings.source.format in PREPARED_FORMATS
     return [note for note in notes if not (is_prepared and note.kind is NoteKind.POSSIBLE_LEAK)]
 
 

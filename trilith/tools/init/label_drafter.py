@@ -15,6 +15,7 @@ import numpy as np
 
 from trilith.base.formatting import limit_reasons
 from trilith.ingest.sources.formats.sparse.column_names import WEIGHT
+from trilith.job.data_notes.condense import PREPARED_FORMATS
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.recipe.intercept import intercept_feature
 from trilith.model.loss import LOGISTIC, LOSSES
@@ -30,7 +31,7 @@ from trilith.tools.init.features import (
     list_item_feature,
     time_of_week_features,
 )
-from trilith.tools.init.leaks import detect_leak, has_one_choice_per_value
+from trilith.tools.init.leaks import copies_label, detect_leak, has_one_choice_per_value
 from trilith.tools.init.lists import LISTS, attach_weights, infer_sequences
 from trilith.tools.init.weight import counts_examples, has_count_name, has_count_values
 
@@ -279,6 +280,10 @@ class LabelDrafter(Drafter):
         # for a leak only if some of its values are missing.
         may_leak = useless is None or not column.present.all()
         leak = detect_leak(column, self._label) if may_leak else None
+        # A prepared one-hot feature often occurs in one class only, so only a copy of the label is a leak there.
+        is_prepared = self._sample.source["format"] in PREPARED_FORMATS
+        if leak is not None and is_prepared and not copies_label(column, self._label):
+            leak = None
         if leak is not None and leak.is_certain:
             return ExcludedColumn(name, Exclusion.LEAK, leak.reason)
 

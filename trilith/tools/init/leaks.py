@@ -86,6 +86,16 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
     return leak
 
 
+def copies_label(column: ColumnProfile, label: Label) -> bool:
+    """Return whether a column determines the label in all but a few records."""
+    if label.target is None:
+        return False
+    known = ~np.isnan(label.target)
+    codes = sorted_codes(_values(column)[known])
+    is_number = column.amounts is not None
+    return explained_share(codes, label.target[known], is_ordered=is_number) >= _DERIVED_SHARE
+
+
 def _has_engagement_name(column: ColumnProfile) -> bool:
     """Return whether a name is like dwell or read_time, but not like avg_read_time."""
     if column.name_has_any_word(_PAST):
