@@ -291,6 +291,8 @@ LEAKS = {
     "skip_reason": only_if(1 - Y, random(6).choice(["a", "b"], N)),
     "dwell_s": random(7).exponential(3 + 9 * Y),
     "is_purchase": random(8).random(N) < 0.02 + 0.1 * Y,
+    "comment_stay_time": (random(15).random(N) < 0.02 + 0.08 * Y) * random(16).integers(1, 99, N),
+    "is_positive": random(17).random(N) < 0.05 + 0.6 * Y,
 }
 HONEST = {
     "affinity": 3 * Y + random(9).normal(size=N),

@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 _ENGAGEMENT = word_set("dwell dwelltime scroll watchtime playtime readtime watched played spent")
 _ACTIVITIES = word_set("read reading watch play view stay listen engagement")
 _EXTENTS = word_set("time seconds secs sec s ms minutes duration ratio percentage pct")
-_REACTIONS = ACTIONS | word_set("comment commented forward forwarded share shared hate disliked")
+_REACTIONS = ACTIONS | word_set(
+    "comment commented forward forwarded share shared hate disliked positive"
+)
 # A name with one of these words describes earlier events, or an estimate, and so is known in time.
 _PAST = word_set(
     "avg average mean median past prev previous prior last hist history historical total lifetime "
@@ -61,7 +63,8 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
     auc = _single_column_auc(column, label)
     # Slates have no AUC to test, so the name alone decides for them.
     may_follow_event = label.target is None or "next" in column.words or auc > _ENGAGEMENT_AUC
-    if _has_engagement_name(column) and may_follow_event:
+    # The duration of a rare reaction is mostly 0, which keeps its AUC low however much it reveals.
+    if _has_engagement_name(column) and (may_follow_event or _is_mostly_zero_amount(column)):
         return Leak("it measures engagement after the item was shown", is_certain=True)
     if len(column.values) <= 2 and has_outcome_name(column, _REACTIONS):
         return _OTHER_OUTCOME
@@ -102,6 +105,12 @@ def _has_engagement_name(column: ColumnProfile) -> bool:
         return False
     measures_activity = column.name_has_any_word(_ACTIVITIES) and column.name_has_any_word(_EXTENTS)
     return measures_activity or column.name_has_any_word(_ENGAGEMENT)
+
+
+def _is_mostly_zero_amount(column: ColumnProfile) -> bool:
+    if column.amounts is None or len(column.values) <= 2:
+        return False
+    return bool((column.amounts == 0).mean() > 0.5)
 
 
 def _has_opposite_name(column: ColumnProfile, label: ColumnProfile) -> bool:
