@@ -68,7 +68,7 @@ def test_numeric_table_gives_a_job_that_learns(rows):
     x = np.random.default_rng(0).normal(size=(rows, 3))
     table = np.column_stack([x, 100 + x @ [15, -15, 15]])
     np.savetxt("a.csv", table, "%.3f", ",", header="a,b,${HOME},amount", comments="")
-    assert "amount (--loss poisson)" in run("init", "a.csv", "--label", "amount").output
+    assert "amount (--loss squared)" in run("init", "a.csv", "--label", "amount").output
     assert "learns slowly" not in run("train", "job.yaml", "--json", "metrics.json").output
     assert json.loads(Path("metrics.json").read_text())["rmse"] < table[:, 3].std() / 2
 

@@ -311,3 +311,13 @@ def test_commas_inside_numbers_do_not_separate_a_list(form, separator):
     column = ColumnProfile("reach", pa.array([*values, "Varies", "Free"] * 3))
     assert infer_attribute(column, None).entry.get("separator") == separator
     assert column.separator == separator
+
+
+@pytest.mark.parametrize(("values", "is_noted"), [(6, False), (120, True)])
+def test_repeated_items_get_a_note_only_if_a_column_may_name_users(values, is_noted):
+    others = np.random.default_rng(0).integers(values, size=600)
+    rows = (f"{n % 200},Lamp {n % 200},{n % 200}.5,k{others[n]}\n" for n in range(600))
+    Path("data.csv").write_text("item_id,title,price,key\n" + "".join(rows))
+    draft = draft_job("data.csv", Options(online=True))
+    assert draft.is_catalog
+    assert any("give --user key" in note.text for note in draft.notes) == is_noted

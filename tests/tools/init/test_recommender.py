@@ -220,3 +220,29 @@ def test_repeated_events_of_one_visitor_do_not_make_an_attribute(tmp_path):
     users, items = np.arange(N) // 10, np.random.default_rng(0).integers(300, size=N // 5).repeat(5)
     columns = {"user": users, "item": items, "device": users % 3, "color": items % 4}
     assert [entry.column for entry in draft_from_columns(tmp_path, columns).left_out] == ["device"]
+
+
+STARS = np.random.default_rng(7).integers(1, 6, N)
+
+
+@pytest.mark.parametrize(
+    ("column", "values", "options", "is_noted"),
+    [
+        ("Book-Rating", STARS, {}, True),
+        ("Book-Rating", STARS, {"model": "recommender"}, False),
+        ("Book-Rating", STARS, {"drop": ["Book-Rating"]}, False),
+        ("average_rating", 1 + ITEMS % 5, {}, False),
+        ("purchase_quantity", STARS, {}, False),
+    ],
+)
+def test_an_unused_rating_is_noted(tmp_path, column, values, options, is_noted):
+    draft = draft_from_columns(tmp_path, {column: values}, **options)
+    assert draft.label is None
+    noted = [note.column for note in draft.notes if "give --label" in note.text]
+    assert noted == [column] * is_noted
+
+
+def test_a_skewed_attribute_gets_no_setting_that_the_job_would_ignore(tmp_path):
+    draft = draft_from_columns(tmp_path, {"price": 0.5 + ITEMS + 9_000 * (ITEMS == 3)})
+    [price] = [feature.entry for feature in draft.features if feature.column == "price"]
+    assert price == {"name": "price", "kind": "numeric", "attribute_of": "item"}

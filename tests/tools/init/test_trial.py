@@ -73,14 +73,16 @@ def test_an_amount_that_is_mostly_zero_is_no_slate():
     assert "it identifies a slate" not in [entry["reason"] for entry in report["left_out"]]
 
 
-def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_without_a_warning():
+def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_with_one_note():
     # The first one-hot field gives the label in all but 1% of the lines.
     labels = (ADS % 2) ^ (np.arange(ROWS) % 100 == 0)
     fields = 1 + np.column_stack([ADS, *(10 * k + np.arange(ROWS) % (4 + k) for k in range(1, 6))])
     lines = (f"{labels[at]} {':1 '.join(map(str, row))}:1\n" for at, row in enumerate(fields))
     Path("easy.svm").write_text("".join(lines))
     report = json.loads(run("init", "easy.svm", "--json").stdout)
-    assert (report["left_out"], report["notes"]) == ([], [])
+    assert report["left_out"] == []
+    [note] = report["notes"]
+    assert "nearly perfect" in note
 
 
 def test_a_libsvm_flag_that_occurs_only_in_positives_is_kept():

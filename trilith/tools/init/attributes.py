@@ -10,7 +10,7 @@ into words.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -51,6 +51,8 @@ _STATUS = re.compile(
 # The values with which shops say whether an item is available or published.
 _KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {*DRAFT_VALUES}
 _BOOLEANS = word_set("true false t f yes no y n 1 0")
+# An attribute needs no transform, because filters use the plain numbers, and a feed compresses them itself.
+_UNUSED_SETTINGS = ("in_requests", "weights", "transform")
 # A list is truncated after `max_values` entries. This setting is raised to fit the longest list, up to a limit.
 _DEFAULT_MAX_VALUES = 32
 _LARGEST_MAX_VALUES = 1_000
@@ -86,13 +88,11 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
     varies: Whether the attribute differs between a product's variants.
     """
     if kind in (None, "numeric") and (formats := date_formats(column)):
-        entry = infer_feature(column, kind="numeric").entry | {"date_format": formats[0]}
+        entry = _attribute_entry(column, "numeric") | {"date_format": formats[0]}
         return Feature(entry, "a date, in seconds since 1970")
 
     inferred_kind, separator = _kind_and_separator(column, varies=varies)
-    entry = infer_feature(column, kind=kind or inferred_kind).entry
-    entry.pop("in_requests", None)
-    entry.pop("weights", None)
+    entry = _attribute_entry(column, kind or inferred_kind)
     if entry["kind"] == "multi_valued":
         if separator:
             entry["separator"] = separator
@@ -105,6 +105,11 @@ def infer_attribute(column: ColumnProfile, kind: str | None, *, varies: bool = F
         if longest > _DEFAULT_MAX_VALUES:
             entry["max_values"] = min(longest, _LARGEST_MAX_VALUES)
     return Feature(entry, "it describes the item")
+
+
+def _attribute_entry(column: ColumnProfile, kind: str) -> dict[str, Any]:
+    entry = infer_feature(column, kind=kind).entry
+    return {key: value for key, value in entry.items() if key not in _UNUSED_SETTINGS}
 
 
 def _kind_and_separator(column: ColumnProfile, *, varies: bool) -> tuple[str, str | None]:

@@ -14,6 +14,7 @@ import re
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
+from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -75,6 +76,8 @@ _USUAL_WEIGHTS = {"view": 1, "click": 1, "like": 3, "cart": 3, "purchase": 5, "d
 _FEWEST_TITLES = 50
 # A table of two columns with more rows per item than this lists users and their items.
 _MOST_VARIANTS = 5
+# A column with no more values than this more likely holds categories or sizes than users.
+_FEWEST_USERS = 50
 
 # The first values of a column, and the start of each, suffice to recognize links and objects.
 _PROBED_VALUES = 200
@@ -211,17 +214,22 @@ class CatalogDrafter(RecommenderDrafter):
             "stages.catalog_rows": "how rows become items",
         }
         if not (self._export.name or is_grouped(item)):
-            self._notes.append(
-                Note(
-                    NoteKind.GUESS,
-                    f"if the rows with the same {item.name} are events, give --user",
-                    item.name,
-                )
-            )
+            self._note_possible_user(item)
         return replace(
             self._build_draft(time=None, features=features, label=None, item=item.name),
             is_catalog=True,
         )
+
+    def _note_possible_user(self, item: ColumnProfile) -> None:
+        """Note a column that may name users, because its many IDs recur and differ between the rows of an item."""
+        for column in self._unused_columns([item]):
+            has_recurring_ids = (
+                may_be_id(column) and len(column.values) > _FEWEST_USERS and not is_distinct(column)
+            )
+            if has_recurring_ids and varies_within_items(column, item):
+                text = f"if the rows with the same {item.name} are events, give --user {quote(column.name)}"
+                self._notes.append(Note(NoteKind.GUESS, text, column.name))
+                return
 
     def _describes_items(self, item: ColumnProfile) -> bool:
         """Return whether more than the distinct IDs suggests a catalog, since examples may have them too."""

@@ -166,6 +166,13 @@ def has_outcome_name(column: ColumnProfile, words: frozenset[str]) -> bool:
     return len(stem) == 1 and stem[0] in words
 
 
+def may_be_rating(column: ColumnProfile) -> bool:
+    """Return whether the values and a word of the name suggest a rating, as for book_rating."""
+    if column.numbers is None or len(column.values) < 2 or not column.name_has_any_word(RATINGS):
+        return False
+    return _is_rating(column, np.unique(column.numbers[~np.isnan(column.numbers)]))
+
+
 def infer_label(
     column: ColumnProfile,
     others: Sequence[ColumnProfile],

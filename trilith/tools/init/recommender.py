@@ -12,6 +12,7 @@ guest, or -1 if it has neither, in which case the record only updates its item.
 
 from __future__ import annotations
 
+from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -42,6 +43,7 @@ from trilith.tools.init.features import (
     Feature,
     exclude_if_useless,
 )
+from trilith.tools.init.label import may_be_rating
 from trilith.tools.init.roles import ROLES, best_column_by_name, id_feature, may_be_id
 
 if TYPE_CHECKING:
@@ -117,6 +119,7 @@ class RecommenderDrafter(Drafter):
         features += self._infer_attributes(visitors, item, model["item"], used)
         if time is not None and not (time.valid_times_us % DAY_US).any():
             self._reasons["event_time"] += "; dates without a time of day"
+        self._note_unused_rating()
         self._note_refunds(used)
         self._set_max_unusable(1 - item.present.mean(), "item")
         anonymous = np.mean(visitors < 0)
@@ -253,6 +256,21 @@ class RecommenderDrafter(Drafter):
                 f"cannot tell the user and the item ({why}). If each line is a basket, rewrite the file "
                 "with a basket ID and one item on each line; otherwise, give --user and --item"
             )
+
+    def _note_unused_rating(self) -> None:
+        """Note an unused column of ratings, unless the user has asked for a recommender."""
+        if self._options.wants_recommender:
+            return
+
+        unused = {entry.column for entry in self._excluded} - self._dropped
+        for name, column in self._columns.items():
+            if name in unused and may_be_rating(column):
+                text = (
+                    f"{name} may be a label, but this job counts every record as a positive event; "
+                    f"to predict it, give --label {quote(name)}"
+                )
+                self._notes.append(Note(NoteKind.GUESS, text, name))
+                return
 
     def _note_refunds(self, used: Sequence[ColumnProfile]) -> None:
         """Note the columns whose few negative numbers may be refunds."""

@@ -123,13 +123,13 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
     trial = _train_and_score(
         without_jump_limit, _in_training_order(plan, records)[:most_records], clock
     )
-    notes = merge_notes(draft.notes, notes)
+    notes = relevant_notes(merge_notes(draft.notes, notes), job)
     # A column that may leak the label already explains a nearly perfect model.
     has_leak = any(note.kind is NoteKind.POSSIBLE_LEAK for note in notes)
     notes += [
         note for note in trial.notes if not (has_leak and note.kind is NoteKind.POSSIBLE_LEAK)
     ]
-    return trial._replace(notes=relevant_notes(notes, job))
+    return trial._replace(notes=notes)
 
 
 def _record_limit(plan: Plan, sample: Sample) -> int:
