@@ -202,6 +202,24 @@ def test_drift_that_a_shuffle_hides_is_reported_even_with_drawn_negatives(tmp_pa
     assert "x" in partitions.drifting
 
 
+@pytest.mark.parametrize(
+    ("labels", "is_drifting"),
+    [
+        (np.arange(12_000) // 9_000, False),
+        (np.arange(12_000) // 3_000 % 2, False),
+        (np.random.default_rng(0).random(12_000) < np.linspace(0, 1, 12_000), True),
+        (np.random.default_rng(0).normal(np.linspace(0, 3, 12_000)), True),
+    ],
+    ids=["sorted", "two sorted files", "rising rate", "rising amounts without ties"],
+)
+def test_labels_in_long_blocks_are_no_drift(tmp_path, labels, is_drifting):
+    write(tmp_path / "data" / "a.csv", table(12_000).set_column(2, "y", [labels * 1.0]))
+    plan = plan_of(tmp_path, {"shuffle": True}, label={"column": "y", "loss": "squared"})
+    partitions = Partitions(plan.source, print)
+    partitions.names(())
+    assert ("y" in partitions.drifting) == is_drifting
+
+
 def takes_turns(plan):
     sharing = Sharing(plan.source, plan.train, plan.examples.event_time)
     limits = Parallelism(replace(plan.train, active_workers="all"), None)

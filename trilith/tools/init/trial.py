@@ -53,8 +53,8 @@ _TRAINED_SHARE = 0.8
 _REPORTED_SHARE = 0.01
 # A feature's invalid records count toward that report only if they exceed this share.
 _BLAMED_SHARE = 0.001
-# A log loss below this share of a constant's suggests a leak.
-_SUSPICIOUS_LOSS = 0.2
+# A log loss below this share of a constant's suggests a leak. Honest features of an easy task come close to it.
+_SUSPICIOUS_LOSS = 0.1
 # The speed of a job is reported from this many IDs and numbers per example.
 _WIDE = 500
 # The held-out labels have shifted if their mean differs by this many standard errors, and by this share of their spread.

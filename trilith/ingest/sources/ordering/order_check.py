@@ -40,6 +40,8 @@ _BLOCK_ROWS = 2, 8, 64, 512
 _SIGMAS = 4
 # Files, or the fifths of the sample, differ if they explain this share of a column's variance.
 _BETWEEN_PARTS = 0.05
+# Grouped values change at most this share as often as in a random order. Bursts in a log change far more often.
+_GROUPED_CHANGES = 0.02
 
 
 class OrderFindings(NamedTuple):
@@ -66,7 +68,7 @@ def check_order(
 
     columns: The columns to test, and whether each holds IDs. slate: Only a slate's first record is tested.
     length: The number of records of a source that cannot count them.
-    label: The label's column. Records that are sorted by it are in no time order, so nothing counts as drifting.
+    label: The label's column. Records that are grouped by it are in no time order, so nothing counts as drifting.
     """
     chosen = np.linspace(0, len(files) - 1, min(len(files), _FILES)).astype(int).tolist()
     total_rows = min(_ROWS, _VALUES // max(1, len(columns)))
@@ -90,14 +92,17 @@ def check_order(
         return OrderFindings(is_ordered=False, files_differ=False, drifting=())
     sample = dict(zip(columns, np.hstack(parts), strict=True))
     findings = _test_sample(sample, np.array(file_numbers))
-    if label is not None and label in sample and _has_one_run_per_value(sample[label]):
+    if label is not None and label in sample and _is_grouped_by_value(sample[label]):
         return findings._replace(drifting=())
     return findings
 
 
-def _has_one_run_per_value(values: F64) -> bool:
-    distinct, codes = np.unique(values, return_inverse=True)
-    return 1 < len(distinct) == 1 + np.count_nonzero(np.diff(codes))
+def _is_grouped_by_value(values: F64) -> bool:
+    """Return whether equal values form a few long blocks, as in one or several sorted files."""
+    _, codes, counts = np.unique(values, return_inverse=True, return_counts=True)
+    changes = np.count_nonzero(np.diff(codes))
+    changes_if_random = len(values) - np.square(counts).sum() / len(values)
+    return bool(changes < _GROUPED_CHANGES * changes_if_random)
 
 
 def _test_sample(columns: Mapping[str, F64], file_numbers: I64) -> OrderFindings:
