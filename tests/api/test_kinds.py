@@ -71,6 +71,11 @@ def drafted_features(file, **options):
     return [feature.entry for feature in draft_job(file, Options(label="y", **options)).features]
 
 
+def comparable(features):
+    """Sort features, and hide `ignore_invalid`, which only Model sets for a column's single feature."""
+    return sorted((entry | {"ignore_invalid": None} for entry in features), key=itemgetter("name"))
+
+
 def kinds_of_column(features, name):
     return [entry["kind"] for entry in features if entry.get("column", entry["name"]) == name]
 
@@ -93,7 +98,7 @@ def test_tables_files_and_init_infer_the_same_features(label, suffix, tmp_path):
         assert kinds_of_column(drafted, name) == expected, name
     for data in (table, file):
         features = features_of(trilith.Model(label="y", **options).fit(data))
-        assert sorted(features, key=itemgetter("name")) == sorted(drafted, key=itemgetter("name"))
+        assert comparable(features) == comparable(drafted)
 
 
 @pytest.mark.parametrize(("suffix", "kind"), [("parquet", "categorical"), ("csv", "numeric")])
@@ -116,6 +121,49 @@ def test_fit_and_init_leave_out_a_row_id_but_a_first_batch_keeps_it(tmp_path):
     with warns("row is not used.*row ID"):
         assert "row" not in kinds(trilith.Model(label="y").fit(table))
     assert "row" in kinds(trilith.Model(label="y").partial_fit(table))
+
+
+def test_fit_keeps_row_ids_if_no_other_feature_remains():
+    x = np.arange(200)
+    with warns("propensity is not used"):
+        model = trilith.Model(label="y", loss="squared")
+        model.fit({"x": x, "z": 2.0 * x, "propensity": x / 200, "y": 3.0 * x})
+    assert kinds(model)["x"] == kinds(model)["z"] == "numeric"
+
+
+@pytest.mark.parametrize("values", [np.arange(ROWS) * 7 % 499, (NOISE / 10).astype(str)])
+def test_a_later_word_counts_as_missing_if_the_numbers_could_have_been_ids(values):
+    model = model_of(features=None).fit(LOG | {"x": values})
+    assert kinds(model)["x"] == "numeric"
+
+    words = LOG | {"x": ["new"] * ROWS, "ts": [LOG["ts"][-1]] * ROWS}
+    assert np.array_equal(model.predict(words), model.predict(words | {"x": [None] * ROWS}))
+    assert model.partial_fit(words).metrics["examples"] == 2 * ROWS
+
+
+OBJECT_STRINGS = [f'{{"a": "b c {row}"}}' for row in range(ROWS)]
+
+
+@pytest.mark.parametrize(
+    "values",
+    [[{"a": "b"}] * ROWS, OBJECT_STRINGS, [b"\xff"] * ROWS],
+    ids=["structs", "strings", "bytes"],
+)
+def test_objects_and_bytes_are_left_out_as_by_init(values):
+    with warns("x is not used.*it holds (objects|bytes)"):
+        assert kinds(model_of(features=None).fit(pa.table(LOG | {"x": values}))) == USUAL
+
+
+def test_listed_strings_of_objects_are_not_split_into_words():
+    model = model_of(features=["item", "x"]).fit(LOG | {"x": OBJECT_STRINGS[:500] * 4})
+    assert kinds(model)["x"] == "categorical"
+
+
+def test_maps_of_weights_are_a_feature():
+    maps = pa.array(
+        [[("a", 0.5), (f"b{n}", 0.25)] for n in NOISE], pa.map_(pa.string(), pa.float64())
+    )
+    assert kinds(model_of(features=None).fit(pa.table(LOG | {"x": maps})))["x"] == "multi_valued"
 
 
 def test_a_first_batch_rules_out_no_kind():

@@ -126,22 +126,30 @@ def _kind_from_type(column: ColumnProfile) -> dict[str, Any]:
 def exclude_if_useless(column: ColumnProfile, *, is_complete: bool) -> ExcludedColumn | None:
     """Return why a column cannot help a model, or None if it may. `is_complete` describes the sample."""
     name = column.name
-    if column.is_nested or (column.has_objects and _is_prose(column)):
-        return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds objects")
+    if unreadable := exclude_unreadable(column):
+        return unreadable
     if column.is_typed_list:
         if any(column.lists) or column.is_open_list:
             return None
         return ExcludedColumn(name, Exclusion.UNREADABLE, "it has no plain values")
-    # A value is not `present` if its bytes cannot be decoded.
-    has_bytes = pt.is_binary(column.column.type)
-    if has_bytes and 2 * column.present.sum() < len(column.column.drop_null()):
-        return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds bytes that are not text")
 
     if not column.values:
         return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it is empty")
     if len(column.values) == 1 and column.present.all():
         return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it is constant")
     return exclude_by_name(name) or exclude_row_id(column, is_complete=is_complete)
+
+
+def exclude_unreadable(column: ColumnProfile) -> ExcludedColumn | None:
+    """Return the exclusion of a column of objects or of bytes that are not text, or None."""
+    if column.is_nested or (column.has_objects and _is_prose(column)):
+        return ExcludedColumn(column.name, Exclusion.UNREADABLE, "it holds objects")
+
+    # A value is not `present` if its bytes cannot be decoded.
+    has_bytes = pt.is_binary(column.column.type)
+    if has_bytes and 2 * column.present.sum() < len(column.column.drop_null()):
+        return ExcludedColumn(column.name, Exclusion.UNREADABLE, "it holds bytes that are not text")
+    return None
 
 
 def exclude_by_name(name: str) -> ExcludedColumn | None:
@@ -350,7 +358,8 @@ def _evident_kind(column: ColumnProfile) -> _KindChoice | None:
             return _KindChoice("vector", _VECTOR_REASON)
         return _KindChoice("multi_valued", "lists")
 
-    if column.values and _is_prose(column):
+    # A list feature rejects objects, so they stay whole.
+    if column.values and not column.has_objects and _is_prose(column):
         reason = "text, split into words (kind: text uses an encoder)"
         return _KindChoice("multi_valued", reason, is_guess=True)
     return _KindChoice(typed_kind, f"{len(column.values):,} values")
