@@ -40,12 +40,14 @@ class WithdrawalChange(NamedTuple):
     is_withdrawn, times_us: Either one value for each key, or one for all. If `times_us` is None, the change counts
         as later than all earlier ones. A change that may be retried or delayed needs a time.
     only_reverses: Whether to change only the entries that are listed with the opposite state.
+    now_us: The earliest time that a change without `times_us` gets. It orders the change against those of another job.
     """
 
     keys: I64
     is_withdrawn: Bool | bool
     times_us: I64 | int | None = None
     only_reverses: bool = False
+    now_us: int = 0
 
     @classmethod
     def withdraw(cls, items: I64, time_us: int | None = None) -> WithdrawalChange:
@@ -109,9 +111,11 @@ class Withdrawals:
 
     def _with_change(self, change: WithdrawalChange) -> Withdrawals:
         """Return a copy with this change and the same version, or this object if the change has no effect."""
-        # An unlisted key has the time -1. A change without a time counts as just after the listed entry.
+        # An unlisted key has the time -1. A change without a time follows the listed entry, even if the clock is behind.
         were_withdrawn, since_us = self.look_up(change.keys)
-        changed_us = since_us + 1 if change.times_us is None else change.times_us
+        changed_us = change.times_us
+        if changed_us is None:
+            changed_us = np.maximum(since_us + 1, change.now_us)
         keys, is_active, times_us = np.broadcast_arrays(
             change.keys, change.is_withdrawn, changed_us
         )

@@ -231,8 +231,9 @@ class JobTarget:
             identities = ItemRecords(self._job.plan.examples).identities(items)
         except RecordsError as error:
             raise SpecError(str(error)) from error
-        change = WithdrawalChange.restore if restore else WithdrawalChange.withdraw
-        self._coordinator.change_withdrawals([change(identities)], wait=True)
+        make_change = WithdrawalChange.restore if restore else WithdrawalChange.withdraw
+        change = make_change(identities)._replace(now_us=self._job.clock.now_us())
+        self._coordinator.change_withdrawals([change], wait=True)
 
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Delete IDs without waiting for other operations. The log does not get the IDs."""

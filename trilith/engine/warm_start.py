@@ -27,7 +27,11 @@ from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.partition_names import read_partition_names, write_partition_names
 from trilith.ps.store.records.retired import load_retired_offsets
-from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
+from trilith.ps.store.records.withdrawals import (
+    read_with_handover,
+    read_withdrawals,
+    write_withdrawals,
+)
 from trilith.ps.store.resume import ThrottledProgress
 from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.accounting.state import WorkerState
@@ -233,7 +237,7 @@ def write_warm_start(
 
 def _copy_withdrawals(source: Location, location: Location, term: int) -> None:
     """Add the source's withdrawals to those of the new store. `term` is the writer's fencing token."""
-    copied = read_withdrawals(source)
+    copied = read_with_handover(source)
     stored = read_withdrawals(location)
     merged = stored.apply([WithdrawalChange(copied.keys, copied.is_withdrawn, copied.times_us)])
     if merged is not stored:

@@ -30,7 +30,7 @@ from trilith.ps.store.names import (
 from trilith.ps.store.records.deletions import read_deletions, write_deletions
 from trilith.ps.store.records.lease import acquire_lease, current_holder
 from trilith.ps.store.records.lease_record import LeaseHolder
-from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
+from trilith.ps.store.records.withdrawals import read_with_handover, write_withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -190,7 +190,7 @@ def export(
 
     with hold_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
         # The copy's lists of withdrawals and deletions start their own sequences of versions.
-        withdrawals = read_withdrawals(source)
+        withdrawals = read_with_handover(source)
         if len(withdrawals.keys):
             write_withdrawals(destination, replace(withdrawals, version=0), lease.fencing_token)
 

@@ -309,6 +309,7 @@ class OfflineStore:
 
         above = CheckpointCatalog(self.location).newest_cursor().generation
         with hold_lease(self.location, "withdraw", above=above) as lease:
+            change = change._replace(now_us=self.clock.now_us())
             withdrawals = read_withdrawals(self.location).apply([change])
             write_withdrawals(self.location, withdrawals, lease.fencing_token)
             lease.check()

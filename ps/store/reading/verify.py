@@ -14,6 +14,7 @@ from trilith.ps.store.names import (
     BLOCKS,
     DEFINITION,
     DELETIONS,
+    HANDOVER,
     IDENTITY,
     LEASES,
     PARTITIONS,
@@ -39,7 +40,7 @@ from trilith.ps.store.records.partition_names import read_partition_names
 from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.records.serving_record import check_serving_record
 from trilith.ps.store.records.verdict import check_verdict
-from trilith.ps.store.records.withdrawals import read_withdrawals
+from trilith.ps.store.records.withdrawals import read_handover, read_withdrawals
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -184,7 +185,12 @@ class _Verification:
         self._run_check(SERVING, partial(check_serving_record, self.location))
         self._run_check(VERDICT, partial(check_verdict, self.location))
         self._run_check(RECENT_EXAMPLES, self._check_recent_examples)
-        for folder, read in ((WITHDRAWALS, read_withdrawals), (DELETIONS, read_deletions)):
+        readers: dict[str, Callable[[Location], object]] = {
+            WITHDRAWALS: read_withdrawals,
+            HANDOVER: read_handover,
+            DELETIONS: read_deletions,
+        }
+        for folder, read in readers.items():
             # Only the newest version of these records counts, and it is last in the listing.
             if files := self.location.list(folder):
                 self._run_check(files[-1].name, partial(read, self.location))

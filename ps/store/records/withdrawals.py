@@ -71,6 +71,17 @@ def read_handover(location: Location) -> Withdrawals | None:
     return None if newest is None else _decode(*newest)
 
 
+def read_with_handover(location: Location) -> Withdrawals:
+    """Return a store's withdrawals with those that its job has not merged yet, for a copy. Raises StoreError."""
+    # A running job saves the merged list before it deletes the handover, so this order misses nothing.
+    received = read_handover(location)
+    withdrawals = read_withdrawals(location)
+    if received is None:
+        return withdrawals
+    change = WithdrawalChange(received.keys, received.is_withdrawn, received.times_us)
+    return withdrawals.apply([change])
+
+
 def delete_handover(location: Location, merged: Withdrawals) -> None:
     """Delete a result of read_handover(), but no list that has arrived since. Raises StoreError."""
     _HANDOVER.delete(location, merged.version)

@@ -17,11 +17,13 @@ from tests.e2e.serving import serving
 from tests.ports import free_port
 from trilith.base.clock import SystemClock
 from trilith.cli.admin.verdict import verdict_exit_code
+from trilith.cluster.admin.offline.changes import export
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import ModelSource
 from trilith.ps.store.records.verdict import read_verdict
+from trilith.ps.store.records.withdrawals import read_withdrawals
 from trilith.worker.guard import observer
 
 __all__ = ["start"]
@@ -82,6 +84,11 @@ def wait_for_checkpoint(store, event_ts_us):
     return catalog
 
 
+def wait_for_withdrawals(store, count):
+    location = open_location(str(store))
+    until(lambda: len(read_withdrawals(location).items) == count, "the withdrawals are merged")
+
+
 def promote(run, challenger):
     run.target.add_model(challenger, 0.0, new_columns=True)
     until(lambda: is_ready(run.target, "new"))
@@ -134,6 +141,7 @@ def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(tmp_pat
     with serving(plan_of(old, tmp_path)) as run:
         run.target.withdraw(["6", "7"])
         promote(run, new)
+        wait_for_withdrawals(tmp_path / "new", 2)
         server = start("serve", tmp_path / "new.yaml", "--wait", "--plain")
         server.wait_for("serving new on")
         assert recommended(port) == ITEMS - {"6", "7"}
@@ -163,8 +171,32 @@ def test_a_stopped_job_starts_with_the_withdrawals_of_the_job_that_served_it(tmp
         promote(run, new)
         run.target.withdraw(["7"])
 
+    # An export includes the withdrawals that the stopped job has not merged yet.
+    source = open_location(str(tmp_path / "new"))
+    copy = open_location(str(tmp_path / "copy"))
+    export(source, CheckpointCatalog(source).newest_intact(), copy, on_progress=lambda *_: None)
+    assert len(read_withdrawals(copy).items) == 2
+
     with serving(plan_of(new, tmp_path)) as run:
         assert recommended(port) == ITEMS - {"5", "7"}
         run.target.withdraw(["7"], restore=True)
+    with serving(plan_of(new, tmp_path)):
+        assert recommended(port) == ITEMS - {"5"}
+
+
+def test_a_later_withdrawal_outranks_a_restoration_on_the_challenger(tmp_path):
+    port = free_port()
+    trained_us = append(tmp_path, range(1))
+    old = job(tmp_path, "old", ["item"])
+    new = job(tmp_path, "new", ["item", "device"], port)
+    with training(plan_of(new, tmp_path)) as trainer:
+        wait_for_checkpoint(tmp_path / "new", trained_us)
+        trainer.target.withdraw(["5"])
+        trainer.target.withdraw(["5"], restore=True)
+
+    with serving(plan_of(old, tmp_path)) as run:
+        promote(run, new)
+        run.target.withdraw(["5"])
+
     with serving(plan_of(new, tmp_path)):
         assert recommended(port) == ITEMS - {"5"}
