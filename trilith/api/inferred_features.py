@@ -114,24 +114,23 @@ class _KindInference:
 
         self._referenced_names = _referenced_names(keys, entries)
         self._taken_names: set[Any] = {*sample.names, *(entry.get("name") for entry in entries)}
-        self._profiles: dict[str, ColumnProfile] = {}
 
         # The numeric features of columns that are used both as an ID and as a number.
         self._second_features: list[Keys] = []
         self._columns_by_warning: dict[str, list[str]] = {}
+        self._exclusion_reasons: dict[str, str] = {}
         # The strings that stand for a missing value in numeric columns.
         self.missing_markers: set[str] = set()
 
     def infer(self) -> list[Keys]:
         """Return the complete features, and warn about doubtful kinds. Raises SpecError."""
-        excluded = self._excluded_columns()
-        for name, reason in excluded.items():
+        # The IDs of a first batch may recur later. Row IDs also stay if the model would have no other feature.
+        features = self._complete_all(may_be_row_id=not self._sample.is_stream_start)
+        if not features:
+            features = self._complete_all(may_be_row_id=False)
+
+        for name, reason in self._exclusion_reasons.items():
             warn(f"{name} is not used, unless `features` lists it: {reason}")
-
-        used = [entry for entry in self._entries if not excluded or entry["name"] not in excluded]
-        features = [self._complete(entry) for entry in used]
-        features += self._second_features
-
         for warning, columns in self._columns_by_warning.items():
             warn(f"{', '.join(columns)}: {warning}; to choose, list the kinds in `features`")
         if not features:
@@ -145,10 +144,20 @@ class _KindInference:
                 features.append(intercept)
         return features
 
-    def _complete(self, entry: Keys) -> Keys:
-        """Return an entry with its kind."""
+    def _complete_all(self, *, may_be_row_id: bool) -> list[Keys]:
+        """Return all features with their kinds, and record why the other columns are excluded."""
+        self._exclusion_reasons = {}
+        completed = [self._complete(entry, may_be_row_id=may_be_row_id) for entry in self._entries]
+        return [entry for entry in completed if entry is not None] + self._second_features
+
+    def _complete(self, entry: Keys, *, may_be_row_id: bool) -> Keys | None:
+        """Return an entry with its kind, or None if its column is no feature."""
         name: Any = entry.get("column") or entry.get("name")  # not validated yet
-        inferred = {} if "kind" in entry else self._infer_settings(name, entry)
+        inferred: Keys | None = {}
+        if "kind" not in entry:
+            inferred = self._infer_settings(name, entry, may_be_row_id=may_be_row_id)
+        if inferred is None:
+            return None
 
         feature = {"name": entry.get("name"), **inferred, **entry}  # the user's settings win
         if "column" in inferred and "column" not in entry:
@@ -160,11 +169,18 @@ class _KindInference:
             feature |= {"name": escape_ranges(name), "column": name}
         return feature
 
-    def _infer_settings(self, name: str, entry: Keys) -> Keys:
-        """Return the kind and related settings for the column `name`."""
-        column = self._profile(name)
-        if column is None:
+    def _infer_settings(self, name: str, entry: Keys, *, may_be_row_id: bool) -> Keys | None:
+        """Return the kind and related settings for the column `name`, or None if it is no feature."""
+        values = self._read_column(name)
+        if values is None:
             return {"kind": "categorical"}
+
+        column = ColumnProfile(name, values, has_types=self._sample.has_types)
+        is_listed = self._keys.get("features") is not None
+        reason = None if is_listed else self._exclusion_reason(column, may_be_row_id=may_be_row_id)
+        if reason:
+            self._exclusion_reasons[name] = reason
+            return None
 
         has_only_name = len(entry) == 1
         entries = _earlier_entries(name, self._earlier) if self._earlier and has_only_name else []
@@ -174,29 +190,9 @@ class _KindInference:
             self.missing_markers.update(column.missing_markers)
 
         # A bandit chooses the positions, so requests cannot have one. It scores each item as if at position 0.
-        if self._keys.get("bandit") and name == "position" and pt.is_integer(column.column.type):
+        if self._keys.get("bandit") and name == "position" and pt.is_integer(values.type):
             settings["in_requests"] = 0
         return settings
-
-    def _excluded_columns(self) -> dict[str, str]:
-        """Return the columns that are no features by default, each with the reason."""
-        if self._keys.get("features") is not None:
-            return {}
-        profiles = [self._profile(entry["name"]) for entry in self._entries]
-
-        def reasons(*, may_be_row_id: bool) -> dict[str, str]:
-            return {
-                column.name: reason
-                for column in profiles
-                if column
-                and (reason := self._exclusion_reason(column, may_be_row_id=may_be_row_id))
-            }
-
-        # The IDs of a first batch may recur later. Row IDs also stay if the model would have no other feature.
-        excluded = reasons(may_be_row_id=not self._sample.is_stream_start)
-        if len(excluded) == len(self._entries):
-            return reasons(may_be_row_id=False)
-        return excluded
 
     def _exclusion_reason(self, column: ColumnProfile, *, may_be_row_id: bool) -> str | None:
         """Return why a column is no feature by default, or None. A needed column is excluded only for its type."""
@@ -207,17 +203,12 @@ class _KindInference:
             return None
 
         excluded = exclude_by_name(column.name)
-        if excluded is None and not column.has_weighted_ids:
+        # Maps such as {"sports": 0.7} are objects, but a list feature reads them.
+        if excluded is None and not (column.has_objects and column.has_weighted_ids):
             excluded = exclude_unreadable(column)
         if excluded is None and may_be_row_id:
             excluded = exclude_row_id(column, is_complete=self._sample.is_complete)
         return excluded.reason if excluded else None
-
-    def _profile(self, name: str) -> ColumnProfile | None:
-        """Return the profile of a column, or None if the data lacks it."""
-        if name not in self._profiles and (values := self._read_column(name)) is not None:
-            self._profiles[name] = ColumnProfile(name, values, has_types=self._sample.has_types)
-        return self._profiles.get(name)
 
     def _read_column(self, name: str) -> Any:
         """Return some values of a column, or None if the data lacks it. Exploded lists give their elements."""
@@ -253,7 +244,7 @@ class _KindInference:
         # predict() reads each row's own position, and a feature has the name of its column, if that has one.
         ignored = ("in_requests",) if column.is_open_list else ("in_requests", "name", "column")
         settings = {key: value for key, value in first.entry.items() if key not in ignored}
-        # Nobody reviews this guess, so a later ID that is a word must not make its record invalid.
+        # If the numbers are really IDs, later data may have a word, which must not make its record invalid.
         if settings["kind"] == "numeric" and _may_hold_ids(column):
             settings["ignore_invalid"] = True
         return [settings, *(feature.entry for feature in second)]
