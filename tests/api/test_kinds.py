@@ -138,7 +138,18 @@ def test_a_later_word_counts_as_missing_if_the_numbers_could_have_been_ids(value
 
     words = LOG | {"x": ["new"] * ROWS, "ts": [LOG["ts"][-1]] * ROWS}
     assert np.array_equal(model.predict(words), model.predict(words | {"x": [None] * ROWS}))
-    assert model.partial_fit(words).metrics["examples"] == 2 * ROWS
+    with warns("x was inferred as numeric, so values such as 'new' count as missing"):
+        assert model.partial_fit(words).metrics["examples"] == 2 * ROWS
+
+
+def test_learn_one_warns_once_of_a_word_but_not_of_a_quoted_or_missing_number():
+    model = model_of(features=None).fit(LOG | {"x": np.arange(ROWS) * 7 % 499})
+    record = {name: values[-1] for name, values in LOG.items()}
+    for value in ("7", "NA", ""):
+        model.learn_one(record | {"x": value})
+    with warns("x was inferred as numeric"):
+        model.learn_one(record | {"x": "new"})
+    model.learn_one(record | {"x": "other"})
 
 
 OBJECT_STRINGS = [f'{{"a": "b c {row}"}}' for row in range(ROWS)]

@@ -246,6 +246,9 @@ class Fitted:
                     contradicted = set()
         if contradicted:
             guesses.warn_contradicted(contradicted)
+        for name in guesses.numbers:
+            if isinstance(value := record.get(name), str):
+                guesses.warn_of_words(name, pa.array([value]), examples.features.missing)
 
         fitted.single_calls += 1
         if fitted.single_calls.bit_count() == 1:  # at powers of two, because these checks are slow
@@ -500,6 +503,13 @@ class Fitted:
         """Warn if a table contradicts the inferred features, and add the inputs that a feed has served."""
         fractions = data.fractional_parts(self.guesses.ids)
         self.guesses.warn_contradicted(self.guesses.contradicted_columns(fractions))
+
+        missing = self.engine.spec.examples.features.missing
+        numbers = data.frame.table(self.guesses.numbers)
+        for name, values in zip(numbers.column_names, numbers.columns, strict=True):
+            if name in self.guesses.numbers and not pa.types.is_primitive(values.type):
+                self.guesses.warn_of_words(name, values.combine_chunks(), missing)
+
         for name, column in self._served_inputs_column(data.frame).items():
             data.frame.add(name, column)
 

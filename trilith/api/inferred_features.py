@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
     from trilith.api.model_keys import Keys
     from trilith.base.arrays import F64
+    from trilith.model.columns.missing import MissingStrings
 
     # Returns some values of a column, or None if the data has no such column.
     ColumnOf = Callable[[str], Any]
@@ -400,6 +401,12 @@ class InferenceChecker:
         categorical = {name for name, kind in kinds.items() if kind == "categorical"}
         # The features that were only guessed to be IDs. A fraction in one of them contradicts that guess.
         self.ids = categorical - stated - also_numeric
+        # The features that were only guessed to be numbers, and whose column has no feature that can take a word.
+        self.numbers = {
+            feature["name"]
+            for feature in keys["features"]
+            if feature.get("ignore_invalid") and "column" not in feature
+        } - stated
         # Whether a new column contradicts the inference, because all columns were meant to be features.
         self._takes_all = "features" not in given
         self._used = {*_non_feature_columns(keys), *kinds}
@@ -426,6 +433,18 @@ class InferenceChecker:
             self._takes_all = False
             warn(f"new columns are ignored, such as {min(new)!r}; list all features in `features`")
         self.ids -= names
+
+    def warn_of_words(self, name: str, values: Any, missing: MissingStrings) -> None:
+        """Warn once if the Arrow column of one of `numbers` has a value that is no number."""
+        unreadable = parse_numbers(values, missing).unreadable
+        if unreadable is None:
+            return
+        word = values[int(unreadable.argmax())].as_py()
+        warn(
+            f"{name} was inferred as numeric, so values such as {word!r} count as missing; to use them, "
+            "make it categorical in `features`"
+        )
+        self.numbers = self.numbers - {name}
 
 
 def _strings_in(setting: Any) -> Iterator[str]:
