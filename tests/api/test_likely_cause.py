@@ -14,6 +14,7 @@ GROUPS = RNG.integers(20, size=ROWS)
 CHANCE = RNG.random(ROWS)
 AT = np.arange(ROWS)
 PREDICTABLE = np.where(GROUPS % 2, 0.7, 0.3) > CHANCE
+NOISE = RNG.normal(size=ROWS)
 
 
 def fit(labels, groups=GROUPS, **settings):
@@ -40,6 +41,11 @@ LARGE_STEPS = {
         (np.where(AT < ROWS / 2, 0.1, 0.6) > CHANCE, {}, "the mean label changes along the stream"),
         (1 / CHANCE, {"loss": "squared"}, "a few extreme labels"),
         (PREDICTABLE, LARGE_STEPS, "the learning rate is too high"),
+        # Large steps also shift the mean prediction.
+        (np.where(GROUPS % 2, 0.1, 0.02) > CHANCE, LARGE_STEPS, "the learning rate is too high"),
+        (GROUPS % 2 + NOISE, LARGE_STEPS | {"loss": "squared"}, "the learning rate is too high"),
+        # The first prediction is far from these labels.
+        (1_000 + NOISE, {"loss": "squared"}, "the features carry little signal"),
     ],
 )
 def test_the_cause_of_a_missing_gain_is_named(labels, settings, cause):
@@ -47,6 +53,18 @@ def test_the_cause_of_a_missing_gain_is_named(labels, settings, cause):
     assert not model.metrics["verdict_good"]
     assert cause in model.metrics["likely_cause"]
     assert repr(model).count("Likely cause") == 1
+
+
+@pytest.mark.parametrize("mean", [1e-6, -1e-6])
+def test_the_ratio_to_a_mean_label_near_zero_is_no_cause(mean):
+    model = fit(NOISE - NOISE.mean() + mean, loss="squared")
+    assert "the features carry little signal" in model.metrics["likely_cause"]
+
+
+def test_a_signal_that_has_faded_is_not_blamed_on_the_learning_rate():
+    rates = np.where(AT < 0.45 * ROWS, np.where(GROUPS % 2, 0.95, 0.05), 0.5)
+    model = fit(rates > CHANCE)
+    assert "the features carry little signal" in model.metrics["likely_cause"]
 
 
 def test_a_good_model_has_no_cause():

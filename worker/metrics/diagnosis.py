@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
@@ -11,6 +12,7 @@ from trilith.worker.metrics.verdict import (
     is_miscalibrated,
     judge_vs_base_rate,
     judge_vs_random_order,
+    recent_metrics,
     unreliable_reason,
 )
 
@@ -29,6 +31,8 @@ _LARGE_SPREAD_S = 6 * 3_600.0
 _LARGE_DELAY_SHARE = 0.01
 # A model is miscalibrated if its mean prediction differs from the mean label by more than this fraction.
 _MISCALIBRATED = 0.25
+# A wrong mean is the cause only if it accounts for this share of the loss above the baseline's.
+_LEAST_BIAS_SHARE = 0.25
 # Below this AUC, the features carry little signal.
 _WEAK_AUC = 0.6
 # With fewer examples, or fewer of the rarer label, a useful model is often within the sampling error of a constant.
@@ -36,7 +40,7 @@ _ENOUGH_EXAMPLES = 1_000
 _ENOUGH_OF_CLASS = 100
 # A model that only fits noise stays below this multiple of the baseline's loss.
 _DIVERGED = 1.5
-# The root mean squared error is 1.25 times the mean absolute error if errors are normal. Outliers raise it above this.
+# The standard deviation of normal labels is 1.25 times a constant's mean absolute error. Outliers raise it above this.
 _HEAVY_TAILED = 3.0
 # IDs hardly recur if the model has more than this many for each example.
 _IDS_PER_EXAMPLE = 0.8
@@ -108,13 +112,15 @@ def explain_missing_gain(metrics: ProgressiveMetrics, ids: int) -> str | None:
     total = metrics.totals()
     if cause := _cause_in_labels(total, metrics):
         return cause
-    has_diverged = (total.share_of_baseline or 0) > _DIVERGED
-    if ids > _IDS_PER_EXAMPLE * total.examples and not has_diverged:
+
+    # The total includes the first predictions, which are far off if the labels are far from 0.
+    recent = recent_metrics(metrics.windows()) or total
+    if ids > _IDS_PER_EXAMPLE * total.examples and not _has_diverged(recent):
         return (
             f"the model has {ids:,} IDs for {total.examples:,} examples, so most IDs hardly recur; add "
             "features whose values recur, such as categories, or train on more records"
         )
-    return _cause_in_fit(total)
+    return _cause_in_fit(recent)
 
 
 def lack_of_examples(metrics: MetricSummary) -> str | None:
@@ -175,8 +181,13 @@ def _likely_cause(
 
 def _cause_in_labels(summary: MetricSummary, metrics: ProgressiveMetrics) -> str | None:
     """Return a cause that lies in the number, the mean, the order or the spread of the labels, or None."""
-    if is_miscalibrated(summary, _MISCALIBRATED) and summary.examples >= _ENOUGH_EXAMPLES:
+    if summary.examples >= _ENOUGH_EXAMPLES and _loses_by_its_mean(summary):
         bias = ", and check train.initial_bias" if metrics.spec.takes_initial_bias else ""
+        if summary.errors is not None:
+            return (
+                f"the mean prediction is {summary.mean_prediction:.4g}, but the mean label is "
+                f"{summary.click_rate:.4g}; check whether the labels have changed{bias}"
+            )
         return (
             f"the mean prediction is {summary.calibration:.2f} times the mean label; check whether the "
             f"label rate has changed{bias}"
@@ -192,25 +203,49 @@ def _cause_in_labels(summary: MetricSummary, metrics: ProgressiveMetrics) -> str
         )
 
     errors = summary.errors
-    has_diverged = (summary.share_of_baseline or 0) > _DIVERGED
-    if (
-        errors is not None
-        and errors.rmse > _HEAVY_TAILED * errors.mean_absolute
-        and not has_diverged
-    ):
+    if errors is None:
+        return None
+    deviation = errors.of_baseline(summary.click_rate or 0)
+    if deviation > _HEAVY_TAILED * errors.mean_absolute:
         return (
-            "a few extreme labels dominate the squared error; cap them, or predict their logarithm"
+            "a few extreme labels dominate the squared error; cap them if they are outliers, or train on "
+            "more records if they are rare events"
         )
     return None
 
 
+def _loses_by_its_mean(summary: MetricSummary) -> bool:
+    """Return whether a wrong mean prediction explains the high loss. Steps that are too large also shift that mean."""
+    if not is_miscalibrated(summary, _MISCALIBRATED):
+        return False
+    label = summary.click_rate or 0.0
+    prediction = summary.mean_prediction or 0.0
+
+    # `cost` is the loss that a constant adds by predicting the model's mean instead of the mean label.
+    if summary.errors is not None:
+        baseline = summary.errors.of_baseline(label) ** 2
+        cost = (prediction - label) ** 2
+    elif 0 < prediction < 1:
+        baseline = summary.base_rate_log_loss or 0.0
+        cost = -label * math.log(prediction) - (1 - label) * math.log1p(-prediction) - baseline
+    else:
+        return True
+
+    excess = baseline * ((summary.share_of_baseline or 1) - 1)
+    return cost >= _LEAST_BIAS_SHARE * excess
+
+
+def _has_diverged(summary: MetricSummary) -> bool:
+    return (summary.share_of_baseline or 0) > _DIVERGED
+
+
 def _cause_in_fit(summary: MetricSummary) -> str:
-    """Tell steps that are too large from features that carry no signal."""
+    """Distinguish steps that are too large from features without signal, by the metrics of recent examples."""
     ranks_well = summary.auc is not None and summary.auc >= _WEAK_AUC
-    if ranks_well or (summary.share_of_baseline or 0) > _DIVERGED:
+    if ranks_well or _has_diverged(summary):
         return _LARGE_STEPS
 
-    auc = "" if summary.auc is None else f" (AUC {summary.auc:.2f})"
+    auc = "" if summary.auc is None else f" (recent AUC {summary.auc:.2f})"
     return (
         f"the features carry little signal{auc}; check the label, and add features that bear on it"
     )

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 # Report a larger calibration error even if the log loss is good.
 _CALIBRATED_WITHIN = 0.1
-# A calibration error within this many standard errors of the number of positives is noise.
+# A calibration error within this many standard errors is noise.
 _CALIBRATION_ERRORS = 3
 # Suggest train.initial_bias if predictions are this many times too high and positives are this rare.
 _FAR_TOO_MANY = 2.0
@@ -539,12 +539,16 @@ def _loss_comparison(metrics: MetricSummary, losses: tuple[float, float] | None 
 
 
 def is_miscalibrated(metrics: MetricSummary, tolerance: float) -> bool:
-    """Return whether the predicted number of positives is off by more than a share, and by more than chance."""
-    if metrics.calibration is None:
+    """Return whether the mean prediction is off by more than a share of the mean label, and by more than chance."""
+    if metrics.calibration is None or not metrics.click_rate:
         return False
-    # A count has the variance of its expected value.
-    noise = _CALIBRATION_ERRORS * math.sqrt(metrics.calibration / max(metrics.positives, 1))
-    return abs(metrics.calibration - 1) > max(tolerance, noise)
+
+    if metrics.errors is None:
+        # A count has the variance of its expected value.
+        standard_error = math.sqrt(metrics.calibration / max(metrics.positives, 1))
+    else:
+        standard_error = metrics.errors.rmse / math.sqrt(metrics.examples) / abs(metrics.click_rate)
+    return abs(metrics.calibration - 1) > max(tolerance, _CALIBRATION_ERRORS * standard_error)
 
 
 def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: MetricsSpec) -> str:
