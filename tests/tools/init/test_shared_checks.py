@@ -68,6 +68,23 @@ def test_train_repeats_no_warning_of_init_but_reports_a_new_one(tmp_path):
     assert warning.startswith("user has spaces")
 
 
+def test_a_reported_placeholder_hides_no_other_placeholder(tmp_path):
+    def lists_with(placeholder):
+        return np.char.add(np.where(SOME, f"{placeholder}|", ""), BASE["user"])
+
+    columns = {"tags": lists_with("-1"), "topics": lists_with("unknown")}
+    options = ["--kind", "tags=multi_valued", "--kind", "topics=multi_valued"]
+    (tags, topics), _ = notes_and_warnings(tmp_path, columns, *options)
+    assert tags.startswith("tags seems to have placeholders: '-1'")
+    assert topics.startswith("topics seems to have placeholders: 'unknown'")
+    assert warnings_of_train(tmp_path / "job.yaml") == []
+
+    changed = columns | {"tags": lists_with("guest")}
+    csv.write_csv(pa.table(BASE | changed), tmp_path / "log.csv")
+    [warning] = warnings_of_train(tmp_path / "job.yaml")
+    assert warning.startswith("tags seems to have placeholders: 'guest'")
+
+
 @pytest.mark.parametrize(
     ("placeholder", "negative", "is_safe"),
     [("0", "0", False), ("-1", "-1", False), ("unknown", "unknown", False), ("guest", "0", True)],

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from trilith.job.schema.job_file import LoadedJob
 
-# The notes of one of these kinds differ only in their column and its values, so one of them explains all.
+# Notes with one of these kinds and the same detail have the same remedy, so one of them explains all.
 _ABOUT_VALUES = frozenset(
     {
         NoteKind.SPACES_AROUND_IDS,
@@ -44,7 +44,7 @@ def merge_columns(notes: Iterable[Note]) -> list[Note]:
     """Merge the notes about one problem of several columns into the first, which then lists the other columns."""
     groups: dict[object, list[Note]] = {}
     for note in notes:
-        key = note.kind if _is_about_values(note) else note
+        key = (note.kind, note.detail) if _is_about_values(note) else note
         groups.setdefault(key, []).append(note)
 
     merged = []
@@ -71,4 +71,5 @@ def _is_about_values(note: Note) -> bool:
 
 def _shown_comment(note: Note) -> str:
     problem = note.kind.name.lower().replace("_", " ")
-    return f"# Already reported: {problem} in {note.column!r}"
+    detail = "" if note.detail is None else f" ({note.detail!r})"
+    return f"# Already reported: {problem} in {note.column!r}{detail}"

@@ -166,7 +166,7 @@ def _report_placeholders(
         f"{feature.column} seems to have placeholders: {', '.join(map(_quote_truncated, shown))} in "
         f"{sum(counts[text] for text in shown):,} of {ids.counts.sum():,} sampled values; {advice}"
     )
-    yield Note(NoteKind.PLACEHOLDERS, warning, feature.column)
+    yield Note(NoteKind.PLACEHOLDERS, warning, feature.column, detail=shown[0])
 
 
 def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> list[str]:

@@ -270,9 +270,8 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     losses *= weights / weights.mean()
     loss, constant = losses.mean(axis=1)
     model_losses, constant_losses = losses
-    margin = (
-        2 * np.std(model_losses - constant_losses) / np.sqrt(len(labels))
-    )  # two standard errors
+    standard_error = np.std(model_losses - constant_losses) / np.sqrt(len(labels))
+    margin = 2 * standard_error
 
     summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
     if is_binary and loss < _SUSPICIOUS_LOSS * constant:
