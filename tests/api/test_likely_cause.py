@@ -67,6 +67,20 @@ def test_a_signal_that_has_faded_is_not_blamed_on_the_learning_rate():
     assert "the features carry little signal" in model.metrics["likely_cause"]
 
 
+def test_a_late_win_by_chance_does_not_hide_the_cause():
+    models = [fit(np.random.default_rng(seed).random(ROWS) < 0.2) for seed in range(40)]
+    late_winners = [m for m in models if "better over the latest half" in m.metrics["verdict"]]
+    assert late_winners
+    for model in late_winners:
+        assert "the features carry little signal" in model.metrics["likely_cause"]
+
+
+def test_a_clear_late_win_has_no_cause():
+    model = fit(1_000 + GROUPS % 2 + NOISE, loss="squared")
+    assert "better over the latest half" in model.metrics["verdict"]
+    assert model.metrics["likely_cause"] is None
+
+
 def test_a_good_model_has_no_cause():
     model = fit(PREDICTABLE)
     assert model.metrics["likely_cause"] is None

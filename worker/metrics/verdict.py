@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 _CALIBRATED_WITHIN = 0.1
 # A calibration error within this many standard errors is noise.
 _CALIBRATION_ERRORS = 3
+# A gain is small below this share of the baseline's loss.
+_SMALL_GAIN = 0.01
 # Suggest train.initial_bias if predictions are this many times too high and positives are this rare.
 _FAR_TOO_MANY = 2.0
 _RARE = 0.01
@@ -139,13 +141,17 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     # The latest half and the total disagree. A late win is a mixed result, and a late loss is a bad one.
     baseline = _baseline_name(total)
     if wins_recently:
-        is_clear_loss = -_gain_over_constant(total) > metrics.running.losses().margin
+        margin = metrics.running.losses().margin
+        is_clear_loss = -_gain_over_constant(total) > margin
         rating = "Worse than" if is_clear_loss else "No clear gain over"
         text = (
             f"{rating} {baseline} in total ({_loss_comparison(total)}), better over the latest half "
             f"({_loss_comparison(recent)})."
         )
-        return Verdict(None, text + notes)
+        # The first errors can inflate the margin, so a late win counts as chance only if it is also small.
+        is_small = (recent.share_of_baseline or 0) > 1 - _SMALL_GAIN
+        is_chance = is_small and _gain_over_constant(recent) <= margin
+        return Verdict(None, text + notes, lacks_gain=is_chance)
 
     text = (
         f"WORSE THAN {baseline.upper()} over the latest half ({_loss_comparison(recent)}), better in total "
