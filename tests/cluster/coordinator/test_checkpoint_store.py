@@ -238,7 +238,10 @@ def test_metrics_that_arrive_late_trigger_an_extra_checkpoint(
     saving = Saving(job)
     saving.store.commit = Mock()
     saving.store.newest = stored and SimpleNamespace(
-        worker=WorkerState(metrics, positions={"p": stored}).encode(), positions={"p": stored}
+        worker=WorkerState(metrics, positions={"p": stored}).encode(),
+        positions={"p": stored},
+        description=SimpleNamespace(tables={}),
+        rows={},
     )
     job.members.reset(counted and WorkerState(metrics, positions={"p": counted}, examples=added), 0)
     saving.checkpoints.commit_latest_metrics()
