@@ -86,6 +86,7 @@ class Checker:
         self.checkpoints = 0
         # Whether a pause of training was saved, and no operator has begun to resume it.
         self.is_training_paused = False
+        self.resumptions = 0
         self._cluster = cluster
         self._scheduler = cluster.scheduler
         self._needed: set[str] = set()
@@ -268,13 +269,11 @@ class Checker:
                 if span.end > self._furthest[span.partition]:
                     scheduler.fail(BARRIER, f"a worker trains on {span} behind barrier {number}")
 
-    def on_worker_instructions(
-        self, desired: DesiredWorkerState, handler: HeartbeatHandler, *_: object
-    ) -> None:
+    def on_paused_heartbeat(self, desired: DesiredWorkerState, handler: HeartbeatHandler) -> None:
         """No coordinator lets a worker train during a saved pause, unless it has been replaced."""
         coordinator = self._cluster.coordinator
         is_current = coordinator is not None and handler._job is coordinator.job
-        if self.is_training_paused and is_current and desired.assignment and not desired.barrier:
+        if is_current and desired.assignment and not desired.barrier:
             self._scheduler.fail(DURABLE, "a worker may train although training is paused")
 
     def on_arrival(self, push: Push) -> None:
@@ -313,7 +312,20 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
             checker.on_failed_switch(error)
             raise
 
+    answer_heartbeat = HeartbeatHandler.on_worker_heartbeat
+
+    def checked_heartbeat(handler: HeartbeatHandler, *args: Any) -> DesiredWorkerState:
+        # A stalled thread may return instructions from before the pause. They are like a delayed response, which
+        # the next heartbeat corrects. So the pause must have lasted for the whole call.
+        was_paused = checker.is_training_paused
+        resumptions = checker.resumptions
+        desired = answer_heartbeat(handler, *args)
+        if was_paused and checker.resumptions == resumptions:
+            checker.on_paused_heartbeat(desired, handler)
+        return desired
+
     with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(HeartbeatHandler, "on_worker_heartbeat", checked_heartbeat)
         patch.setattr(rollback, "switch_to_checkpoint", checked_switch)
         patch.setattr(ConcurrentShard, "_apply_push", checked_push)
         _observe(patch, ConcurrentShard, "lead", checker.on_lead)
@@ -330,7 +342,6 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, Shard, "apply", checker.layers.on_standby_update)
         _observe(patch, Replica, "_publish", checker.layers.on_publish)
         for owner, name, after in (
-            (HeartbeatHandler, "on_worker_heartbeat", checker.on_worker_instructions),
             (ShardVersion, "from_block", served.on_version),
             (concurrent_shard, "make_closing_block", served.on_live_base),
             (Replica, "_publish", served.on_publish),

@@ -258,7 +258,9 @@ class Operator:
             self._resume(target, what)
 
     def _resume(self, target: JobTarget, what: str) -> None:
-        self._checker.is_training_paused &= what != "training"
+        if what == "training":
+            self._checker.is_training_paused = False
+            self._checker.resumptions += 1
         target.resume(what)
 
     def resume_training(self) -> None:
