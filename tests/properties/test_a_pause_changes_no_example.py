@@ -37,6 +37,8 @@ STEP_S = 0.5
 WINDOW_S = 15
 # Senders take so long at the most, and after a pause try again within so long.
 LATENESS_S, AGAIN_S = 2.0, 5.0
+# After a pause, this covers the retries, the label window, the lateness and the longest wait for an idle partition.
+RECOVERY_S = 40.0
 SPEC = JoinSpec((LabelSpec("click", "click", WINDOW_S * S),))
 
 
@@ -157,6 +159,13 @@ def catch_up(process: JoinerProcess, world: World) -> None:
         assert time.monotonic() < deadline_s
 
 
+def run_without_pause(process: JoinerProcess, world: World, steps: int) -> None:
+    for _ in range(steps):
+        world.advance_time(STEP_S)
+        world.deliver()
+        catch_up(process, world)
+
+
 KINDS = ("process", "partition", "broker", "nobody")
 
 
@@ -181,14 +190,9 @@ def test_a_pause_of_any_length_changes_no_example(
         lateness_us=int(LATENESS_S * S),
         idle_s=(2.0, 10.0)[run % 2],
     )
-    written = 0
     with JoinerProcess(plan, world.clock) as process:
         for what in rng.permutation(KINDS):
-            for _ in range(int(rng.integers(1, 40))):
-                world.advance_time(STEP_S)
-                world.deliver()
-                catch_up(process, world)
-            written = sum(batch.num_rows for batch in sink.batches)
+            run_without_pause(process, world, steps=int(rng.integers(1, 40)))
             begin_s, length_s = world.now_s, float(rng.uniform(1, 120))
             if what == "process":  # and the service with it, so that senders have to try again
                 world.advance_time(length_s)
@@ -208,7 +212,12 @@ def test_a_pause_of_any_length_changes_no_example(
                 world.deliver()
                 catch_up(process, world)
             stream.hung.clear()
-        assert written > len(world.shown) / 4, f"seed {seed}"  # not all at the end
+
+        # The joiner must write these examples by itself, and not only because the streams end.
+        shown_until_now = len(world.shown)
+        run_without_pause(process, world, steps=int(RECOVERY_S / STEP_S))
+        assert sum(batch.num_rows for batch in sink.batches) >= shown_until_now, f"seed {seed}"
+
         world.views.is_over = world.clicks.is_over = True
         while process.process_next_chunk():
             pass

@@ -40,7 +40,9 @@ def test_empty_histories_and_single_examples_are_trained_on_and_served(tmp_path,
 @pytest.mark.more
 @pytest.mark.parametrize("how", ["attention", "transformer", "recurrent", "mean"])
 def test_the_export_of_a_sequence_model_agrees_with_the_server(tmp_path, how) -> None:
-    check_export(module_job(tmp_path, None, "Sequence", {"how": how}))
+    # These modules cannot learn the shop's own labels, and the comparison needs predictions that vary.
+    shown = [record | {"click": record["user"] % 2} for record in records()]
+    check_export(module_job(tmp_path, shown, "Sequence", {"how": how}))
 
 
 @pytest.mark.parametrize(

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from itertools import combinations
 
 import numpy as np
 import pyarrow as pa
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.e2e.jobs import job_text
@@ -43,6 +44,25 @@ def outline(batches):
     return [(batch.begin, batch.end, batch.slates.tolist()) for batch in batches]
 
 
+def positions_inside_slates(keys, bad):
+    """Return the positions at which a cut would separate two records of a slate."""
+    valid = [place for place in range(len(keys)) if place not in bad]
+    mates = (
+        (first, second)
+        for first, second in combinations(valid, 2)
+        if keys[first] == keys[second] and second - first < REACH
+    )
+    return {position for first, second in mates for position in range(first + 1, second + 1)}
+
+
+def is_in_long_overlap(position, inside):
+    """Return whether a position lies among more than REACH records without a cut between slates."""
+    starts = range(position - REACH + 1, position + 1)
+    return any(inside.issuperset(range(start, start + REACH)) for start in starts)
+
+
+# The forced cut after eight records frees a cut after seven, so a batch with a split slate can be short.
+@example(offsets=[0, 1, 0, 0, 1, 0, 0, 1, 0], chunks=[1], batch_size=1, bad=frozenset())
 @given(
     offsets=st.lists(st.integers(0, 2), min_size=1, max_size=60),
     chunks=st.lists(st.integers(1, 30), min_size=1, max_size=3),
@@ -58,16 +78,14 @@ def test_batches_hold_whole_slates_however_the_stream_is_read(offsets, chunks, b
     middle = len(found) // 2
     resumed = batches_of(keys, chunks, batch_size, bad, found[middle].begin)
     assert outline(resumed) == outline(found[middle:])
+
+    inside = positions_inside_slates(keys, bad)
     for batch in found:
         assert_batch_consistent(batch)
-        size = batch.end - batch.begin
-        assert size <= max(batch_size, REACH)
+        assert batch.end - batch.begin <= max(batch_size, REACH)
+        assert batch.end not in inside or is_in_long_overlap(batch.end, inside)
         for place, start in zip(batch.places.tolist(), batch.slates.tolist(), strict=True):
             assert keys[start] == keys[place]
-            near = range(place + 1, min(place + REACH, len(keys)))
-            mates = [other for other in near if keys[other] == keys[place] and other not in bad]
-            # A slate is split only after REACH records in which slates overlap.
-            assert size >= REACH or all(other < batch.end for other in mates)
 
 
 def test_endlessly_overlapping_slates_are_reported_once(caplog):
