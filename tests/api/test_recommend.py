@@ -159,13 +159,14 @@ def test_ids_are_equivalent_across_data_types(model):
 
 
 def test_recommendations_track_training_without_a_background_thread(model):
-    own, threads = pickle.loads(pickle.dumps(model)), threading.active_count()  # noqa: S301
+    own = pickle.loads(pickle.dumps(model))  # noqa: S301
+    threads = set(threading.enumerate())
     assert own.recommend("ada").items == model.recommend("ada").items
     event = {"ts": BEGIN_S + 12_100, "user": "cy", "click": 1}
     own.learn_one({**event, "item": 11})
     own.partial_fit([{**event, "item": 13}, {**event, "user": "bo", "item": "new"}])
     assert set(own.recommend("cy", 99).items) == {*map(str, range(ITEMS)), "new"} - {"11", "13"}
-    assert threading.active_count() == threads
+    assert set(threading.enumerate()) <= threads  # a thread of an earlier test may have ended
 
 
 def test_every_client_gets_the_same_response_as_the_model(model, servers):
