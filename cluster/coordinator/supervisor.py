@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -52,9 +53,11 @@ class Supervisor:
         self._job = job
         self._leadership = leadership
         self._standbys = standbys
-        # Any thread may report the shards whose leaders do not respond, so the lock guards that set.
+        # The lock guards the next two, and the replacement of `seen`.
         self._lock = threading.Lock()
+        # Any thread may report the shards whose leaders do not respond.
         self._suspects: set[int] = set()
+        self._has_final_statuses = False
         # The time by which the surplus instances of a resharding must stop, or None if none are due to stop.
         self._retire_by_s: float | None = None
         # Each step() sets this, which wakes the assignment loop.
@@ -185,15 +188,37 @@ class Supervisor:
             # `idle_s` is the time since the process last completed a piece of each kind of work.
             if "save" in status.idle_s:
                 job.store.record_write(status.idle_s["save"])
-            if status.role == "leading" and status.status is not None:
-                with_forecast = self.memory.observe(status.status, job.clock.monotonic_s())
-                statuses[name] = replace(status, status=with_forecast)
+            statuses[name] = self._with_memory_forecast(status)
 
-        # Keep the previous status of processes that did not respond.
-        late = {name: self.seen[name] for name in replies.errors if name in self.seen}
-        self.seen = {**late, **statuses}
+        with self._lock:
+            if self._has_final_statuses:
+                return
+            # Keep the previous status of processes that did not respond.
+            late = {name: self.seen[name] for name in replies.errors if name in self.seen}
+            self.seen = {**late, **statuses}
         self.unsaved.observe(self.seen, polled_s)
         self._record_progress(statuses, polled_s)
+
+    def poll_final_statuses(self) -> None:
+        """Fetch the status of each reachable leader after the job has stopped. No later poll replaces the result."""
+        statuses: dict[str, ShardServerStatus] = {}
+        # A stopped coordinator has closed its thread pool, so call the leaders directly.
+        for leader in self._job.leaders.by_shard().values():
+            with suppress(PsError):
+                status = leader.instance.port.hello()
+                if status.status is not None:
+                    statuses[leader.instance.name] = self._with_memory_forecast(status)
+
+        with self._lock:
+            self._has_final_statuses = True
+            self.seen = {**self.seen, **statuses}
+
+    def _with_memory_forecast(self, server: ShardServerStatus) -> ShardServerStatus:
+        """Add the time until its memory is full to a leader's status. Any other status is returned unchanged."""
+        if server.role != "leading" or server.status is None:
+            return server
+        now_s = self._job.clock.monotonic_s()
+        return replace(server, status=self.memory.observe(server.status, now_s))
 
     def _record_progress(self, responses: Mapping[str, ShardServerStatus], polled_s: float) -> None:
         """Record the leaders' count of examples and their progress, if all current leaders have responded.

@@ -355,18 +355,15 @@ class RunningJob:
         job = self.coordinator.job
         return restore_metrics(job.members.merged_state(), job.plan.train.metrics)
 
-    def progress(
-        self, shards: Sequence[ShardStatus] | None = None, *, ended: bool, stopped: bool = False
-    ) -> RunProgress:
-        """Return the progress from the latest reports. `shards` may supply fresher shard statuses.
+    def progress(self, *, ended: bool, stopped: bool = False) -> RunProgress:
+        """Return the progress from the latest reports.
 
         ended, stopped: Whether training has reached the end of the stream, or was stopped before it. Either makes the
             result final, so that it uses no cached metrics.
         """
         job = self.coordinator.job
         is_final = ended or stopped
-        if shards is None:
-            shards = shard_statuses(self.coordinator)
+        shards = shard_statuses(self.coordinator)
 
         worker_state = job.members.merged_state() if is_final else job.members.cached_merged_state()
         metrics = restore_metrics(worker_state, job.plan.train.metrics)
@@ -456,14 +453,8 @@ class RunningJob:
     def result(self, *, ended: bool) -> RunProgress:
         """Return the final progress after training has ended, querying each shard that is still reachable."""
         self.refresh_table_stats()
-        statuses = {status.shard: status for status in shard_statuses(self.coordinator)}
-        for shard, leader in self.coordinator.job.leaders.by_shard().items():
-            with suppress(PsError):
-                latest = leader.instance.port.hello().status
-                if latest is not None:
-                    now_s = self.coordinator.job.clock.monotonic_s()
-                    statuses[shard] = self.coordinator.supervisor.memory.observe(latest, now_s)
-        return self.progress([*statuses.values()], ended=ended, stopped=not ended)
+        self.coordinator.supervisor.poll_final_statuses()
+        return self.progress(ended=ended, stopped=not ended)
 
     def digest(self) -> str:
         """Return a hash of all shards' state. Equal digests mean bit-identical models."""

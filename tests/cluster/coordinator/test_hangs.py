@@ -70,3 +70,17 @@ def test_the_result_is_known_if_shards_are_lost_after_the_last_checkpoint(
         instance.kill(is_noticed=False)
     result = job.result(ended=True)
     assert (result.examples, result.event_ts_us) == (70, 40_000_000)
+
+
+def test_status_after_the_end_shows_the_final_state_of_the_shards(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world = make_world()
+    coordinator = world.start()
+    job = RunningJob(coordinator, IncidentLog(world.scheduler))
+    monkeypatch.setattr(coordinator.supervisor, "_is_poll_due", lambda: False)
+    world.train_to(None)
+    coordinator.stop()
+
+    result = job.result(ended=True)
+    assert job.target.status().event_ts_us == result.event_ts_us == 40_000_000
