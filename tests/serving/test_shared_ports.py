@@ -17,6 +17,7 @@ from tests.serving.replica_processes import FakeCoordinator, make_process
 from tests.serving.world import CONTEXT, DEADLINE_S, TWO
 from tests.web import Web
 from trilith.base.clock import SystemClock
+from trilith.base.rpc import http_connections
 from trilith.ps.net.access import DataAccess
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.serving.client import PredictClient
@@ -119,7 +120,7 @@ def machine(leaders):
 def withholding(leaders) -> FakeCoordinator:
     """Return a coordinator that names no leaders yet, so that its replicas load no model."""
     coordinator = FakeCoordinator(leaders)
-    coordinator.desired = DesiredReplicaState(RoutingTable(0, (None, None)))
+    coordinator.desired = DesiredReplicaState(RoutingTable((0, 0), (None, None)))
     return coordinator
 
 
@@ -152,6 +153,18 @@ def test_job_port_reaches_replica_0_if_it_is_ready_here_and_otherwise_another(ma
     assert machine.health() == NOT_READY
     assert second.stop()
     assert not machine.is_listening()
+
+
+def test_check_in_flight_finds_the_port_ready_while_a_replica_leaves_it(machine, monkeypatch):
+    monkeypatch.setattr(http_connections, "_FIRST_REQUEST_S", DEADLINE_S)
+    leaving = machine.serving("leaving", 1)
+    with socket.create_connection(("127.0.0.1", machine.config.http_port)) as connection:
+        connection.settimeout(DEADLINE_S)
+        connection.sendall(b"GET /readyz HTTP/1.1\r\n")
+        listeners = leaving.server._job_port._listeners
+        listeners.http.begin_stop(DEADLINE_S)
+        connection.sendall(b"Host: trilith\r\n\r\n")
+        assert connection.recv(100).startswith(b"HTTP/1.1 200")
 
 
 def test_port_reports_not_ready_once_all_its_replicas_leave(machine):

@@ -73,6 +73,16 @@ def test_watchers_are_notified_once_of_each_change() -> None:
     assert late.said == [NOT_SERVING, None]
 
 
+def test_check_in_flight_does_not_report_a_shared_port_as_down() -> None:
+    health = Health(["a"])
+    health.set_serving(serving=True)
+    call = Call(health)
+    call.begin()
+    health.close()
+    assert call.said == [SERVING, NOT_SERVING, None]
+    assert health.Check(health_pb2.HealthCheckRequest(service="a"), call).status == SERVING
+
+
 def test_disconnected_watcher_gets_no_more_updates() -> None:
     health = Health(["a"])
     call, gone = Call(health), Call(health)

@@ -173,7 +173,7 @@ class GrpcServer:
     def stop(self, grace_s: float) -> bool:
         """Reject new calls and finish in-flight calls. Return whether all finished within grace_s.
 
-        Health checks report NOT_SERVING immediately. Safe to call twice or before start().
+        Clients that watch its health get NOT_SERVING immediately. Safe to call twice or before start().
         """
         self.health.close()
         self._stopping.set()

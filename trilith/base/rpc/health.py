@@ -89,7 +89,7 @@ class Health(health_pb2_grpc.HealthServicer):
         if not context.add_callback(lambda: self._remove_watch(watch)):
             self._remove_watch(watch)  # the client has already disconnected
             return
-        watch.send_if_changed(self._status_of)
+        watch.send_if_changed(self._watched_status_of)
         if has_ended:
             watch.close()
 
@@ -110,22 +110,28 @@ class Health(health_pb2_grpc.HealthServicer):
             self._is_serving = serving
             watches = tuple(self._watches)
         for watch in watches:
-            watch.send_if_changed(self._status_of)
+            watch.send_if_changed(self._watched_status_of)
 
     def close(self) -> None:
-        """Report NOT_SERVING permanently, and close all Watch streams so that they do not delay shutdown."""
+        """Send NOT_SERVING on all Watch streams, and close them so that they do not delay shutdown.
+
+        A Check in flight keeps its result, because another server may still be ready on the same port.
+        """
         with self._lock:
             self._has_ended = True
-            self._is_serving = False
             watches = tuple(self._watches)
         for watch in watches:
-            watch.send_if_changed(self._status_of)
+            watch.send_if_changed(self._watched_status_of)
             watch.close()
 
     def _status_of(self, service: str) -> int:
         if service not in self._services:
             return _UNKNOWN
         return _SERVING if self._is_serving else _NOT_SERVING
+
+    def _watched_status_of(self, service: str) -> int:
+        status = self._status_of(service)
+        return _NOT_SERVING if status == _SERVING and self._has_ended else status
 
     def _remove_watch(self, watch: _HealthWatch) -> None:
         with self._lock:

@@ -122,8 +122,11 @@ class HttpServer:
         self._closes_connections = True
 
     def begin_stop(self, grace_s: float) -> None:
-        """Stop accepting requests without blocking. stop() waits for the in-flight requests."""
-        self.mark_not_ready()
+        """Stop accepting requests without blocking. stop() waits for the in-flight requests.
+
+        A readiness check in flight keeps its result, because another server may still be ready on the same port.
+        """
+        self.end_keep_alive()
         stop_signal = self._stop_signal
         self._stop_signal = None
         if stop_signal is not None:
