@@ -56,10 +56,10 @@ def test_job_at_its_memory_limit_warns_serves_and_survives_a_failover(
         assert [problem.kind for problem in status.problems].count("memory") == 2
         with PredictClient(status.replicas[0].address, timeout_s=60) as client:
             client.predict({"user_id": 1}, [{"item_id": 1}, {"item_id": 10**9}])
-        with urlopen(f"{job.page_url.rstrip('/')}/metrics") as page:
-            metrics = page.read().decode()
-        assert 'trilith_shard_memory_limit_bytes{shard="0"} 16000.0' in metrics
-        assert 'trilith_shard_memory_full_in_seconds{shard="0"} 0.0' in metrics
+        # The page shows its latest sample, which may be from the middle of the rollback.
+        is_full = 'trilith_shard_memory_full_in_seconds{shard="0"} 0.0'
+        job.until("the page shows a full shard", lambda: is_full in read_metrics(job))
+        assert 'trilith_shard_memory_limit_bytes{shard="0"} 16000.0' in read_metrics(job)
         job.stop()
     if fleet == "local":  # the fixture for Ray does not follow the log
         assert any("no longer grow" in message for message in job.said)
@@ -74,6 +74,11 @@ def test_job_at_its_memory_limit_warns_serves_and_survives_a_failover(
     small = {"resources": {"replica": {"memory": 100_000}}}
     file = running.write_job(tmp_path, cluster=small)
     assert "the served model has" in run_validate(file)
+
+
+def read_metrics(job):
+    with urlopen(f"{job.page_url.rstrip('/')}/metrics") as page:
+        return page.read().decode()
 
 
 def run_validate(file):
