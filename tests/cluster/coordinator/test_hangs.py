@@ -82,5 +82,5 @@ def test_status_after_the_end_shows_the_final_state_of_the_shards(
     world.train_to(None)
     coordinator.stop()
 
-    result = job.result(ended=True)
-    assert job.target.status().event_ts_us == result.event_ts_us == 40_000_000
+    job.result(ended=True)
+    assert [shard.positions for shard in job.target.status().shards] == [{"p": 40, "q": 30}] * 2
