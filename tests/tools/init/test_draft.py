@@ -319,6 +319,25 @@ def test_rating_and_its_thresholded_label_are_detected_as_leaks(tmp_path):
         assert [(entry.column, entry.is_leak) for entry in draft.left_out] == [(other, True)]
 
 
+def test_ratings_of_aspects_get_a_note_beside_the_overall_rating(tmp_path):
+    rating = random(3).integers(1, 6, N)
+
+    def similar_rating(seed):
+        return np.clip(rating + random(seed).integers(-2, 3, N), 1, 5)
+
+    columns = {
+        "clicked": None,
+        "rating": rating,
+        "food_rating": similar_rating(4),
+        "last_rating": similar_rating(5),
+        "age_rating": random(6).integers(1, 6, N),
+    }
+    draft, _ = draft_from_columns(tmp_path, columns, label="rating")
+    [note] = [note.text for note in draft.notes if "may leak" in note.text]
+    assert note.startswith("food_rating may leak")
+    assert "given together with rating" in note
+
+
 def test_options_override_inferred_settings(tmp_path):
     draft, _ = draft_from_columns(
         tmp_path,

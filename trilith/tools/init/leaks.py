@@ -24,7 +24,7 @@ from trilith.job.data_notes.label_leakage import (
 )
 from trilith.model.columns.arrow import as_lists
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, word_set
-from trilith.tools.init.label import ACTIONS, NEGATIVE, RATINGS, has_outcome_name
+from trilith.tools.init.label import ACTIONS, NEGATIVE, RATINGS, has_outcome_name, may_be_rating
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
@@ -84,6 +84,8 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
         return _OTHER_OUTCOME
     if auc > _RATING_AUC and has_outcome_name(column, RATINGS):
         return _OTHER_OUTCOME
+    if leak is None and auc > _RATING_AUC and _is_rating_of_an_aspect(column, label.column):
+        return Leak(f"it looks like a rating that is given together with {label.column.name}")
     if leak is None and label.is_binary and auc > _ANY_NAME_AUC:
         return Leak(f"it alone predicts the label very well ({auc:.2f})")
     return leak
@@ -117,6 +119,11 @@ def _has_opposite_name(column: ColumnProfile, label: ColumnProfile) -> bool:
     """Return whether a name is like skipped or not_clicked."""
     differing_words = set(column.words) ^ set(label.words)
     return has_outcome_name(column, NEGATIVE) or differing_words in ({"not"}, {"no"})
+
+
+def _is_rating_of_an_aspect(column: ColumnProfile, label: ColumnProfile) -> bool:
+    """Return whether a column is like food_rating beside the label rating, but not like avg_rating."""
+    return may_be_rating(label) and may_be_rating(column) and not column.name_has_any_word(_PAST)
 
 
 def _is_user_or_item(column: ColumnProfile) -> bool:
