@@ -151,7 +151,10 @@ def _draft_from_log(sample: Sample, options: Options, *, may_list_items: bool) -
     may_list_events = not (are_named or options.wants_label) and len(sample.columns) <= 4
     reasons = dict(draft.reasons)
     if (may_list_items or has_doubtful_name) and not label.explode:
-        text = "if the file lists items, or events such as purchases or visits, give --model recommender"
+        text = (
+            "if the file lists items, or events such as purchases or visits, give --model recommender, "
+            "and the column of the items as --item"
+        )
         notes.append(Note(NoteKind.GUESS, text))
     elif may_list_events and not label.explode:
         reasons["model"] += "; to recommend items instead, give --model recommender"

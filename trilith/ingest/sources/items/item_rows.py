@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.formatting import format_count
 from trilith.ingest.sources.items.shop_exports import (
     ShopExport,
     find_name,
@@ -311,9 +312,10 @@ class ItemRows:
 
             if rows.rejections:
                 first, rejection = min(rows.rejections.items())
+                items = format_count(len(rows.rejections), "item")
                 self.warn(
-                    f"{len(rows.rejections):,} items, such as {columns[self.item][first]}, are "
-                    f"loaded without their {feature.name}, which {rejection.problem}"
+                    f"{feature.name} is left out for {items}, such as {columns[self.item][first]}, "
+                    f"because it {rejection.problem}"
                 )
                 kept = np.arange(rows.size)
                 kept[[*rows.rejections]] = -1  # row -1 gives null
