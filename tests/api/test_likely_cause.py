@@ -61,10 +61,20 @@ def test_the_ratio_to_a_mean_label_near_zero_is_no_cause(mean):
     assert "the features carry little signal" in model.metrics["likely_cause"]
 
 
-def test_a_signal_that_has_faded_is_not_blamed_on_the_learning_rate():
-    rates = np.where(AT < 0.45 * ROWS, np.where(GROUPS % 2, 0.95, 0.05), 0.5)
-    model = fit(rates > CHANCE)
-    assert "the features carry little signal" in model.metrics["likely_cause"]
+EARLY_SIGNAL = np.where(AT < 0.45 * ROWS, np.where(GROUPS % 2, 1, -1), 0)
+
+
+@pytest.mark.parametrize(
+    ("labels", "settings"),
+    [
+        (0.5 + 0.45 * EARLY_SIGNAL > CHANCE, {}),
+        (5 * EARLY_SIGNAL + 0.3 * NOISE, {"loss": "squared"}),
+        (5 * EARLY_SIGNAL + 0.01 * NOISE, {"loss": "squared"}),
+    ],
+)
+def test_a_signal_that_has_faded_is_blamed_on_a_change_of_the_data(labels, settings):
+    model = fit(labels, **settings)
+    assert "predicted the earlier labels, but not the latest" in model.metrics["likely_cause"]
 
 
 def test_a_late_win_by_chance_does_not_hide_the_cause():

@@ -40,11 +40,17 @@ _ENOUGH_EXAMPLES = 1_000
 _ENOUGH_OF_CLASS = 100
 # A model that only fits noise stays below this multiple of the baseline's loss.
 _DIVERGED = 1.5
+# A model that only fits noise stays above this multiple of the baseline's loss.
+_CLEAR_GAIN = 0.99
 # The standard deviation of normal labels is 1.25 times a constant's mean absolute error. Outliers raise it above this.
 _HEAVY_TAILED = 3.0
 # IDs hardly recur if the model has more than this many for each example.
 _IDS_PER_EXAMPLE = 0.8
 
+_LOST_GAIN = (
+    "the features predicted the earlier labels, but not the latest ones; check whether a feature or the "
+    "label has changed"
+)
 _LARGE_STEPS = (
     "the learning rate is too high for this stream; search for better settings with `trilith tune`"
 )
@@ -109,12 +115,14 @@ def explain_missing_gain(metrics: ProgressiveMetrics, ids: int) -> str | None:
     if not judge_vs_base_rate(metrics).lacks_gain:
         return None
 
+    # The total includes the first predictions, which are far off if the labels are far from 0.
     total = metrics.totals()
+    recent = recent_metrics(metrics.windows()) or total
+    if _has_lost_gain(metrics, recent):
+        return _cause_in_spread(recent) or _LOST_GAIN
+
     if cause := _cause_in_labels(total, metrics):
         return cause
-
-    # The total includes the first predictions, which are far off if the labels are far from 0.
-    recent = recent_metrics(metrics.windows()) or total
     if ids > _IDS_PER_EXAMPLE * total.examples and not _has_diverged(recent):
         return (
             f"the model has {ids:,} IDs for {total.examples:,} examples, so most IDs hardly recur; add "
@@ -201,7 +209,11 @@ def _cause_in_labels(summary: MetricSummary, metrics: ProgressiveMetrics) -> str
             "the mean label changes along the stream, and the features add nothing to its running average; "
             f"add features that differ among simultaneous records{shuffle}"
         )
+    return _cause_in_spread(summary)
 
+
+def _cause_in_spread(summary: MetricSummary) -> str | None:
+    """Return a cause if some labels are extreme. The model must have no gain on these examples."""
     errors = summary.errors
     if errors is None:
         return None
@@ -233,6 +245,16 @@ def _loses_by_its_mean(summary: MetricSummary) -> bool:
 
     excess = baseline * ((summary.share_of_baseline or 1) - 1)
     return cost >= _LEAST_BIAS_SHARE * excess
+
+
+def _has_lost_gain(metrics: ProgressiveMetrics, recent: MetricSummary) -> bool:
+    """Return whether the features gave a clear gain in total, although the model loses on the recent examples."""
+    total = metrics.totals()
+    running = metrics.running.losses()
+    beats_constant = (total.share_of_baseline or 1) < _CLEAR_GAIN
+    beats_running_rate = running.baseline - running.model > running.margin
+    loses_recently = (recent.share_of_baseline or 0) >= 1
+    return beats_constant and beats_running_rate and loses_recently and not lack_of_examples(total)
 
 
 def _has_diverged(summary: MetricSummary) -> bool:
