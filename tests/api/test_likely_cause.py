@@ -91,6 +91,18 @@ def test_a_clear_late_win_has_no_cause():
     assert model.metrics["likely_cause"] is None
 
 
+def test_each_label_gets_its_own_cause():
+    labels = {"good": PREDICTABLE, "rare": CHANCE < 0.005, "noise": NOISE}
+    entries = ["good", "rare", {"column": "noise", "loss": "squared"}]
+    model = Model("deepfm", features={"group": "categorical"}, label=entries, time="ts")
+    model.fit(pa.table({"group": GROUPS, "ts": 1_700_000_000 + 60 * AT, **labels}))
+
+    good, rare, noise = (label["likely_cause"] for label in model.metrics["labels"].values())
+    assert good is model.metrics["likely_cause"] is None
+    assert "too few positives" in rare
+    assert "the features carry little signal" in noise
+
+
 def test_a_good_model_has_no_cause():
     model = fit(PREDICTABLE)
     assert model.metrics["likely_cause"] is None

@@ -50,12 +50,12 @@ def show_run_results(results: dict[str, Any], json_file: Path | None) -> None:
 
     style = {True: "green", False: "bold red", None: ""}[results["verdict_good"]]
     screen.print(Text(results["verdict"], style=style), soft_wrap=True)
-    if results["likely_cause"] is not None:
-        screen.print(Text(f"Likely cause: {results['likely_cause']}."), soft_wrap=True)
+    _show_likely_cause(screen, results)
     # The verdict above is that of the first label.
     for name, label in list(results.get("labels", {}).items())[1:]:
         style = "bold red" if label["verdict_good"] is False else ""
         screen.print(Text(f"{name}: {label['verdict']}", style=style), soft_wrap=True)
+        _show_likely_cause(screen, label)
 
     for key in ("expiry_notice", "served_notice"):
         if notice := results.get(key):
@@ -65,6 +65,11 @@ def show_run_results(results: dict[str, Any], json_file: Path | None) -> None:
 
     if json_file is not None:
         write_json_results(json_file, json.dumps(results, indent=2, allow_nan=False))
+
+
+def _show_likely_cause(screen: Console, quality: dict[str, Any]) -> None:
+    if quality["likely_cause"] is not None:
+        screen.print(Text(f"Likely cause: {quality['likely_cause']}."), soft_wrap=True)
 
 
 def show_recipe(screen: Console, facts: dict[str, Any]) -> None:

@@ -6,6 +6,7 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base import formatting
+from trilith.worker.metrics.heads import HeadMetrics
 from trilith.worker.metrics.summary import combine_summaries
 from trilith.worker.metrics.verdict import (
     follows_mean_label,
@@ -129,6 +130,15 @@ def explain_missing_gain(metrics: ProgressiveMetrics, ids: int) -> str | None:
             "features whose values recur, such as categories, or train on more records"
         )
     return _cause_in_fit(recent)
+
+
+def explain_other_labels(metrics: ProgressiveMetrics, ids: int) -> dict[str, str | None]:
+    """Return the result of explain_missing_gain() for each label after the first, by name."""
+    others = metrics.others if isinstance(metrics, HeadMetrics) else {}
+    # Only the first label's metrics know of a closed loop and of copied rows, which affect all labels.
+    if metrics.spec.loop or unreliable_reason(metrics):
+        return dict.fromkeys(others)
+    return {name: explain_missing_gain(other, ids) for name, other in others.items()}
 
 
 def lack_of_examples(metrics: MetricSummary) -> str | None:

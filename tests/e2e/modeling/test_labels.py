@@ -126,6 +126,17 @@ def shop(folder: Path, **changes: Any) -> Path:
 
 
 @pytest.mark.system
+def test_a_second_label_without_a_gain_is_followed_by_its_cause(tmp_path: Path) -> None:
+    file = shop(tmp_path, labels=[{"column": "cooked"}, {"column": "shared"}])
+    lines = [f"r{at % 2},{at % 2},{int(at % 3 == 0)}" for at in range(500)]
+    (tmp_path / "log.csv").write_text("\n".join(["recipe,cooked,shared", *lines, ""]))
+    result = run("train", file, "--no-report")
+    assert result.exit_code == 0, result.output
+    _, after_verdict = result.output.split("\nshared: ")
+    assert after_verdict.splitlines()[1].startswith("Likely cause: 500 examples are too few")
+
+
+@pytest.mark.system
 def test_two_labels_are_trained_and_served_together(tmp_path: Path) -> None:
     file, out = shop(tmp_path), tmp_path / "figures.json"
     result = run("train", file, "--json", out, "--report", tmp_path / "report.html")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.worker.metrics.diagnosis import explain_missing_gain
+from trilith.worker.metrics.diagnosis import explain_missing_gain, explain_other_labels
 from trilith.worker.metrics.loop_diagnosis import diagnose_closed_loop
 from trilith.worker.metrics.verdict import (
     assess_job_quality,
@@ -65,6 +65,9 @@ def run_results(
         results["examples_served"] = metrics.served
         results["served_notice"] = served_predictions_note(metrics)
     if labels := per_label_quality(metrics):
+        other_causes = explain_other_labels(metrics, progress.rows_admitted)
+        for label, quality in labels.items():
+            quality["likely_cause"] = other_causes.get(label, results["likely_cause"])
         results["labels"] = labels
     if digest is not None:
         results["digest"] = digest
