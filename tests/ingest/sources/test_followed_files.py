@@ -114,6 +114,19 @@ def s3() -> Iterator[str]:
 
 
 @pytest.mark.system
+def test_an_empty_spark_log_on_an_object_store_commits_nothing(s3: str) -> None:
+    spark = fsspec.filesystem("s3", skip_instance_cache=True)
+    spark.call_s3("put_object", Bucket=BUCKET, Key="lake/out/_spark_metadata/", Body=b"")
+    for name in "out/uncommitted.csv", "other.csv":
+        spark.pipe_file(f"{BUCKET}/lake/{name}", b"id\n1\n")
+
+    assert [file.partition for file in find_files(f"{s3}/lake")] == ["other.csv"]
+    for path in "lake/out", "lake/out/*.csv":
+        with pytest.raises(SourceError, match="Spark has committed none"):
+            find_files(f"{s3}/{path}")
+
+
+@pytest.mark.system
 @pytest.mark.parametrize("pattern", ["folder", "pattern/*.csv"])
 def test_object_store_is_polled_once_a_second_for_new_and_grown_objects(
     s3: str, pattern: str

@@ -88,11 +88,12 @@ def test_a_damaged_log_is_an_error(output, name, text, problem):
         output.names()
 
 
-def test_nothing_is_read_before_the_first_commit(output):
+@pytest.mark.parametrize("path", ["", "/source=web", "/*/*"])
+def test_nothing_is_read_before_the_first_commit(output, path):
     output.write("a")
     output.filesystem.mkdir(f"{output.root}/_spark_metadata")
     with pytest.raises(SourceError, match="Spark has committed none"):
-        output.names()
+        output.names(output.url.removesuffix("/source=web") + path)
 
 
 def test_a_rewritten_output_is_read_anew(output):

@@ -215,10 +215,13 @@ def _list_data_files(url: str, filesystem: Any, root: str) -> Sequence[DataFile]
     spark_outputs: set[str] = set()
     if filesystem.isdir(root):
         base = root
-        paths = filesystem.find(root)
+        entries = filesystem.find(root, withdirs=True, detail=True)
+        paths = [path for path, info in entries.items() if info["type"] != "directory"]
         if tables := find_tables_by_log(paths):
             _reject_lake_tables(url, filesystem, root, tables)
-        spark_outputs = find_spark_outputs(filesystem, paths, listed_folder=root)
+        # Spark's log is an empty folder until the first commit.
+        folders = [f"{path}/" for path, info in entries.items() if info["type"] == "directory"]
+        spark_outputs = find_spark_outputs(filesystem, [*paths, *folders], listed_folder=root)
         empty_message = "this folder holds no files; wait for the data, or point to another folder"
     elif filesystem.isfile(root):
         base = root.rpartition("/")[0]

@@ -49,14 +49,13 @@ class _LogFile(NamedTuple):
 def find_spark_outputs(
     filesystem: Any, paths: Collection[str], listed_folder: str | None
 ) -> set[str]:
-    """Return the folders with a commit log that contain any of these files.
+    """Return the folders with a commit log that contain any of these paths. The path of a folder ends with a slash.
 
-    listed_folder: The folder of which `paths` are all the files, or None if they match a pattern.
+    listed_folder: The folder of which `paths` are all the contents, or None if they match a pattern.
     """
     outputs = {path.partition(f"/{SPARK_LOG}/")[0] for path in paths if f"/{SPARK_LOG}/" in path}
 
-    # A listing lacks the logs above its folder, and a log that is empty until the first commit. Each check costs a
-    # request on an object store, so the subfolders of a listing are checked only locally.
+    # A listing lacks the logs above its folder, and those behind a symbolic link, which only a local folder can have.
     folders = set() if listed_folder is None else {listed_folder.rstrip("/")}
     if listed_folder is None or isinstance(filesystem, LocalFileSystem):
         folders |= {path.rpartition("/")[0] for path in paths}
@@ -148,10 +147,13 @@ class _CommitLog:
 
     def _current_files(self) -> list[_LogFile]:
         """List the newest compacted log file and all later ones, in order. Raises ListingError if one is missing."""
+        try:
+            listing = self._filesystem.ls(self._folder, detail=True)
+        except FileNotFoundError:  # S3 cannot list a folder that has only its marker
+            listing = []
+
         by_batch: dict[int, _LogFile] = {}
-        for info in sorted(
-            self._filesystem.ls(self._folder, detail=True), key=lambda info: info["name"]
-        ):
+        for info in sorted(listing, key=lambda info: info["name"]):
             name = info["name"].rpartition("/")[2]
             if _LOG_FILE.fullmatch(name):
                 batch = int(name.removesuffix(_COMPACTED))
