@@ -6,6 +6,7 @@ import pytest
 from tests.simulation.challenger import NAME, SOURCE
 from trilith.cluster.coordinator.publishing import handover
 from trilith.ps.store.names import is_store_file
+from trilith.ps.store.records.deletions import write_deletions
 from trilith.ps.store.records.withdrawals import delete_handover, read_handover
 from trilith.ps.withdrawals import WithdrawalChange
 
@@ -49,6 +50,33 @@ def test_only_a_promoted_model_gets_the_withdrawals_and_a_failure_is_retried(wor
     sender._send()
     assert read_handover(store).items.tolist() == [7]
     assert [is_store_file(file.name) for file in store.list("handover")] == [True]
+
+
+def test_deletions_that_the_promoted_job_lacks_are_reported_once_and_at_the_end(world):
+    def warnings():
+        return [message for message in world.messages if "has not deleted" in message]
+
+    sender = make_sender(world)
+    world.checker.removals.forget(world.target, 0)
+    sender._compare_deletions()
+    world.target.promote(NAME, max_behind_s=1e9)
+    assert not warnings()
+
+    sender._compare_deletions()
+    sender._compare_deletions()
+    [warning] = warnings()
+    assert "job other has not deleted 1 ID of group" in warning
+    assert "ps-admin forget group" in warning
+
+    write_deletions(world.cluster.challenger.store, world.coordinator.job.deletions.current, term=1)
+    make_sender(world)._compare_deletions()
+    assert len(warnings()) == 1
+
+    world.checker.removals.forget(world.target, 1)
+    sender._compare_deletions()
+    world.coordinator.stop()
+    sender._run()
+    assert warnings() == [warning] * 3
 
 
 def test_a_list_that_arrives_during_a_merge_is_kept(world):
