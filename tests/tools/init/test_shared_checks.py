@@ -85,6 +85,30 @@ def test_a_reported_placeholder_hides_no_other_placeholder(tmp_path):
     assert warning.startswith("tags seems to have placeholders: 'guest'")
 
 
+def test_a_frequent_placeholder_hides_no_rarer_one(tmp_path):
+    def lists_with(frequent, rare):
+        prefixes = np.where(SOME, f"{frequent}|", np.where(WORDS == "a", f"{rare}|", ""))
+        return np.char.add(prefixes, BASE["user"])
+
+    def warnings_with(tags):
+        csv.write_csv(pa.table(BASE | columns | {"tags": tags}), tmp_path / "log.csv")
+        return warnings_of_train(tmp_path / "job.yaml")
+
+    columns = {
+        "tags": lists_with("undefined", "${tag}"),
+        "topics": lists_with("undefined", "${id}"),
+    }
+    options = ["--kind", "tags=multi_valued", "--kind", "topics=multi_valued"]
+    notes, _ = notes_and_warnings(tmp_path, columns, *options)
+    assert any(
+        note.startswith("topics seems to have placeholders: 'undefined', '${id}'") for note in notes
+    )
+
+    assert warnings_with(lists_with("${tag}", "undefined")) == []
+    [warning] = warnings_with(lists_with("undefined", "${id}"))
+    assert warning.startswith("tags seems to have placeholders: 'undefined', '${id}'")
+
+
 @pytest.mark.parametrize(
     ("placeholder", "negative", "is_safe"),
     [("0", "0", False), ("-1", "-1", False), ("unknown", "unknown", False), ("guest", "0", True)],

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from trilith.job.schema.job_file import LoadedJob
 
-# Notes with one of these kinds and the same detail have the same remedy, so one of them explains all.
+# Notes with one of these kinds and the same details have the same remedy, so one of them explains all.
 _ABOUT_VALUES = frozenset(
     {
         NoteKind.SPACES_AROUND_IDS,
@@ -44,7 +44,7 @@ def merge_columns(notes: Iterable[Note]) -> list[Note]:
     """Merge the notes about one problem of several columns into the first, which then lists the other columns."""
     groups: dict[object, list[Note]] = {}
     for note in notes:
-        key = (note.kind, note.detail) if _is_about_values(note) else note
+        key = (note.kind, frozenset(note.details)) if _is_about_values(note) else note
         groups.setdefault(key, []).append(note)
 
     merged = []
@@ -57,19 +57,21 @@ def merge_columns(notes: Iterable[Note]) -> list[Note]:
 
 def shown_comments(notes: Iterable[Note]) -> list[str]:
     """Return the lines of a job file that record which of the notes need not be shown again."""
-    return [*dict.fromkeys(_shown_comment(note) for note in notes if _is_about_values(note))]
+    lines = (line for note in notes if _is_about_values(note) for line in _comment_lines(note))
+    return [*dict.fromkeys(lines)]
 
 
 def without_shown(notes: Iterable[Note], job: LoadedJob) -> list[Note]:
-    """Return the notes that the job file does not record as shown."""
-    return [note for note in notes if _shown_comment(note) not in job.document.comments]
+    """Return the notes that the job file does not record as shown with all their details."""
+    comments = set(job.document.comments)
+    return [note for note in notes if not comments.issuperset(_comment_lines(note))]
 
 
 def _is_about_values(note: Note) -> bool:
     return note.kind in _ABOUT_VALUES and note.column is not None
 
 
-def _shown_comment(note: Note) -> str:
+def _comment_lines(note: Note) -> list[str]:
     problem = note.kind.name.lower().replace("_", " ")
-    detail = "" if note.detail is None else f" ({note.detail!r})"
-    return f"# Already reported: {problem} in {note.column!r}{detail}"
+    line = f"# Already reported: {problem} in {note.column!r}"
+    return [f"{line} ({detail!r})" for detail in note.details] or [line]

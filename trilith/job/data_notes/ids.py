@@ -144,7 +144,7 @@ def _check_id_lengths(column: str, ids: _CountedIds) -> Iterator[Note]:
             f"{column} has IDs of up to {longest:,} bytes; items with more than {MOST_NAME_BYTES:,} are never recommended, "
             "so give them shorter IDs"
         )
-        yield Note(NoteKind.LONG_IDS, text, column, detail=str(longest))
+        yield Note(NoteKind.LONG_IDS, text, column, details=(str(longest),))
 
 
 def _report_placeholders(
@@ -166,7 +166,7 @@ def _report_placeholders(
         f"{feature.column} seems to have placeholders: {', '.join(map(_quote_truncated, shown))} in "
         f"{sum(counts[text] for text in shown):,} of {ids.counts.sum():,} sampled values; {advice}"
     )
-    yield Note(NoteKind.PLACEHOLDERS, warning, feature.column, detail=shown[0])
+    yield Note(NoteKind.PLACEHOLDERS, warning, feature.column, details=tuple(shown))
 
 
 def check_rounded_ids(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> list[str]:
@@ -290,7 +290,7 @@ def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[Note]
                 f"{column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
                 f"same; {_NORMALIZING_ADVICE}",
                 column,
-                detail=character,
+                details=(character,),
             )
             return
 

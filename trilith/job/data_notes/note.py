@@ -51,20 +51,20 @@ class Note:
     """A one-line message for the user.
 
     column: The column that it is about, if there is one.
-    detail: Distinguishes problems of one kind in one column, such as two invisible characters.
+    details: Distinguish problems of one kind in one column, such as two invisible characters. The main one is first.
     """
 
     kind: NoteKind
     text: str
     column: str | None = None
-    detail: str | None = None
+    details: tuple[str, ...] = ()
 
     @property
     def problem(self) -> Hashable:
         """A key that is equal for notes about the same problem, even if they quote different samples."""
         if self.column is None:
             return self
-        return self.kind, self.column, self.detail
+        return self.kind, self.column, self.details[:1]
 
 
 def merge_notes(notes: Sequence[Note], more: Iterable[Note]) -> list[Note]:
