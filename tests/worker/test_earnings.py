@@ -34,13 +34,13 @@ from trilith.worker.accounting.merging import merge_states
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.learning.step import BatchResult
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.earnings import Earnings
 from trilith.worker.metrics.heads import new_metrics
 from trilith.worker.metrics.loop_diagnosis import assess_closed_loop, diagnose_closed_loop
 from trilith.worker.metrics.progress import RunProgress
 from trilith.worker.metrics.progressive import state_kept_after_reset
 from trilith.worker.metrics.spec import LoopSpec, MetricsSpec
-from trilith.worker.metrics.verdict import assess_job_quality
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 

@@ -20,7 +20,7 @@ from trilith.worker.accounting.ledger import Ledger
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.heads import metrics_by_label, new_metrics
-from trilith.worker.metrics.verdict import served_predictions_note
+from trilith.worker.metrics.quality_report import served_predictions_note
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 

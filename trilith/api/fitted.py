@@ -40,7 +40,8 @@ from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.packed import packed_column_name
 from trilith.model.labeling.labels import FROM_ONE
 from trilith.ps.status import full_memory_advice, full_memory_effect
-from trilith.worker.metrics.verdict import OVERFITTED, unreliable_reason
+from trilith.worker.metrics.assessment import OVERFITTED
+from trilith.worker.metrics.verdict import unreliable_reason
 from trilith.worker.stream.replay import FIRST_REPLAY
 
 if TYPE_CHECKING:
@@ -218,38 +219,24 @@ class Fitted:
         """Train on a record. Return this model, or a retrained one if its first records show other features."""
         if not self.single_calls:
             self._check_single_records()
-        examples = self.engine.spec.examples
-        events = self.engine.spec.task.outside_events
-        if events is not None and self.label not in record:
-            # A feed accepts a record without a label, so check that the label's name is not merely misspelled.
-            unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
-            TableData([record], self._given, self.job.document.folder).check_label(events, unread)
+        if self.label not in record:
+            self._check_unlabeled_record(record)
 
-        # A revision may replace `fitted`. `records` and `guesses` stay those of this model.
-        fitted = self
-        records = self._first_records
+        # Compare the record with the inferred features. While they are not final, a revision may replace the model.
         guesses = self.guesses
+        first_records = self._first_records
         contradicted = guesses.contradicted_columns(record)
-        # The last record to be kept triggers a final revision, which sees all of them.
-        is_last = records is not None and len(records) + 1 == _FIRST_RECORDS
-        if records is not None and guesses.revisions < _MOST_REVISIONS:
-            shows_encoding = self._shows_label_encoding(record)
-            # Features that were inferred from this very record need no revision, so `records` must not be empty.
-            may_have_other_features = records and (contradicted or is_last)
-            if shows_encoding or may_have_other_features:
-                guesses.revisions += 1
-                # If the revision fails, the features stay, and warn_contradicted() warns.
-                with suppress(TrilithError):
-                    fitted = self._revise_features(records, record, must_rebuild=shows_encoding)
-                    # The revision has seen these fractions, so they must not trigger another one.
-                    fitted.guesses.ids -= contradicted & guesses.ids
-                    contradicted = set()
-        if contradicted:
+        revised = None
+        if first_records is not None:
+            revised = self._try_revision(first_records, record, contradicted)
+        if contradicted and revised is None:
             guesses.warn_contradicted(contradicted)
         for name in guesses.numbers:
             if isinstance(value := record.get(name), str):
-                guesses.warn_of_words(name, pa.array([value]), examples.features.missing)
+                missing = self.engine.spec.examples.features.missing
+                guesses.warn_of_words(name, pa.array([value]), missing)
 
+        fitted = revised or self
         fitted.single_calls += 1
         if fitted.single_calls.bit_count() == 1:  # at powers of two, because these checks are slow
             fitted.check_metrics()
@@ -258,19 +245,59 @@ class Fitted:
             fitted.check_memory()
 
         if self._served:
-            record |= {
-                name: column[0].as_py()
-                for name, column in self._served_inputs_column(Frame([record])).items()
-            }
+            served = self._served_inputs_column(Frame([record]))
+            record |= {name: column[0].as_py() for name, column in served.items()}
         fitted.single_record_runner.train_one(record)
+
         if fitted.engine.shards[0].gaps.has_ttl:
             fitted.check_gaps()
-        if records is not None:
-            records.append(deepcopy(record))
-            if len(records) == _MATCHED_RECORDS and fitted.engine.match_import:
-                fitted.check_import(TableData(records, self._given, self.job.document.folder))
-            fitted._first_records = None if is_last else records  # noqa: SLF001
+        if first_records is not None:
+            fitted.keep_first_record(first_records, record)
         return fitted
+
+    def _check_unlabeled_record(self, record: Keys) -> None:
+        """Check that the label's name is not merely misspelled, if the model is a feed, which accepts such a record."""
+        events = self.engine.spec.task.outside_events
+        if events is None:
+            return
+
+        examples = self.engine.spec.examples
+        unread = record.keys() - {*examples.columns, *examples.optional_columns, REQUEST}
+        TableData([record], self._given, self.job.document.folder).check_label(events, unread)
+
+    def _try_revision(
+        self, first_records: list[Keys], record: Keys, contradicted: set[str]
+    ) -> Fitted | None:
+        """Return the revised model, which may be this one. Return None if no revision is due, or if it fails."""
+        if self.guesses.revisions >= _MOST_REVISIONS:
+            return None
+
+        shows_encoding = self._shows_label_encoding(record)
+        # The features were inferred from the very first record, so that record cannot show other ones.
+        contradicts_features = bool(first_records and contradicted)
+        # The last record to be kept triggers a final revision, which sees all of them.
+        is_last = len(first_records) + 1 == _FIRST_RECORDS
+        if not (shows_encoding or contradicts_features or is_last):
+            return None
+
+        self.guesses.revisions += 1
+        try:
+            revised = self._revise_features(first_records, record, must_rebuild=shows_encoding)
+        except TrilithError:
+            return None
+
+        # The revision has seen these fractions, so they must not trigger another one.
+        revised.guesses.ids -= contradicted & self.guesses.ids
+        return revised
+
+    def keep_first_record(self, first_records: list[Keys], record: Keys) -> None:
+        """Add a trained record to the first records, and make the features final if there are enough."""
+        first_records.append(deepcopy(record))
+        if len(first_records) == _MATCHED_RECORDS and self.engine.match_import:
+            self.check_import(TableData(first_records, self._given, self.job.document.folder))
+
+        is_last = len(first_records) == _FIRST_RECORDS
+        self._first_records = None if is_last else first_records
 
     def _check_single_records(self) -> None:
         """Raise SpecError if the model cannot train on single records, and warn of ignored settings."""

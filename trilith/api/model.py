@@ -43,7 +43,7 @@ from trilith.job.schema.problems import did_you_mean
 from trilith.job.spec_builder import build_spec
 from trilith.job.tasks import task_type
 from trilith.ps.withdrawals import Withdrawals
-from trilith.worker.metrics.verdict import assess_job_quality
+from trilith.worker.metrics.assessment import assess_job_quality
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -19,10 +19,7 @@ from trilith.cli.terminal.console import make_console
 from trilith.job.model_recipe import format_recipe
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.loop_figures import candidate_source_rows, format_loop_metrics
-from trilith.worker.metrics.verdict import (
-    HEADINGS,
-    format_label_row,
-)
+from trilith.worker.metrics.quality_report import HEADINGS, format_label_row
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:

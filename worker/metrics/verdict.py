@@ -1,4 +1,4 @@
-"""Summarize in words whether a model beats the base-rate and popularity baselines.
+"""Judge whether a model's predictions beat the base rate or a random order, and whether that gain is real.
 
 The model is compared with these references:
 
@@ -14,19 +14,14 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from trilith.base import formatting
-from trilith.base.units import format_duration
-from trilith.worker.metrics.heads import metrics_by_label
 from trilith.worker.metrics.summary import combine_summaries
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Sequence
 
-    from trilith.worker.metrics.freshness import Freshness
     from trilith.worker.metrics.progressive import ProgressiveMetrics
-    from trilith.worker.metrics.retrieval import RetrievalMetrics
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.summary import MetricSummary, WindowSummary
 
@@ -40,20 +35,13 @@ _SMALL_GAIN = 0.01
 _FAR_TOO_MANY = 2.0
 _RARE = 0.01
 # With fewer examples, the difference between two models is noise.
-_LEAST_COMPARED = 500
-# With fewer sampled events, the interval of the hit rate is unreliable.
-_LEAST_REQUESTS = 100
-# With fewer slates that have both a positive and a negative, the difference between two GAUCs is noise.
-_LEAST_SLATES = 100
+LEAST_COMPARED = 500
 # Labels count as sorted, or as coming in blocks, if the row order explains more than this share of their variance.
 _SORTED = 0.95
 _IN_BLOCKS = 0.5
 # Mention train.floor only if it shrank more than this share of the predictions, because a healthy model may lose to the
 # base rate at its start.
 _OFTEN_SHRUNK = 0.5
-# Warn of overfitting if unchecked extra passes exceed this share of the examples. A deep model can overfit within a
-# fraction of its second pass.
-_OFTEN_REPEATED = 0.25
 # Freshness may explain this share of a model's gain without further evidence.
 _FRESH_SHARE = 0.5
 # The rows right after a freeze still have known neighbors, so even a pure leak may keep this share of its gain.
@@ -63,15 +51,6 @@ _USEFUL_AUC = 0.6
 _LAST_ROWS = (
     "THE SAVED MODEL MAY FIT ONLY THE LAST ROWS, whose labels differ from the others. Sort the rows by "
     "time (source.order_by), or shuffle them (source.shuffle, without event_time). During training: "
-)
-_DRIFT = (
-    "THIS GAIN MAY NOT HOLD ON LATER RECORDS: it was measured on shuffled rows, but the data changes "
-    "from its first rows to its last (in {}). Unless the rows are merely sorted, test the model on later "
-    "rows, or set source.shuffle: false."
-)
-OVERFITTED = (
-    "it trained on the same rows again, and no held-out rows checked these passes; use `passes` with "
-    "early stopping on enough new rows, or test the model on new rows"
 )
 
 
@@ -178,7 +157,7 @@ def _judge_total_gain(metrics: ProgressiveMetrics, total: MetricSummary, notes: 
         is_running_closer = ties_with_running_rate and clearly_loses_to_constant
 
     # Older checkpoints have no running base rate, and served predictions could not use the latest labels.
-    has_running_rate = running.examples >= min(total.examples, _LEAST_COMPARED)
+    has_running_rate = running.examples >= min(total.examples, LEAST_COMPARED)
     if is_running_closer and has_running_rate and not metrics.served:
         gain = running_gain
         losses = (running.model, running.baseline)
@@ -272,7 +251,7 @@ def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
     if auc is None:
         return Verdict(None, f"{note} That needs slates with different labels, or serve.recommend.")
 
-    margin = _auc_margin(count)
+    margin = auc_margin(count)
     compared = f"{name} {auc:.4f} ± {margin:.2g} against 0.5. {note}"
     if auc - margin > 0.5:
         return _check_frozen(metrics, auc - 0.5, f"a random order: {compared}")
@@ -281,7 +260,7 @@ def judge_vs_random_order(metrics: ProgressiveMetrics) -> Verdict:
     return Verdict(None, f"No clear gain over a random order: {compared}")
 
 
-def _auc_margin(count: int) -> float:
+def auc_margin(count: int) -> float:
     """Return the margin of a mean of `count` AUCs, each of which has a standard deviation of at most 0.5."""
     return 1.96 * 0.5 / math.sqrt(count)
 
@@ -332,16 +311,15 @@ def _frozen_cause(spec: MetricsSpec) -> str:
     return f"Likely cause: neighboring rows reveal each other's labels, or the data drifts quickly. {remedy}."
 
 
-def frozen_check_results(metrics: ProgressiveMetrics) -> dict[str, float] | None:
-    """Return the frozen check as JSON-compatible values, or None if the job has none."""
-    check = metrics.frozen_sums.summary()
-    return None if check is None else check._asdict()
-
-
 def unreliable_reason(metrics: ProgressiveMetrics) -> str | None:
     """Return the cause and its fix if the metrics come from the order of the rows or from copies of rows."""
     leak = _find_leak(metrics)
     return None if leak is None else leak.value
+
+
+def has_copied_rows(metrics: ProgressiveMetrics) -> bool:
+    """Return whether copies of rows are the reason that unreliable_reason() gives."""
+    return _find_leak(metrics) is _Leak.COPIES
 
 
 def _find_leak(metrics: ProgressiveMetrics) -> _Leak | None:
@@ -364,169 +342,6 @@ def _find_leak(metrics: ProgressiveMetrics) -> _Leak | None:
     if metrics.repeats.has_duplicates(of_all_rows=metrics.spec.expects_repeats):
         return _Leak.COPIES
     return None
-
-
-def assess_job_quality(metrics: ProgressiveMetrics, drifting: Sequence[str] = ()) -> Verdict:
-    """Assess a job. A closed loop chooses its own examples, so good predictions alone do not make it good.
-
-    drifting: The columns whose drift is hidden by a shuffle, so that no metric describes later records.
-    """
-    model = _judge_model(metrics)
-    if model.good and drifting and metrics.spec.has_labels:
-        model = Verdict(True, f"{model.text} {_DRIFT.format(', '.join(drifting[:3]))}")
-    if metrics.earnings is None or not metrics.earnings.periods():
-        return model
-
-    from trilith.worker.metrics.loop_diagnosis import assess_closed_loop
-
-    # `good` rates the loop, and `model.good` its predictions. Either is None if it is mixed or unknown.
-    good, text = assess_closed_loop(metrics.earnings)
-    if good is False and model.good:
-        return Verdict(False, text)
-    if model.good is False and metrics.earnings.spec.pending_s:
-        note = "The loss includes negatives that later clicks corrected, so it does not decide the rating."
-        return Verdict(good, f"{text} Predictions: {model.text} {note}")
-    # Bad predictions make a good loop's result mixed, and any other loop's result bad.
-    if model.good is False:
-        good = None if good else False
-    return Verdict(good, f"{text} Predictions: {model.text}")
-
-
-def _judge_model(metrics: ProgressiveMetrics) -> Verdict:
-    """Assess model quality. A good model must beat the base-rate baseline and each popularity baseline."""
-    if cause := unreliable_reason(metrics):
-        return Verdict(False, f"THE METRICS ARE UNRELIABLE: {cause}.")
-
-    # This is set only for a model without labels, which is judged by its recommendations alone.
-    top_k = None if metrics.spec.has_labels else metrics.retrieval
-    examples = top_k.total().events if top_k else metrics.totals().examples
-    if metrics.unchecked > _OFTEN_REPEATED * examples:
-        first = _judge_recommendations(top_k) if top_k else _judge_predictions(metrics)
-        text = f"The model may be overfitted: {OVERFITTED}. In the first pass: {first.text}"
-        return Verdict(False if first.good is False else None, text)
-
-    if metrics.retrieval is None:
-        return _judge_predictions(metrics)
-    recommendations = _judge_recommendations(metrics.retrieval)
-    # A feed may have had only outside events.
-    has_only_events = metrics.retrieval.total().requests and not metrics.totals().examples
-    if not metrics.spec.has_labels or has_only_events:
-        return recommendations
-
-    predictions = _judge_predictions(metrics)
-    if metrics.retrieval.total().requests < _LEAST_REQUESTS or metrics.spec.ranks_by_value:
-        return predictions
-    if recommendations.good is False:
-        return Verdict(False, f"{recommendations.text} {predictions.text}")
-    # Good predictions get the rating of the recommendations. Bad or mixed ones keep their own.
-    good = recommendations.good if predictions.good else predictions.good
-    return Verdict(good, f"{predictions.text} {recommendations.text}")
-
-
-def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
-    """Judge whether recommendations beat recently popular items by more than the sampling error."""
-    total = metrics.total()
-    latest = metrics.second_half_summary()
-    if total.requests < _LEAST_REQUESTS:
-        sampled = formatting.format_count(total.requests, "sampled event")
-        return Verdict(None, f"Too few events to evaluate the recommendations: {sampled}.")
-
-    recent = total if latest is None or latest.requests < _LEAST_REQUESTS else latest
-    hit_rate = recent.hit_rate or 0.0
-    popular = recent.popular_hit_rate or 0.0
-    when = ""
-    if recent is not total:
-        when = f"over the latest {100 * (recent.events / total.events):.0f} % of the events, "
-    compared = (
-        f"{when}HR@{recent.k} {hit_rate:.3f} ± {recent.margin:.3f} against {popular:.3f} "
-        f"({recent.requests:,} sampled)."
-    )
-
-    if abs(hit_rate - popular) <= (recent.difference_margin or 0.0):
-        return Verdict(None, f"Recommends about as well as recently popular items: {compared}")
-    if hit_rate > popular:
-        return Verdict(True, f"Recommends better than recently popular items: {compared}")
-    return Verdict(False, f"RECOMMENDS WORSE THAN RECENTLY POPULAR ITEMS: {compared}")
-
-
-def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:
-    """Judge a model against the base rate or a random order, and then against the popularity baseline, if measured."""
-    is_ranked = metrics.spec.is_ranked
-    verdict = judge_vs_random_order(metrics) if is_ranked else judge_vs_base_rate(metrics)
-    total = metrics.totals()
-    popular = metrics.plain_order()
-    ranking = metrics.ranking()
-    if popular is None or ranking is None or ranking.gauc is None or popular.gauc is None:
-        return verdict
-
-    if ranking.mixed < _LEAST_SLATES:
-        slates = formatting.format_count(ranking.mixed, "slate")
-        text = (
-            f"Only {slates} had different labels, too few for a comparison with the {popular.rule}."
-        )
-        return Verdict(verdict.good, f"{verdict.text} {text}")
-
-    when = ""
-    model_gauc, popular_gauc = ranking.gauc, popular.gauc
-    margin = _auc_margin(ranking.mixed)
-    half = metrics.recent_ranking()
-    if popular.latest and half is not None and half.mixed >= _LEAST_SLATES:
-        when = "over the latest half, "
-        model_gauc, popular_gauc = popular.latest
-        margin = _auc_margin(half.mixed)
-
-    compared = f"{when}GAUC {model_gauc:.4f} against {popular_gauc:.4f}"
-    if model_gauc <= popular_gauc:
-        text = f"RANKS SLATES NO BETTER THAN THE {popular.rule.upper()}: {compared}. {verdict.text}"
-        return Verdict(False, text)
-
-    # The margin is an upper bound, so a lead within it is not claimed, but does not lower the rating either.
-    within = f"Ranks slates better than the {popular.rule}: {compared}."
-    if model_gauc - popular_gauc <= margin:
-        within = f"Ranks slates about as well as the {popular.rule}: {compared} (± {margin:.2g})."
-
-    # A calibrated model must also win across slates, or a good verdict becomes mixed.
-    if (
-        not is_ranked
-        and total.auc is not None
-        and popular.auc is not None
-        and total.auc <= popular.auc
-    ):
-        text = f"Across slates it is no better: AUC {total.auc:.4f} against {popular.auc:.4f}."
-        good = None if verdict.good else verdict.good
-        return Verdict(good, f"{verdict.text} {within} {text}")
-    return Verdict(verdict.good, f"{verdict.text} {within}")
-
-
-def describe_freshness(freshness: Freshness | None) -> str | None:
-    """Describe the gain from online training in a sentence, or return None if there are too few examples."""
-    if freshness is None or freshness.live.examples < _LEAST_COMPARED or freshness.gain is None:
-        return None
-
-    age = format_duration(freshness.frozen_s)
-    gain = freshness.gain
-    worth = f"worth {gain:.4f} of log loss" if gain > 0 else "worth nothing here"
-    return (
-        f"Freshness is {worth}: log loss is {freshness.frozen.log_loss:.4f} for a model frozen {age} "
-        f"earlier and {freshness.live.log_loss:.4f} for the live model, on {freshness.live.examples:,} "
-        "examples."
-    )
-
-
-def served_predictions_note(metrics: ProgressiveMetrics) -> str | None:
-    """State that the metrics score served predictions, or return None if they score none."""
-    if not metrics.served:
-        return None
-    text = "The metrics score the predictions that were served before the labels arrived"
-    if metrics.served_share < 1:
-        text += (
-            f", for {metrics.served:,} of {metrics.totals().examples:,} examples. The others were "
-            "predicted just before training"
-        )
-    others = [name for name, of_label in metrics_by_label(metrics).items() if not of_label.served]
-    if others:
-        text += f". The metrics of {', '.join(others)} score predictions made just before training"
-    return f"{text}."
 
 
 def _model_and_base_loss(metrics: MetricSummary) -> tuple[float, float]:
@@ -582,42 +397,4 @@ def _calibration_warning(metrics: MetricSummary, total: MetricSummary, spec: Met
     return (
         f"{text} Set train.initial_bias: {math.log(rate / (1 - rate)):.1f} to start a new model at the "
         "observed rate."
-    )
-
-
-HEADINGS = ("examples", "mean label", "mean prediction", "error", "baseline", "AUC")
-CAPTION = "The error is the log loss for binary labels, and the root mean squared error for numeric labels."
-
-
-def per_label_quality(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
-    """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
-    quality = {}
-    for name, label_metrics in metrics_by_label(metrics).items():
-        # Only the first label's metrics count copies of rows, but the copies affect all labels.
-        has_copies = _find_leak(metrics) is _Leak.COPIES
-        verdict = _judge_model(metrics if has_copies else label_metrics)
-        quality[name] = {
-            "verdict": verdict.text,
-            "verdict_good": verdict.good,
-            "frozen_check": frozen_check_results(label_metrics),
-            **label_metrics.totals().to_dict(),
-        }
-    return quality
-
-
-def format_label_row(quality: Mapping[str, Any]) -> tuple[str, ...]:
-    """Format one label's quality metrics as a table row, with the columns in HEADINGS."""
-    count = f"{quality['examples']:,}"
-    if "rmse" in quality:
-        names = ("mean_label", "mean_prediction", "rmse", "rmse_of_guessing")
-        return (
-            count,
-            *(formatting.format_amount(quality[name]) for name in names),
-            formatting.UNKNOWN,
-        )
-    names = ("click_rate", "mean_prediction", "log_loss", "base_rate_log_loss")
-    return (
-        count,
-        *(formatting.format_metric(quality[name]) for name in names),
-        formatting.format_metric(quality["auc"]),
     )

@@ -16,9 +16,9 @@ from trilith.cluster.coordinator.operations.model_scores import score_models
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.progressive import ProgressiveMetrics
 from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.metrics.verdict import assess_job_quality
 
 pytestmark = pytest.mark.system
 

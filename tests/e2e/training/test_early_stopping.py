@@ -27,7 +27,7 @@ from trilith.ps.shard import layer_sync
 from trilith.ps.shard.shard import Shard
 from trilith.worker.layers import choice
 from trilith.worker.learner_factory import LearnerFactory
-from trilith.worker.metrics.verdict import assess_job_quality
+from trilith.worker.metrics.assessment import assess_job_quality
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::UserWarning")]
 

@@ -16,8 +16,8 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.stream.prefetch import Prefetcher
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.progressive import ProgressiveMetrics
-from trilith.worker.metrics.verdict import assess_job_quality
 
 pytestmark = [pytest.mark.system, pytest.mark.filterwarnings("ignore::trilith.DataWarning")]
 

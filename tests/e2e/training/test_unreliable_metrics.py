@@ -11,7 +11,7 @@ from tests.e2e.modeling.test_label_delay import WITH_STATE, clicks, plan_of
 from trilith import DataWarning, Model
 from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.worker.metrics.verdict import assess_job_quality
+from trilith.worker.metrics.assessment import assess_job_quality
 
 pytestmark = pytest.mark.system
 

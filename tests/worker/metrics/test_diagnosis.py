@@ -12,9 +12,9 @@ from tests.job.test_task_conformance import TASKS, job_text, resolve
 from tests.worker.counted import Page, Stream
 from trilith.cluster.status_page.health import find_problems
 from trilith.job.training_setup import training_setup
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.diagnosis import diagnose_underperformance
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.metrics.verdict import assess_job_quality
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 HOUR = 10_000

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pytest
 
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.auc import exact_auc
 from trilith.worker.metrics.popularity import _CAPACITY, Popularity
 from trilith.worker.metrics.progressive import (
@@ -15,7 +16,6 @@ from trilith.worker.metrics.progressive import (
     ProgressiveMetrics,
     state_kept_after_reset,
 )
-from trilith.worker.metrics.verdict import assess_job_quality
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.summary import PopularityBaseline

@@ -12,10 +12,10 @@ import pytest
 from trilith.cluster.coordinator.stream_state import summarize_metrics
 from trilith.worker.errors import MetricsError
 from trilith.worker.learning.step import BatchResult
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.distinct import DistinctCount
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.metrics.retrieval import RetrievalSample
-from trilith.worker.metrics.verdict import assess_job_quality
 
 SPEC = MetricsSpec(window_s=10, top_k=3, has_labels=False)
 

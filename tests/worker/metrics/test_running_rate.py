@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
-from trilith.worker.metrics.verdict import assess_job_quality, unreliable_reason
+from trilith.worker.metrics.verdict import unreliable_reason
 
 N = 6_000
 

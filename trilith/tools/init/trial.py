@@ -26,8 +26,8 @@ from trilith.model.features.slates import equal_run_bounds
 from trilith.model.features.vector import Vector
 from trilith.tools.init.errors import InitError
 from trilith.worker.accounting.usability import UsabilityMonitor
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.diagnosis import explain_missing_gain, lack_of_examples
-from trilith.worker.metrics.verdict import assess_job_quality
 from trilith.worker.settings import TrainSection
 from trilith.worker.stream.preparation import prepare_batches
 

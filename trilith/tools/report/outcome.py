@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.diagnosis import explain_missing_gain, explain_other_labels
 from trilith.worker.metrics.loop_diagnosis import diagnose_closed_loop
-from trilith.worker.metrics.verdict import (
-    assess_job_quality,
+from trilith.worker.metrics.quality_report import (
     describe_freshness,
     frozen_check_results,
     per_label_quality,
-    recent_metrics,
     served_predictions_note,
 )
+from trilith.worker.metrics.verdict import recent_metrics
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress

@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.tools.report.outcome import likely_cause
+from trilith.worker.metrics.assessment import assess_job_quality
 from trilith.worker.metrics.summary import combine_summaries
-from trilith.worker.metrics.verdict import Verdict, assess_job_quality
+from trilith.worker.metrics.verdict import Verdict
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress

@@ -19,7 +19,7 @@ from trilith.worker.metrics.loop_figures import (
     candidate_source_rows,
     format_loop_metrics,
 )
-from trilith.worker.metrics.verdict import (
+from trilith.worker.metrics.quality_report import (
     CAPTION,
     HEADINGS,
     describe_freshness,
