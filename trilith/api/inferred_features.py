@@ -204,8 +204,7 @@ class _KindInference:
             return None
 
         excluded = exclude_by_name(column.name)
-        # Maps such as {"sports": 0.7} are objects, but a list feature reads them.
-        if excluded is None and not (column.has_objects and column.has_weighted_ids):
+        if excluded is None and not column.has_weight_maps:
             excluded = exclude_unreadable(column)
         if excluded is None and may_be_row_id:
             excluded = exclude_row_id(column, is_complete=self._sample.is_complete)

@@ -246,6 +246,11 @@ class ColumnProfile:
         return self.is_typed_list or self.is_stringified_list or self.separator is not None
 
     @property
+    def has_weight_maps(self) -> bool:
+        """Whether the values are maps such as {"sports": 0.7}. A list feature reads them, unlike other objects."""
+        return self.has_objects and self.has_weighted_ids
+
+    @property
     def is_open_list(self) -> bool:
         """Whether the column lists the remaining entries of libsvm or libffm lines, including later indices."""
         return self.is_typed_list and is_open_list(self.name)

@@ -38,6 +38,7 @@ from trilith.tools.init.weight import counts_examples, has_count_name, has_count
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.job.data_notes.label_leakage import Leak
     from trilith.tools.init.event_time import TimeColumn
     from trilith.tools.init.label import Label
     from trilith.tools.init.sample import Sample
@@ -265,48 +266,67 @@ class LabelDrafter(Drafter):
     ) -> ExcludedColumn | None:
         """Return why a column is left out, or None. Also record a slate's ID, and note a possible leak."""
         name = column.name
-        list_by_new_column = self._label.explode.get("columns", {})
-        is_overwritten = name in list_by_new_column and list_by_new_column[name] != name
-        if is_overwritten:
-            return ExcludedColumn(
-                name, Exclusion.RESERVED_NAME, "explode uses this name for the shown item"
-            )
+        if self._is_overwritten_by_explode(name):
+            reason = "explode uses this name for the shown item"
+            return ExcludedColumn(name, Exclusion.RESERVED_NAME, reason)
 
-        useless = exclude_if_useless(column, is_complete=self._sample.is_complete)
-        if column.has_objects and column.has_weighted_ids:
-            useless = None  # a map from IDs to weights is readable, unlike other objects
+        useless = None
+        if not column.has_weight_maps:
+            useless = exclude_if_useless(column, is_complete=self._sample.is_complete)
 
         # A row ID may follow the label too, but "row ID" is the better explanation. So a useless column is tested
         # for a leak only if some of its values are missing.
         may_leak = useless is None or not column.present.all()
-        leak = detect_leak(column, self._label) if may_leak else None
-        # A prepared one-hot feature often occurs in one class only, so only a copy of the label is a leak there.
-        is_prepared = self._sample.source["format"] in PREPARED_FORMATS
-        if leak is not None and is_prepared and not copies_label(column, self._label):
-            leak = None
+        leak = self._find_leak(column) if may_leak else None
         if leak is not None and leak.is_certain:
             return ExcludedColumn(name, Exclusion.LEAK, leak.reason)
 
-        times = self._times.get(name)
-        if times is not None and len(column.values) > 1:
-            follows_event = (
-                time is not None and (times.us > time.us)[times.us >= 0].mean() > _LATER_SHARE
-            )
-            if follows_event:
-                return ExcludedColumn(name, Exclusion.LEAK, "it is a time after the event")
-            return ExcludedColumn(name, Exclusion.TIME, "it is a time, but not the event time")
+        if excluded := self._exclude_if_time(column, time):
+            return excluded
         if useless is not None:
             return useless
 
         if self._identifies_slate(column):
-            # The metrics group examples by the first such column.
-            if not self._label.explode and (self._label.is_binary or name == "qid"):
-                self._train.setdefault("metrics", {}).setdefault("impression", name)
+            self._group_metrics_by(name)
             return ExcludedColumn(name, Exclusion.SLATE_ID, "it identifies a slate")
 
         if leak is not None:
             self._notes.append(leak.to_note(name, advises_drop=True))
         return None
+
+    def _is_overwritten_by_explode(self, name: str) -> bool:
+        """Return whether `explode` gives this name to the elements of another column."""
+        list_by_new_column = self._label.explode.get("columns", {})
+        return name in list_by_new_column and list_by_new_column[name] != name
+
+    def _find_leak(self, column: ColumnProfile) -> Leak | None:
+        leak = detect_leak(column, self._label)
+        is_prepared = self._sample.source["format"] in PREPARED_FORMATS
+        if leak is None or not is_prepared:
+            return leak
+        # A prepared one-hot feature often occurs in one class only, so only a copy of the label is a leak there.
+        return leak if copies_label(column, self._label) else None
+
+    def _exclude_if_time(
+        self, column: ColumnProfile, event_time: TimeColumn | None
+    ) -> ExcludedColumn | None:
+        """Return the exclusion of a column of varying times, or None for any other column."""
+        times = self._times.get(column.name)
+        if times is None or len(column.values) <= 1:
+            return None
+
+        if event_time is not None:
+            is_valid = times.us >= 0
+            later_share = (times.us > event_time.us)[is_valid].mean()
+            if later_share > _LATER_SHARE:
+                return ExcludedColumn(column.name, Exclusion.LEAK, "it is a time after the event")
+        return ExcludedColumn(column.name, Exclusion.TIME, "it is a time, but not the event time")
+
+    def _group_metrics_by(self, slate_id: str) -> None:
+        """Let the metrics group examples by this column, unless an earlier column or `explode` forms the slates."""
+        has_ranking_label = self._label.is_binary or slate_id == "qid"
+        if has_ranking_label and not self._label.explode:
+            self._train.setdefault("metrics", {}).setdefault("impression", slate_id)
 
     def _identifies_slate(self, column: ColumnProfile) -> bool:
         if column.name == "qid" or (column.has_name_in(_SLATES) and column.words[-1] == "id"):
