@@ -51,6 +51,8 @@ _STATUS = re.compile(
 # The values with which shops say whether an item is available or published.
 _KNOWN_WORDS = AVAILABLE_WORDS | UNAVAILABLE_WORDS | {*DRAFT_VALUES}
 _BOOLEANS = word_set("true false t f yes no y n 1 0")
+# A category with more values per item than this groups hardly any items, so it adds nothing to the item's ID.
+UNIQUE_SHARE = 0.9
 # An attribute needs no transform, because filters use the plain numbers, and a feed compresses them itself.
 _UNUSED_SETTINGS = ("in_requests", "weights", "transform")
 # A list is truncated after `max_values` entries. This setting is raised to fit the longest list, up to a limit.

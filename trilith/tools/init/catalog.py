@@ -26,6 +26,7 @@ from trilith.job.data_notes.note import Note, NoteKind
 from trilith.tools.init.attributes import (
     GROUPS,
     TEXTS,
+    UNIQUE_SHARE,
     availability_columns,
     date_formats,
     infer_attribute,
@@ -82,8 +83,6 @@ _FEWEST_USERS = 50
 # The first values of a column, and the start of each, suffice to recognize links and objects.
 _PROBED_VALUES = 200
 _PROBED_CHARS = 300
-# A category with more values per item than this groups hardly any items, so it adds nothing to the item's ID.
-_UNIQUE_SHARE = 0.9
 
 
 class CatalogDrafter(RecommenderDrafter):
@@ -403,7 +402,7 @@ class CatalogDrafter(RecommenderDrafter):
         if _most_match(_OBJECTS, column.values[:_PROBED_VALUES]):
             return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds objects")
 
-        is_unique = len(column.values) > _UNIQUE_SHARE * max(described_items, column.present.sum())
+        is_unique = len(column.values) > UNIQUE_SHARE * max(described_items, column.present.sum())
         if is_unique and kind == "categorical" and not column.has_name_in(GROUPS):
             return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
         return None

@@ -1,14 +1,26 @@
-"""Guess the weight of a type of event, such as a view or a purchase, from its name."""
+"""Recognize types of events, such as a view or a purchase, and guess their weights from their names."""
 
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from trilith.tools.init.columns import (
     ITEM_WORDS,
     word_set,
 )
+
+if TYPE_CHECKING:
+    from collections.abc import Container
+
+    from trilith.tools.init.columns import ColumnProfile
+
+# A column with more distinct values than this holds no types of events.
+MOST_EVENT_TYPES = 200
+# Without a fitting name, a column holds event types only if more than this share of its records have a known type.
+_KNOWN_EVENT_SHARE = 0.8
 
 EVENT_WORDS = word_set("event action behavior behaviour interaction activity")
 # The first group with a word of an event type gives its weight. Words also match with the endings of _ENDING.
@@ -56,3 +68,20 @@ def default_event_weight(event_type: str) -> EventWeight:
                 return EventWeight(0, is_understood=False)
             return EventWeight(weight, is_understood=True)
     return UNKNOWN_EVENT
+
+
+def has_event_types(column: ColumnProfile, item: ColumnProfile, given: Container[str]) -> bool:
+    """Return whether most records have a known type, such as view. With a name like `event`, one known type suffices.
+
+    given: The types to which the user has given a weight.
+    """
+    if not 1 < len(column.values) <= MOST_EVENT_TYPES:
+        return False
+
+    is_known = [default_event_weight(value) != UNKNOWN_EVENT for value in column.values]
+    if column.name_has_any_word(EVENT_WORDS):
+        return any(is_known) or any(value in given for value in column.values)
+
+    # Events without an item, such as logins, are skipped whatever their type.
+    codes = column.codes[column.present & item.present]
+    return bool(np.array(is_known)[codes].sum() > _KNOWN_EVENT_SHARE * len(codes))

@@ -19,24 +19,23 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.job.data_notes.ids import find_placeholders
-from trilith.job.data_notes.label_leakage import normalized_ranks
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.numbers import parse_numbers
-from trilith.tools.init.attributes import GROUPS, date_formats, infer_attribute, is_negated_flag
+from trilith.tools.init.attributes import infer_attribute, is_negated_flag
 from trilith.tools.init.columns import (
     ColumnProfile,
-    effect_size,
     find_column,
     word_set,
 )
 from trilith.tools.init.drafter import NOTABLE_SHARE, RECOMMENDER, Drafter
 from trilith.tools.init.errors import InitError, NoIdsError
-from trilith.tools.init.event_time import DAY_US, time_problem
+from trilith.tools.init.event_time import DAY_US
 from trilith.tools.init.event_weights import (
     EVENT_WORDS,
-    UNKNOWN_EVENT,
+    MOST_EVENT_TYPES,
     default_event_weight,
+    has_event_types,
 )
 from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
 from trilith.tools.init.features import (
@@ -44,6 +43,7 @@ from trilith.tools.init.features import (
     exclude_if_useless,
 )
 from trilith.tools.init.label import may_be_rating
+from trilith.tools.init.log_attributes import exclude_unless_attribute
 from trilith.tools.init.roles import ROLES, best_column_by_name, id_feature, may_be_id
 
 if TYPE_CHECKING:
@@ -55,25 +55,10 @@ if TYPE_CHECKING:
 
 _GUEST_WORDS = word_set("anonymous anonymousid anon guest cookie pseudo visitor")
 _SESSION_WORDS = word_set("session sessionid sid visit")
-# A column with more distinct values than this holds no types of events.
-_MOST_TYPES = 200
 # Users come back to items if at least this share of events is a return.
 _RETURNS = 0.03
-# The least consistency within an item (see _per_item_consistency) of an attribute. A date needs more,
-# because the events of a short-lived item also share their date.
-_CONSISTENT = 0.7
-_CONSISTENT_DATE = 0.99
-
-# Without a fitting name, a column holds event types only if more than this share of its records have a known type.
-_KNOWN_EVENT_SHARE = 0.8
 # Only this many strings of a numeric column become markers of missing values, so that the job file stays short.
 _MOST_MISSING_MARKERS = 20
-# Fewer pairs of records of one item cannot show whether a column is constant for each item.
-_FEWEST_ITEM_PAIRS = 10
-# A category with more values per item than this groups hardly any items, so it adds nothing to the item's ID.
-_UNIQUE_SHARE = 0.9
-# Prices change over time, so the item need explain only this share of their variance.
-_ITEM_PRICE_SHARE = 0.5
 
 
 class RecommenderDrafter(Drafter):
@@ -353,31 +338,21 @@ class RecommenderDrafter(Drafter):
         name = self._options.event
         if name is not None and (name != "none" or name in self._columns):
             column = self._given_column(name, "--event", used)
-            if not 0 < len(column.values) <= _MOST_TYPES:
-                raise InitError(f"--event: {name} must have 1 to {_MOST_TYPES} types, such as view")
+            if not 0 < len(column.values) <= MOST_EVENT_TYPES:
+                raise InitError(
+                    f"--event: {name} must have 1 to {MOST_EVENT_TYPES} types, such as view"
+                )
             return column
 
         unused = self._unused_columns(used) if name is None else []
-        candidates = [column for column in unused if self._has_event_types(column, item)]
+        candidates = [
+            column for column in unused if has_event_types(column, item, self._options.weights)
+        ]
         if not candidates and self._options.weights:
             raise InitError("--weight needs the column with the type of each event; give --event")
         return max(
             candidates, key=lambda column: column.name_has_any_word(EVENT_WORDS), default=None
         )
-
-    def _has_event_types(self, column: ColumnProfile, item: ColumnProfile) -> bool:
-        """Return whether most records have a known type, such as view. With a name like `event`, one known type suffices."""
-        if not 1 < len(column.values) <= _MOST_TYPES:
-            return False
-        is_named = column.name_has_any_word(EVENT_WORDS)
-        known = [
-            default_event_weight(value) != UNKNOWN_EVENT
-            or (is_named and value in self._options.weights)
-            for value in column.values
-        ]
-        # Events without an item, such as logins, are skipped whatever their type.
-        is_known = np.array(known)[column.codes[column.present & item.present]]
-        return any(known) if is_named else bool(is_known.sum() > _KNOWN_EVENT_SHARE * len(is_known))
 
     def _infer_event_weights(self, event: ColumnProfile, user: ColumnProfile) -> dict[str, float]:
         overrides = self._options.weights
@@ -488,40 +463,9 @@ class RecommenderDrafter(Drafter):
         self, column: ColumnProfile, visitors: I64, item: ColumnProfile
     ) -> ExcludedColumn | None:
         """Return why a column is not an attribute of the item, or None if it is one."""
-        name = column.name
         if useless := exclude_if_useless(column, is_complete=self._sample.is_complete):
             return useless
-
-        scalars = _as_strings(column) if column.is_typed_list else column
-        consistency, pairs = _per_item_consistency(scalars, item, visitors)
-        times = self._times.get(name)
-        problem = time_problem(column, times, is_complete=False)
-        if times and (consistency < _CONSISTENT_DATE or len(date_formats(column)) > 1):
-            reason = problem or "it is a time, but not the event time"
-            return ExcludedColumn(name, Exclusion.TIME, reason)
-
-        is_only_in_item_updates = (visitors[scalars.present] < 0).all()
-        # If items hardly recur, only the name can tell.
-        is_named_group = column.has_name_in(GROUPS) and pairs < _FEWEST_ITEM_PAIRS
-        describes_item = (
-            is_only_in_item_updates
-            or is_named_group
-            or _is_price(column, item)
-            or consistency > _CONSISTENT
-        )
-        if not describes_item:
-            if column.name_has_any_word(EVENT_WORDS) and len(column.values) <= _MOST_TYPES:
-                reason = "its values have no usual weights; give --event and --weight to use it"
-                return ExcludedColumn(name, Exclusion.EVENT_TYPE, reason)
-            reason = "it does not describe the item"
-            if problem:
-                reason += f", and {problem}"
-            return ExcludedColumn(name, Exclusion.NOT_OF_ITEM, reason)
-
-        is_unique = len(column.values) > _UNIQUE_SHARE * len(np.unique(item.codes[column.present]))
-        if is_unique and infer_attribute(column, kind=None).entry["kind"] == "categorical":
-            return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
-        return None
+        return exclude_unless_attribute(column, item, visitors, self._times.get(column.name))
 
 
 def _non_numbers(column: ColumnProfile) -> list[str]:
@@ -529,36 +473,3 @@ def _non_numbers(column: ColumnProfile) -> list[str]:
     numbers = parse_numbers(pa.array(column.values, pa.string())).values
     codes = np.flatnonzero(np.isnan(numbers))[:_MOST_MISSING_MARKERS]
     return [column.values[code] for code in codes]
-
-
-def _as_strings(lists: ColumnProfile) -> ColumnProfile:
-    """Profile each whole list as one string, so that lists can be compared by their codes."""
-    strings = [str(values) if values else None for values in lists.column.to_pylist()]
-    return ColumnProfile(lists.name, pa.array(strings, pa.string()))
-
-
-def _is_price(column: ColumnProfile, item: ColumnProfile) -> bool:
-    """Return whether a column holds the items' changing prices, as opposed to the totals of orders."""
-    if "price" not in column.words or column.numbers is None:
-        return False
-    ranks = normalized_ranks(column.numbers[column.present])
-    explained_by_item, _ = effect_size(item.codes[column.present], ranks)
-    return explained_by_item > _ITEM_PRICE_SHARE
-
-
-def _per_item_consistency(
-    column: ColumnProfile, item: ColumnProfile, visitors: I64
-) -> tuple[float, int]:
-    """Return how often two visitors of an item have the same value (0 is chance, 1 is always), and the number of pairs."""
-    rows = np.random.default_rng(0).permutation(np.flatnonzero(column.present & item.present))
-    rows = rows[np.argsort(item.codes[rows], kind="stable")]
-
-    # Each row is paired with the next one. The rows of an item are adjacent, in random order.
-    is_same_item = np.diff(item.codes[rows]) == 0
-    is_other_visitor = (np.diff(visitors[rows]) != 0) | (visitors[rows[1:]] < 0)
-    is_same = (np.diff(column.codes[rows]) == 0)[is_same_item & is_other_visitor]
-
-    # This is a kappa statistic: (agreement - chance) / (1 - chance).
-    chance = float(((column.counts / column.counts.sum()) ** 2).sum())
-    excess = float(is_same.mean()) - chance if len(is_same) else 0.0
-    return excess / (1 - chance or 1), len(is_same)
