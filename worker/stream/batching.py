@@ -272,9 +272,8 @@ def iter_slate_batches(
         return
 
     limit = sys.maxsize if stop is None else stop
-    held: MicroBatch | None = (
-        None  # the records that are not yielded yet, which begin at cuts[start]
-    )
+    # The records that are not yielded yet, which begin at cuts[start].
+    held: MicroBatch | None = None
     with closing(flush_at_end(pieces)) as stream:
         for piece in stream:
             if piece is not None:

@@ -17,7 +17,7 @@ from trilith.ps.state.tables import state_table_spec
 from trilith.ps.table.spec import SlotPolicy
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from trilith.job.model_spec import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from trilith.model.features.enricher import Enricher
     from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.description import TableDescription
     from trilith.ps.table.spec import TableSpec
     from trilith.worker.stream.event_keys import UniqueEvents
 
@@ -59,17 +60,7 @@ def with_state_tables(
 
     follows_ids: ModelRecipe.state_follows_ids.
     """
-    # These are the checkpoint's state tables, except those that the job resets and those of original ID strings.
-    stored = {}
-    if learned is not None:
-        from trilith.ps.store.changes.migration import migrate_table
-
-        names = learned.description.state_tables.difference(learned.reset)
-        names.difference_update(filter_name_tables(names))
-        stored = {
-            name: migrate_table(name, learned.description.tables[name]) for name in sorted(names)
-        }
-
+    stored = _stored_state_tables(learned)
     slots = {feature.name: feature.slot for feature in features.fid_features}
     tables = list(shards[0].tables)
     id_ttl_s = _slot_ttls(table for table in tables if not table.is_state_table)
@@ -94,26 +85,50 @@ def with_state_tables(
                 _with_removed_pairs(enricher.table_spec(ttl_s, len(shards)), stored_slots)
             )
         elif enricher is not features.statistics:
-            width = enricher.width
             slot_ttls = {slots[name]: ttl_s[slots[name]] for name in enricher.key_features}
-            stored_table = stored.get(enricher.table)
-            # A stored table never narrows, and keeps its unused slots until their rows have expired.
-            if stored_table is not None:
-                width = max(width, stored_table.width)
-                slot_ttls = {**dict.fromkeys(stored_table.slots, _UNUSED_TTL_S), **slot_ttls}
-            spec = state_table_spec(enricher.table, width, enricher.rule, slot_ttls)
+            spec = _enricher_table(enricher, slot_ttls, stored.get(enricher.table))
             if isinstance(enricher, AttributeEnricher):
                 spec = replace(spec, catalog_slot=_catalog_slot(shards[0]))
             tables.append(spec)
 
     # Keep each stored table that the job no longer uses, so that its rows expire.
-    for name, stored_table in stored.items():
-        if all(table.name != name for table in tables):
-            slot_ttls = dict.fromkeys(stored_table.slots, _UNUSED_TTL_S)
-            rule = Overwrite(stored_table.optimizer)
-            unused = state_table_spec(name, stored_table.width, rule, slot_ttls)
-            tables.append(replace(unused, is_served=False))
+    used_names = {table.name for table in tables}
+    tables += [
+        _expiring_table(name, table) for name, table in stored.items() if name not in used_names
+    ]
     return tuple(replace(shard, tables=tuple(tables)) for shard in shards)
+
+
+def _stored_state_tables(learned: TrainedModel | None) -> dict[str, TableDescription]:
+    """Return a checkpoint's state tables, except those that the job resets and those of original ID strings."""
+    if learned is None:
+        return {}
+
+    from trilith.ps.store.changes.migration import migrate_table
+
+    names = learned.description.state_tables.difference(learned.reset)
+    names.difference_update(filter_name_tables(names))
+    return {name: migrate_table(name, learned.description.tables[name]) for name in sorted(names)}
+
+
+def _enricher_table(
+    enricher: Enricher | RetrievalLog,
+    slot_ttls: Mapping[int, int | None],
+    stored: TableDescription | None,
+) -> TableSpec:
+    """Return a component's table. A stored table never narrows, and keeps its unused slots until their rows expire."""
+    width = enricher.width
+    if stored is not None:
+        width = max(width, stored.width)
+        slot_ttls = {**dict.fromkeys(stored.slots, _UNUSED_TTL_S), **slot_ttls}
+    return state_table_spec(enricher.table, width, enricher.rule, slot_ttls)
+
+
+def _expiring_table(name: str, stored: TableDescription) -> TableSpec:
+    """Return a table that holds unused stored rows until they expire, and that replicas do not receive."""
+    slot_ttls = dict.fromkeys(stored.slots, _UNUSED_TTL_S)
+    spec = state_table_spec(name, stored.width, Overwrite(stored.optimizer), slot_ttls)
+    return replace(spec, is_served=False)
 
 
 def _catalog_slot(shard: ShardSpec) -> int | None:
