@@ -84,6 +84,15 @@ def wait_for_checkpoint(store, event_ts_us):
     return catalog
 
 
+@contextmanager
+def trained_challenger(source, folder):
+    """Write one guard window of records, and yield the running job `new` once its checkpoint has them all."""
+    trained_us = append(folder, range(1))
+    with training(plan_of(source, folder)) as trainer:
+        wait_for_checkpoint(folder / "new", trained_us)
+        yield trainer
+
+
 def wait_for_withdrawals(store, count):
     location = open_location(str(store))
     until(lambda: len(read_withdrawals(location).items) == count, "the withdrawals are merged")
@@ -160,11 +169,9 @@ def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(tmp_pat
 def test_a_stopped_job_starts_with_the_withdrawals_of_the_job_that_served_it(tmp_path):
     """A closed loop stops both jobs first."""
     port = free_port()
-    trained_us = append(tmp_path, range(1))
     old = job(tmp_path, "old", ["item"])
     new = job(tmp_path, "new", ["item", "device"], port)
-    with training(plan_of(new, tmp_path)) as trainer:
-        wait_for_checkpoint(tmp_path / "new", trained_us)
+    with trained_challenger(new, tmp_path) as trainer:
         trainer.target.withdraw(["5"])
 
     with serving(plan_of(old, tmp_path)) as run:
@@ -186,11 +193,9 @@ def test_a_stopped_job_starts_with_the_withdrawals_of_the_job_that_served_it(tmp
 
 def test_a_later_withdrawal_outranks_a_restoration_on_the_challenger(tmp_path):
     port = free_port()
-    trained_us = append(tmp_path, range(1))
     old = job(tmp_path, "old", ["item"])
     new = job(tmp_path, "new", ["item", "device"], port)
-    with training(plan_of(new, tmp_path)) as trainer:
-        wait_for_checkpoint(tmp_path / "new", trained_us)
+    with trained_challenger(new, tmp_path) as trainer:
         trainer.target.withdraw(["5"])
         trainer.target.withdraw(["5"], restore=True)
 
