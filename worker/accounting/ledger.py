@@ -340,9 +340,8 @@ class Ledger:
         self.counters.repeated += prepared.repeated
         columns = prepared.records.columns
         if columns.schema.get_field_index(UNUSED_ENTRIES) >= 0:
-            self.counters.unused_entries += int(
-                np.asarray(columns[UNUSED_ENTRIES].drop_null()).sum()
-            )
+            unused_per_record = np.asarray(columns[UNUSED_ENTRIES].drop_null())
+            self.counters.unused_entries += int(unused_per_record.sum())
         if prepared.updates is not None:
             self.counters.catalog_updates += prepared.updates.counted.batch.size
 

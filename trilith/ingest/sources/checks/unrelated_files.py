@@ -304,15 +304,16 @@ class DataFileFinder:
     def _without_companions(self, files: Sequence[DataFile]) -> Sequence[DataFile]:
         if not self._companions:
             return files
+
         # Both a.txt.query and a.txt.gz.query belong to a.txt.gz.
-        owners = {file.path for file in files}
-        owners |= {file.path.rpartition(".")[0] for file in files if file.codec}
+        owners = {file.path for file in files} | {_uncompressed_path(file) for file in files}
         companions = {owner + suffix for owner in owners for suffix in self._companions}
+        return [file for file in files if _uncompressed_path(file) not in companions]
 
-        def uncompressed_path(file: DataFile) -> str:
-            return file.path.rpartition(".")[0] if file.codec else file.path
 
-        return [file for file in files if uncompressed_path(file) not in companions]
+def _uncompressed_path(file: DataFile) -> str:
+    """Return a file's path without the suffix of its compression, such as a.txt for a.txt.gz."""
+    return file.path.rpartition(".")[0] if file.codec else file.path
 
 
 class _ReferenceFile(NamedTuple):

@@ -117,12 +117,8 @@ class LibsvmReader(Reader):
                 is_complete = self.last_lines.is_complete_chunk(file, text, chunk)
                 if not is_complete:
                     continue
-                # Training quarantines a line without a label, but scoring would not notice a misread one.
-                if text.begin == 0 and "label" not in names and not self.has_fields:
-                    if self._reads_weights:
-                        self._warn_if_unlabeled(file, lines.texts)
-                    elif not has_weights:
-                        self._warn_if_weighted(file, lines.texts)
+                if text.begin == 0:
+                    self._check_line_starts(file, lines.texts, names, has_weights=has_weights)
 
                 line_numbers = text.offsets - comments - lines.is_comment.cumsum()
                 comments += chunk.skipped
@@ -157,8 +153,22 @@ class LibsvmReader(Reader):
 
         distinct = len(np.unique(labels[~np.isnan(labels)]))
         are_one_hot = distinct > _MOST_CLASSES and (weights[is_pair] == 1).all()
-        may_be_unlabeled = np.all(pc.match_substring_regex(lines, self._grammar(has_weights=False)))
-        return not (may_be_unlabeled and (distinct == 1 or are_one_hot))
+        look_like_indices = distinct == 1 or are_one_hot
+        return not (look_like_indices and self._are_valid_without_weights(lines))
+
+    def _check_line_starts(
+        self, file: DataFile, lines: Any, names: Sequence[str], *, has_weights: bool
+    ) -> None:
+        """Warn if LABEL:WEIGHT and a line's first entry may have been confused. They look alike only in libsvm."""
+        # Training quarantines a line without a label, but scoring would not notice a misread one.
+        is_scoring = "label" not in names
+        if self.has_fields or not is_scoring:
+            return
+
+        if self._reads_weights:
+            self._warn_if_unlabeled(file, lines)
+        elif not has_weights:
+            self._warn_if_weighted(file, lines)
 
     def _warn_if_unlabeled(self, file: DataFile, lines: Any) -> None:
         """Warn if the first entry of each line may have been read as LABEL:WEIGHT."""
@@ -192,9 +202,8 @@ class LibsvmReader(Reader):
         if not is_pair.any():
             return False
 
-        may_be_unlabeled = np.all(pc.match_substring_regex(lines, self._grammar(has_weights=False)))
         has_plain_labels = (has_label & ~is_pair).any()
-        if has_plain_labels or not may_be_unlabeled:
+        if has_plain_labels or not self._are_valid_without_weights(lines):
             return True
 
         # Most writers sort a line's indices. In such a file, only a label can break the order.
@@ -202,6 +211,10 @@ class LibsvmReader(Reader):
         is_first = np.diff(entries.rows, prepend=-1) > 0
         is_out_of_order = ~is_first[1:] & (np.diff(entries.keys) <= 0)
         return bool(is_out_of_order.any() and is_first[:-1][is_out_of_order].all())
+
+    def _are_valid_without_weights(self, lines: Any) -> bool:
+        """Return whether all lines stay valid if a leading pair of numbers is read as an entry."""
+        return bool(np.all(pc.match_substring_regex(lines, self._grammar(has_weights=False))))
 
     def _grammar(self, *, has_weights: bool) -> str:
         key = r"\d{1,9}:\d+" if self.has_fields else r"\d+"
@@ -277,13 +290,13 @@ def _count_comments(file: DataFile, end: int) -> int:
     count = 0
     with RecordScanner(file, Framing()) as records:
         for text in records.read(0, DEFAULT_CHUNK_ROWS):
-            data = text.data
-            if text.end >= end:
-                lines = data.split(b"\n")[: text.offsets.searchsorted(end)]
-                data = b"".join(line + b"\n" for line in lines)
-            count += len(_COMMENT.findall(data))
-            if text.end >= end:
-                break
+            if text.end < end:
+                count += len(_COMMENT.findall(text.data))
+                continue
+
+            # This chunk has the offset, so only its first lines count.
+            lines = text.data.split(b"\n")[: text.offsets.searchsorted(end)]
+            return count + len(_COMMENT.findall(b"".join(line + b"\n" for line in lines)))
     return count
 
 

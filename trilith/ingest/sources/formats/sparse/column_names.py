@@ -76,6 +76,11 @@ class NumberColumn(NamedTuple):
 
     key: str
 
+    @property
+    def has_field_and_index(self) -> bool:
+        """Whether the column is one index of a libffm field, such as f9i25."""
+        return "i" in self.key
+
 
 class FieldList(NamedTuple):
     """A column such as field2_ids, or such as `ids` if `field` is None. Its IDs keep the spelling of the file."""

@@ -82,7 +82,7 @@ class Entries:
         for name, column in columns.items():
             if not isinstance(column, NumberColumn):
                 arrays[name] = self._read_list(column)
-            elif "i" in column.key:
+            elif column.has_field_and_index:
                 by_id[name] = column.key
             else:
                 by_key[name] = column.key
@@ -95,9 +95,10 @@ class Entries:
 
     def find_in_columns(self, columns: Collection[EntryColumn]) -> Bool:
         """Return a mask of the entries that any of these columns has."""
-        keys = [column.key for column in columns if isinstance(column, NumberColumn)]
+        numbers = [column for column in columns if isinstance(column, NumberColumn)]
+        keys = [column.key for column in numbers]
         is_found = _is_in(self.key_texts, keys)
-        if any("i" in key for key in keys):
+        if any(column.has_field_and_index for column in numbers):
             is_found |= _is_in(self.ids, keys)
 
         for column in columns:
