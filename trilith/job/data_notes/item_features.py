@@ -81,23 +81,29 @@ def check_item_features(spec: FeatureSpec, examples: pa.RecordBatch) -> Iterator
     repeats = _find_repeats(item.extract(rows, {}).fids)
 
     for column, feature in undeclared.items():
-        if column not in rows or not _is_determined(examples.column(column), repeats):
+        if column not in rows:
+            continue
+        values = examples.column(column)
+        if not _is_determined(values, repeats):
             continue
 
         context_repeats = _context_repeats(spec, examples, rows, repeats)
-        if any(_is_determined(examples.column(column), other) for other in context_repeats):
-            continue
+        describes_context = any(_is_determined(values, other) for other in context_repeats)
+        if not describes_context:
+            yield _undeclared_note(column, feature, item)
 
-        subject = f"the feature {feature.name}" if column in item.columns else column
-        advice = f"set attribute_of: {item.name} on the feature {feature.name}"
-        if isinstance(feature, Bucketised):
-            advice = f"give the feature {feature.name} kind: numeric and attribute_of: {item.name}"
-        yield Note(
-            NoteKind.UNDECLARED_ATTRIBUTE,
-            f"{subject} depends on {item.name} in the sampled records, but is not its attribute, so "
-            f"recommendations lack it, and it can inflate the top-k metrics; {advice}",
-            column,
-        )
+
+def _undeclared_note(column: str, feature: Feature, item: Categorical) -> Note:
+    subject = f"the feature {feature.name}" if column in item.columns else column
+    advice = f"set attribute_of: {item.name} on the feature {feature.name}"
+    if isinstance(feature, Bucketised):
+        advice = f"give the feature {feature.name} kind: numeric and attribute_of: {item.name}"
+
+    text = (
+        f"{subject} depends on {item.name} in the sampled records, but is not its attribute, so "
+        f"recommendations lack it, and it can inflate the top-k metrics; {advice}"
+    )
+    return Note(NoteKind.UNDECLARED_ATTRIBUTE, text, column)
 
 
 def _undeclared_features(spec: FeatureSpec) -> dict[str, Feature]:
@@ -106,13 +112,22 @@ def _undeclared_features(spec: FeatureSpec) -> dict[str, Feature]:
     owners = {spec.recommended, *(feature.attribute_of for feature in spec.features)}
     owners |= {feature.by for feature in spec.features if isinstance(feature, History)}
 
-    undeclared = {}
-    for feature in spec.features:
-        is_storable = isinstance(feature, Categorical | MultiValued | Numeric | Bucketised)
-        is_storable = (is_storable or feature.is_vector) and not isinstance(feature, IdSequence)
-        if is_storable and feature.attribute_of is None and feature.name not in owners:
-            undeclared[feature.columns[0]] = feature
-    return undeclared
+    return {
+        feature.columns[0]: feature
+        for feature in spec.features
+        if _can_be_attribute(feature)
+        and feature.attribute_of is None
+        and feature.name not in owners
+    }
+
+
+def _can_be_attribute(feature: Feature) -> bool:
+    """Return whether the values of this kind of feature can be stored for an item."""
+    if isinstance(feature, IdSequence):
+        return False
+    return (
+        isinstance(feature, Categorical | MultiValued | Numeric | Bucketised) or feature.is_vector
+    )
 
 
 def _context_repeats(

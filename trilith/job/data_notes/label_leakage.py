@@ -81,10 +81,13 @@ def find_leak(values: F64, labels: F64, *, is_number: bool) -> Leak | None:
         return one_sided
     if share < suspicious:
         return one_sided
+
     # A copy of a binary label has two values. A category with more values must fit as well as a copied number.
-    if not is_number and codes.max() > 2:
-        copied = _NUMERIC_SHARES[1]
-    if share >= copied and (is_number or codes.max() <= MOST_VALUES):
+    value_count = codes.max()
+    if not is_number and value_count > 2:
+        _, copied = _NUMERIC_SHARES
+    may_be_copy = is_number or value_count <= MOST_VALUES
+    if may_be_copy and share >= copied:
         return Leak("it determines the label", is_certain=True)
     return Leak(f"it explains {share:.0%} of the label's variance")
 

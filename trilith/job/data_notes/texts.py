@@ -26,10 +26,19 @@ _SEPARATORS = "\x01\x02\x03\x04\x1c\x1d\x1e\x1f|;,^ "
 _AMBIGUOUS_SEPARATORS = ";,^ "
 # A part with a digit, or a padding token such as <PAD>, is an ID rather than a word.
 _CODE = re.compile(r"(?i)\d|^\W?pad\W?$")
-# A number with thousands separators, such as 10,000 or 1,00,000, or with a decimal comma and a unit, such as 1,5 kg.
-# The characters that may not surround it rule out a part of a list, such as 12:1,345:2.
+# A number such as 10,000, 1,00,000 or 1,5 kg.
 _NUMBER_WITH_COMMAS = re.compile(
-    r"(?<![\d,:])(?<!\d\.)(?:[1-9]\d{0,2}(?:,\d{2,3})*,\d{3}(?![\d:]|,\S|,$)|\d+,\d\d?(?= [^\d\s]|[%€]))"
+    r"""
+    (?<![\d,:]) (?<!\d\.)  # It starts neither within a number, nor within a list such as 12:1,345:2.
+    (?:
+        [1-9]\d{0,2} (?:,\d{2,3})* ,\d{3}  # It has thousands separators,
+        (?! [\d:] | ,\S | ,$ )  # and no list continues after it.
+    |
+        \d+,\d\d?  # Or it has a decimal comma,
+        (?= [ ][^\d\s] | [%€] )  # and a unit follows.
+    )
+    """,
+    re.VERBOSE,
 )
 # Digits and commas alone may also be a list of IDs, especially if all the parts have three digits.
 _DIGITS_AND_COMMAS = re.compile(r"[\d,]+")
@@ -101,16 +110,16 @@ def infer_separator(texts: Sequence[str]) -> str | None:
 
 def remove_commas_in_numbers(texts: Sequence[str]) -> list[str]:
     """Remove the commas that belong to numbers, as in 10,000+, so that they are not taken for separators."""
+    # The strings of only digits and commas are judged together, as either numbers or lists of IDs.
     bare = {text for text in texts if "," in text and _DIGITS_AND_COMMAS.fullmatch(text)}
-    are_numbers = all(map(_NUMBER_WITH_COMMAS.fullmatch, bare))
+    may_be_numbers = all(map(_NUMBER_WITH_COMMAS.fullmatch, bare))
     may_be_ids = all(map(_THREE_DIGIT_IDS.fullmatch, bare))
-    lists = set() if are_numbers and not may_be_ids else bare
-    return [
-        text
-        if text in lists
-        else _NUMBER_WITH_COMMAS.sub(lambda number: number[0].replace(",", ""), text)
-        for text in texts
-    ]
+    lists = bare if may_be_ids or not may_be_numbers else set()
+    return [text if text in lists else _without_commas_in_numbers(text) for text in texts]
+
+
+def _without_commas_in_numbers(text: str) -> str:
+    return _NUMBER_WITH_COMMAS.sub(lambda number: number[0].replace(",", ""), text)
 
 
 def _splits_into_ids(texts: Sequence[str], separator: str) -> bool:
