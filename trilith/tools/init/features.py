@@ -57,6 +57,7 @@ _LEAST_EXPLAINED = 0.003
 _HUGE = 2**46  # a numeric input is clipped near this size
 # Ends the reason for a kind that the data does not decide.
 _GUESS_SUFFIX = "; a guess, which --kind overrides"
+_LEADING_ZEROS = re.compile(r"0\d+")
 _VECTOR_REASON = "lists of numbers of one length"
 
 # Lists of floats are vectors if this share of them has the full size. The others may be damaged.
@@ -370,11 +371,7 @@ def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | N
     distinct = f"{len(column.values):,} values"
     is_float = _kind_from_type(column)["kind"] == "numeric"
     has_fraction = _has_fraction(numbers)
-    has_leading_zeros = any(map(re.compile(r"0\d+").fullmatch, column.values[:_PROBED_VALUES]))
-    has_id_form = (column.is_id or has_leading_zeros) and not (is_float and has_fraction)
-    # A table that could have stored numbers marks IDs by storing them as categories, or as strings of digits.
-    has_id_type = column.is_dictionary or (column.has_quoted_numbers and not has_fraction)
-    if has_id_form or (has_id_type and column.has_types and not column.number_format):
+    if _has_evident_ids(column, is_float=is_float, has_fraction=has_fraction):
         return _KindChoice("categorical", f"IDs, {distinct}")
 
     present = numbers[~np.isnan(numbers)]
@@ -392,6 +389,20 @@ def _evident_number_kind(column: ColumnProfile, numbers: F64) -> _KindChoice | N
     if has_levels or is_flag:
         return _KindChoice("categorical", distinct, is_guess=is_float)
     return None
+
+
+def _has_evident_ids(column: ColumnProfile, *, is_float: bool, has_fraction: bool) -> bool:
+    """Return whether the name, the spelling or the type of a numeric column shows that it holds IDs."""
+    has_leading_zeros = any(map(_LEADING_ZEROS.fullmatch, column.values[:_PROBED_VALUES]))
+    has_typed_fractions = is_float and has_fraction
+    if (column.is_id or has_leading_zeros) and not has_typed_fractions:
+        return True
+
+    # A table that could have stored numbers marks IDs by storing them as categories, or as strings of digits.
+    if not column.has_types:
+        return False
+    has_id_type = column.is_dictionary or (column.has_quoted_numbers and not has_fraction)
+    return has_id_type and not column.number_format
 
 
 def _guess_integer_kind(column: ColumnProfile) -> _KindChoice:
@@ -427,19 +438,23 @@ def _needs_logarithm(numbers: F64, labels: F64 | None) -> bool:
     present = numbers[~np.isnan(numbers)]
     if np.abs(present).max() > _HUGE:
         return True
-    return _has_long_tail(present) and not (labels is not None and _is_linear(numbers, labels))
+    if not _has_long_tail(present):
+        return False
+    return labels is None or not _is_linear(numbers, labels)
 
 
 def _is_linear(numbers: F64, labels: F64) -> bool:
     """Return whether the labels are amounts that follow the numbers more closely than their logarithms."""
     known = np.isfinite(numbers) & np.isfinite(labels)
-    numbers, labels = numbers[known], labels[known]
+    numbers = numbers[known]
+    labels = labels[known]
     if len(np.unique(labels)) <= 2 or not np.ptp(numbers):
         return False
 
     logarithms = np.sign(numbers) * np.log1p(np.abs(numbers))
-    plain, logarithmic = np.corrcoef([labels, numbers, logarithms])[0, 1:] ** 2
-    return bool(plain - logarithmic > _LEAST_EXPLAINED)
+    correlations_with_labels = np.corrcoef([labels, numbers, logarithms])[0]
+    _, explained_by_numbers, explained_by_logarithms = correlations_with_labels**2
+    return bool(explained_by_numbers - explained_by_logarithms > _LEAST_EXPLAINED)
 
 
 def _has_long_tail(numbers: F64) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections import Counter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.ingest.sources.file_access.content import TextContent
 from trilith.ingest.sources.file_access.files import find_files
@@ -15,9 +15,16 @@ from trilith.tools.init.errors import InitError
 if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.files import DataFile
 
-# A string (group 1), with a colon (group 2) if it is a member's name, or else a bracket.
-_TOKEN = re.compile(r'("(?:[^"\\]|\\.)*")(\s*:)?|[][{}]')
+# A string, with a colon if it is a member's name, or else a bracket.
+_TOKEN = re.compile(r'(?P<string>"(?:[^"\\]|\\.)*")(?P<colon>\s*:)?|(?P<bracket>[][{}])')
 _ACCEPTED = "Trilith reads JSON lines, or an array of objects"
+
+
+class _Container(NamedTuple):
+    """An array or an object. The elements of an array share a jq path, so the position tells them apart."""
+
+    path: str
+    position: int
 
 
 def unreadable_json_error(file: DataFile) -> InitError:
@@ -54,28 +61,29 @@ def _path_to_most_objects(text: str) -> str | None:
 
     The text may be cut short.
     """
-    # The path of each open array or object, and the position of its bracket.
-    open_values: list[tuple[str, int]] = []
-    objects: Counter[tuple[str, int]] = Counter()
+    open_containers: list[_Container] = []
+    object_counts: Counter[_Container] = Counter()
+    # The step of the path that leads from the innermost container to the next value.
     step = ""
     for token in _TOKEN.finditer(text):
-        if token[1] is not None:
-            step = f".{token[1]}" if token[2] else "[]"
+        bracket = token["bracket"]
+        if bracket is None:
+            step = f".{token['string']}" if token["colon"] else "[]"
             continue
 
-        if token[0] in "]}":
-            del open_values[-1:]
-            if not open_values:
-                break
-        elif open_values:
-            parent = open_values[-1]
-            objects[parent] += token[0] == "{"
-            open_values.append((parent[0] + step, token.start()))
+        if bracket in "]}":
+            if len(open_containers) <= 1:
+                break  # The first value has ended.
+            open_containers.pop()
+        elif open_containers:
+            parent = open_containers[-1]
+            object_counts[parent] += bracket == "{"
+            open_containers.append(_Container(parent.path + step, token.start()))
         else:
-            open_values.append(("", token.start()))
+            open_containers.append(_Container("", token.start()))
         step = "[]"  # a value without a name is an element of an array
 
-    if max(objects.values(), default=0) < 2:
+    if max(object_counts.values(), default=0) < 2:
         return None
-    [((path, _), _)] = objects.most_common(1)
+    path = max(object_counts, key=object_counts.__getitem__).path
     return f"{path}[]" if path.startswith(".") else f".{path}[]"

@@ -138,23 +138,26 @@ def has_one_choice_per_value(column: ColumnProfile, label: Label) -> bool:
     known = column.present & ~np.isnan(label.target)
     groups = column.codes[known]
     labels = label.target[known]
-    if not known.any() or (column.numbers is not None and (column.numbers % 1 > 0).any()):
+    has_fractions = column.numbers is not None and (column.numbers % 1 > 0).any()
+    if has_fractions or not known.any():
         return False
 
     positives = np.bincount(groups, labels)
     # Count records, and not values. An amount that is mostly 0 has one huge group, and many groups of one record.
-    if (positives[groups] <= 1).mean() <= _SINGLE_CHOICE_SHARE:
+    single_choice_share = (positives[groups] <= 1).mean()
+    if single_choice_share <= _SINGLE_CHOICE_SHARE:
         return False
 
     # Count the positives after each group's first. With independent labels, that count is about Poisson-distributed.
     further = np.maximum(positives - 1, 0).sum()
-    sizes = np.bincount(groups)
-    rate = labels.mean()
-    groups_with_positive = (1 - (1 - rate) ** sizes).sum()
-    by_chance = labels.sum() - groups_with_positive
-    return bool(
-        by_chance >= 1 and (further - by_chance) / np.sqrt(by_chance) < _SINGLE_CHOICE_Z_SCORE
-    )
+    chance_of_no_positive = (1 - labels.mean()) ** np.bincount(groups)
+    expected_first = (1 - chance_of_no_positive).sum()
+    expected_further = labels.sum() - expected_first
+    if expected_further < 1:
+        return False
+
+    z_score = (further - expected_further) / np.sqrt(expected_further)
+    return bool(z_score < _SINGLE_CHOICE_Z_SCORE)
 
 
 def _single_column_auc(column: ColumnProfile, label: Label) -> float:

@@ -124,11 +124,13 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
         without_jump_limit, _in_training_order(plan, records)[:most_records], clock
     )
     notes = relevant_notes(merge_notes(draft.notes, notes), job)
+
     # A column that may leak the label already explains a nearly perfect model.
     has_leak = any(note.kind is NoteKind.POSSIBLE_LEAK for note in notes)
-    notes += [
-        note for note in trial.notes if not (has_leak and note.kind is NoteKind.POSSIBLE_LEAK)
-    ]
+    for note in trial.notes:
+        is_explained = has_leak and note.kind is NoteKind.POSSIBLE_LEAK
+        if not is_explained:
+            notes.append(note)
     return trial._replace(notes=notes)
 
 
@@ -257,22 +259,18 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     if np.count_nonzero(weights) < _FEWEST_EXAMPLES:
         return Trial("too few remain for a test", [])
 
-    # In `predictions` and `losses`, row 0 is the model, and row 1 is the constant.
-    mean_label = engine.ledger.metrics.totals().click_rate or 0
-    predictions = np.array([scores, np.full_like(scores, mean_label)])
-    name = "mean squared error"
-    losses = (predictions - labels) ** 2
     is_binary = not plan.examples.label.loss.of_numbers
-    if is_binary:
-        predictions = predictions.clip(1e-7, 1 - 1e-7)
-        name = "log loss"
-        losses = -labels * np.log(predictions) - (1 - labels) * np.log1p(-predictions)
-    losses *= weights / weights.mean()
-    loss, constant = losses.mean(axis=1)
-    model_losses, constant_losses = losses
+    mean_label = engine.ledger.metrics.totals().click_rate or 0
+    constant_scores = np.full_like(scores, mean_label)
+    model_losses = _weighted_losses(scores, labels, weights, is_binary=is_binary)
+    constant_losses = _weighted_losses(constant_scores, labels, weights, is_binary=is_binary)
+
+    loss = model_losses.mean()
+    constant = constant_losses.mean()
     standard_error = np.std(model_losses - constant_losses) / np.sqrt(len(labels))
     margin = 2 * standard_error
 
+    name = "log loss" if is_binary else "mean squared error"
     summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
     if is_binary and loss < _SUSPICIOUS_LOSS * constant:
         text = "the trial's model is nearly perfect; --drop columns that requests will lack"
@@ -290,6 +288,17 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     return Trial(summary, [Note(NoteKind.TRIAL, text)], model_losses)
 
 
+def _weighted_losses(predictions: F64, labels: F64, weights: F64, *, is_binary: bool) -> F64:
+    """Return each example's log loss or squared error, scaled so that their mean is the weighted mean."""
+    if is_binary:
+        predictions = predictions.clip(1e-7, 1 - 1e-7)
+        losses = -labels * np.log(predictions) - (1 - labels) * np.log1p(-predictions)
+    else:
+        losses = (predictions - labels) ** 2
+    weighted: F64 = losses * (weights / weights.mean())
+    return weighted
+
+
 def _explain_held_out_loss(engine: Engine, labels: F64, *, is_worse: bool) -> str | None:
     """Return why a model does not beat a constant on held-out labels, or None if the trial is too small to tell."""
     metrics = engine.ledger.metrics
@@ -299,7 +308,8 @@ def _explain_held_out_loss(engine: Engine, labels: F64, *, is_worse: bool) -> st
 
     mean_label = trained.click_rate or 0
     shift = abs(labels.mean() - mean_label)
-    if shift > labels.std() * max(_SHIFT_SPREAD, _SHIFT_ERRORS / np.sqrt(len(labels))):
+    least_shift = labels.std() * max(_SHIFT_SPREAD, _SHIFT_ERRORS / np.sqrt(len(labels)))
+    if shift > least_shift:
         return (
             f"the mean label changes from {mean_label:.3g} to {labels.mean():.3g} in the held-out records; "
             "keep training as new records arrive, or give --time none if their order does not matter"
