@@ -144,6 +144,9 @@ class Upstream:
         self._calls: dict[str, Any] = {
             method.name: getattr(stub, method.name) for method in service.descriptor.methods
         }
+        # The health thread must not create this stub, because close() may come first. gRPC crashes the process if a
+        # stub is created on a closed channel.
+        self._health: Any = health_pb2_grpc.HealthStub(self._channel)
 
         self._receipts = ReceiptSender(self._channel, token, clock) if receipts else None
         # The receipt of each call from begin_request(), until finish_request() reports it.
@@ -329,11 +332,10 @@ class Upstream:
             threading.Thread(target=self.close, name=f"close {self.target}", daemon=True).start()
 
     def _watch_health(self) -> None:
-        stub: Any = health_pb2_grpc.HealthStub(self._channel)
         wanted = health_pb2.HealthCheckRequest(service=self._service)
         while not self._closing.is_set():
             try:
-                for response in stub.Watch(wanted, wait_for_ready=True):
+                for response in self._health.Watch(wanted, wait_for_ready=True):
                     self._record_health(
                         serving=response.status == health_pb2.HealthCheckResponse.SERVING
                     )

@@ -29,3 +29,17 @@ def test_a_request_that_races_with_close_raises_a_client_error(
     with pytest.raises(expected):
         getattr(server, request_method)("Predict", b"", 1.0)
     assert server._in_flight == 0
+
+
+def test_a_health_watch_that_starts_after_close_leaves_the_channel_alone(monkeypatch):
+    """A stub on a closed channel would crash the process inside gRPC."""
+    channel = Mock()
+    thread = Mock()
+    monkeypatch.setattr(upstream, "open_channel", lambda *_: channel)
+    monkeypatch.setattr(upstream.threading, "Thread", thread)
+    upstream.Upstream("here", Mock(metadata=()), None, ManualClock()).close()
+    channel.reset_mock()
+
+    thread.call_args.kwargs["target"]()
+
+    assert channel.mock_calls == []
