@@ -151,6 +151,21 @@ def test_client_can_check_service_availability(tmp_path: Path) -> None:
         assert not client.answers(0.01)
 
 
+def test_availability_check_starts_no_thread_that_could_outlive_the_client(monkeypatch) -> None:
+    """A thread that polls the channel would end with a traceback if the client closed first."""
+    starters = []
+    start = threading.Thread.start
+
+    def record_start(thread: threading.Thread) -> None:
+        starters.append(threading.current_thread())
+        start(thread)
+
+    with EventsClient(refusing_address()) as client:
+        monkeypatch.setattr(threading.Thread, "start", record_start)
+        assert not client.answers(0.01)
+    assert threading.current_thread() not in starters
+
+
 def test_invalid_stream_name_and_closed_client_are_errors() -> None:
     client = EventsClient(refusing_address())
     with pytest.raises(StreamNameError):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, AnyStr
 import grpc
 import msgspec
 import pyarrow as pa
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import CloseOnExit
@@ -43,6 +44,8 @@ logger = logging.getLogger(__name__)
 # The approximate size of one request of an item call.
 _REQUEST_BYTES = 1 << 20
 _RETRY_S = 0.2
+# Any other status of a failed call comes from the service, which shows that it is reachable.
+_NO_RESPONSE = (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
 
 
 class EventsClient(CloseOnExit):
@@ -78,6 +81,7 @@ class EventsClient(CloseOnExit):
         self._channel = self._address.open_channel()
         self._stub = pb_grpc.EventsStub(self._channel)
         self._call: Any = self._stub.Append
+        self._health: Any = health_pb2_grpc.HealthStub(self._channel)
         self._lock = threading.Lock()
         self._senders: dict[str, Sender] = {}
         self._is_closed = False
@@ -150,12 +154,12 @@ class EventsClient(CloseOnExit):
 
     def answers(self, within_s: float) -> bool:
         """Return whether the service is reachable within `within_s` seconds. append() queues either way."""
-        ready = grpc.channel_ready_future(self._channel)
+        # grpc.channel_ready_future() would start a thread that prints a traceback if close() overtakes it.
         try:
-            ready.result(within_s)
-        except grpc.FutureTimeoutError:
-            ready.cancel()
-            return False
+            self._health.Check(health_pb2.HealthCheckRequest(), within_s, wait_for_ready=True)
+        except grpc.RpcError as error:
+            failed: Any = error
+            return failed.code() not in _NO_RESPONSE
         return True
 
     def flush(self, timeout_s: float | None = None) -> None:
