@@ -10,6 +10,7 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
+from tests.conditions import until
 from tests.e2e.guarded import SERVICES, GuardedJob
 from tests.e2e.jobs import write_job
 from tests.e2e.processes import start_with_descriptors
@@ -62,6 +63,10 @@ def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) 
         process = start_with_descriptors(
             (0, output, output), "trilith.cli", "serve", file, "--plain", **job.environment
         )
+
+    def find_page() -> re.Match[str] | None:
+        return re.search(r"status page: (\S+)", (tmp_path / "said.txt").read_text())
+
     outputs: list[str] = []
     try:
         wait_ready(at["serve"], **job.access("serve"))
@@ -80,7 +85,9 @@ def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) 
         shown = CliRunner(env=job.environment).invoke(app, ["job", "validate", str(file), "--json"])
         assert shown.exit_code == 0, shown.output
         outputs.append(shown.output)
-        page = re.search(r"status page: (\S+)", (tmp_path / "said.txt").read_text())
+        # The command prints its addresses only after the servers have started.
+        until(find_page, "the status page's address is printed")
+        page = find_page()
         assert page is not None
         for path in ("status.json", "metrics"):
             with urllib.request.urlopen(f"{page[1]}/{path}", timeout=DEADLINE_S) as response:
