@@ -145,11 +145,13 @@ def test_replicas_keep_their_version_while_publishing_is_paused(job: RunningCoun
     with pytest.raises(SpecError, match="publishing is paused"):
         job.target.reshard(3, dry_run=False)
 
+    # The shards' epoch at which each of the replica's versions was first seen.
+    first_seen: dict[int, int] = {}
+
     def stays_while_epochs_go_on() -> bool:
-        """False while the replica has not heard of the pause yet."""
-        stays, sealed = served(), job.target.status().epoch
-        job.until("epochs go on", lambda: job.target.status().epoch > sealed + 10)
-        return served() == stays
+        """Return whether the replica has kept one version for over ten epochs."""
+        sealed = job.target.status().epoch
+        return sealed > first_seen.setdefault(served(), job.target.status().epoch) + 10
 
     job.until("the replica stays where it is", stays_while_epochs_go_on)
     sealed = job.target.status().epoch
