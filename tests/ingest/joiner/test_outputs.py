@@ -9,10 +9,12 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from tests.conditions import DEADLINE_S
 from tests.ingest.joiner.reference import Action, examples_in, expected
 from tests.ingest.joiner.streams import ListSink, ListSource, streams
 from tests.ingest.joiner.test_process import SPECS, CrashError, plan_for, run
 from trilith.ingest.errors import JoinStoreError
+from trilith.ingest.joiner import inputs
 from trilith.ingest.joiner.outputs import choose_output_partitions
 
 if TYPE_CHECKING:
@@ -49,7 +51,11 @@ def test_the_partition_of_a_request_never_changes() -> None:
 
 
 @pytest.mark.system
-def test_partitions_hold_whole_requests_in_the_order_of_a_single_one(tmp_path: Path) -> None:
+def test_partitions_hold_whole_requests_in_the_order_of_a_single_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Both runs must read their chunks in the same order, so a stream must never overtake one whose thread is late.
+    monkeypatch.setattr(inputs, "_TIMEOUT_S", DEADLINE_S)
     sinks, single = [Partition() for _ in range(4)], ListSink()
     shown, acted = streams(1)
     shown = sorted(
