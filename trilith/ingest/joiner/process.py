@@ -162,7 +162,8 @@ class JoinerProcess(CloseOnExit):
         self._plan = plan
         self._deletions = NO_DELETIONS
         self._clock = SystemClock() if clock is None else clock
-        # Finite streams are joined chunk by chunk, so that the order of the examples does not depend on timing.
+        # Finite streams are joined chunk by chunk, so that the order of the examples depends on timing only if the
+        # reading of a stream stalls.
         is_live = plan.impressions.is_live and plan.actions.is_live
         self._gather_s = min(plan.commit_every_s, _LONGEST_GATHER_S) if is_live else 0.0
         self._await_s = plan.await_s if is_live else 0.0
