@@ -34,6 +34,9 @@ def run_rank(rank: int, folder: Path) -> None:
         # Each scenario has its own group, so that the messages of a failed one cannot reach the next.
         members = list(range(WORLD_SIZE)) if name in ddp_scenarios.ON_ALL_RANKS else PAIR
         group = dist.new_group(members, TIMEOUT)
+        # A scenario without messages could otherwise close the group while another rank is still connecting to it.
+        dist.barrier()
+
         outcomes[name] = "passed"
         if rank in members:
             try:

@@ -25,11 +25,16 @@ LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
 def outcomes_by_rank(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ranks")
     command = [sys.executable, "-m", "tests.torch.ddp_ranks", folder]
-    subprocess.run(command, cwd=ROOT, env=os.environ | LOOPBACK, check=False)
-    return [json.loads((folder / f"{rank}.json").read_text()) for rank in range(WORLD_SIZE)]
+    ranks = subprocess.run(
+        command, cwd=ROOT, env=os.environ | LOOPBACK, stderr=subprocess.PIPE, text=True, check=False
+    )
+
+    not_run = dict.fromkeys(SCENARIOS, f"the rank has exited:\n{ranks.stderr}")
+    files = [folder / f"{rank}.json" for rank in range(WORLD_SIZE)]
+    return [not_run | json.loads(file.read_text()) for file in files]
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario(name, outcomes_by_rank):
-    outcomes = [by_name.get(name, "the rank has exited") for by_name in outcomes_by_rank]
+    outcomes = [by_name[name] for by_name in outcomes_by_rank]
     assert set(outcomes) == {"passed"}, "\n".join(outcomes)
