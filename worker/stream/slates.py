@@ -98,13 +98,13 @@ def _yield_complete_slates(
         with_slates = replace(held, slates=starts)
         cuts = slate_boundaries(with_slates)
 
-        # Overlapping slates may leave no boundary for a long stretch. Cut such a stretch after SLATE_REACH records.
+        # Overlapping slates may leave no boundary for a long stretch. Cut such a stretch within SLATE_REACH records.
         too_long = np.flatnonzero(
             (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= settled_end)
         )
         if len(too_long):
             on_split()
-            end = int(cuts[too_long[0]]) + SLATE_REACH
+            end = _forced_cut(with_slates, begin=int(cuts[too_long[0]]))
         else:  # end at the last boundary that is settled
             end = int(cuts[np.searchsorted(cuts, settled_end, "right") - 1])
         if end == held.begin:
@@ -115,6 +115,17 @@ def _yield_complete_slates(
         held = replace(rest, slates=None)  # the slates of the rest are identified again
         keys = keys[len(head.places) :]
     return held if held.begin < held.end else None
+
+
+def _forced_cut(records: MicroBatch, begin: int) -> int:
+    """Return where to cut a stretch that starts at `begin`, and has no boundary within SLATE_REACH records.
+
+    Ignoring the later records can leave boundaries within that reach. The first one is the cut. With a later cut, a
+    batch could end at that boundary, and a stream that resumed there would get other batches.
+    """
+    within_reach, _ = records.split_at(begin + SLATE_REACH)
+    cuts = slate_boundaries(within_reach)
+    return int(cuts[cuts > begin][0])
 
 
 def _warn_of_split_slates() -> None:

@@ -61,8 +61,10 @@ def is_in_long_overlap(position, inside):
     return any(inside.issuperset(range(start, start + REACH)) for start in starts)
 
 
-# The forced cut after eight records frees a cut after seven, so a batch with a split slate can be short.
+# The first eight records have a boundary after seven, so a batch with a split slate can be short.
 @example(offsets=[0, 1, 0, 0, 1, 0, 0, 1, 0], chunks=[1], batch_size=1, bad=frozenset())
+# A slate starts just before the forced cut, and the stream resumes at that slate.
+@example(offsets=[0, 0, 1, 0, 1, 0, 0, 1, 0, 1, 0, 1], chunks=[1], batch_size=1, bad=frozenset())
 @given(
     offsets=st.lists(st.integers(0, 2), min_size=1, max_size=60),
     chunks=st.lists(st.integers(1, 30), min_size=1, max_size=3),
