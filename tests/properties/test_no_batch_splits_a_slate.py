@@ -6,7 +6,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.worker.streams import TIMED, ListSource, assert_batch_consistent, timed_source
@@ -46,6 +46,15 @@ def read(
     return list(reader.read(names, [begins], place=place, stop=stop))
 
 
+# An invalid record lies inside the page that crosses the stop.
+@example(
+    pages={"a": [1, 3], "b": [1, 3, 1]},
+    bad=frozenset({0}),
+    chunks=[[1], [1]],
+    most=9,
+    number=0,
+    stop=7,
+)
 @given(
     pages=st.dictionaries(
         st.sampled_from("abc"), st.lists(st.integers(1, 6), min_size=1, max_size=12), min_size=1
@@ -99,8 +108,8 @@ def test_batches_hold_whole_slates_from_any_resume_position(
         assert reached <= stop or (len(cut) == 1 and place == 0)
         if reached < min(stop, whole_stream[-1].end):
             [left] = [batch for batch in whole_stream[at:] if batch.begin <= reached < batch.end]
-            page = slate_keys_by_second(left.columns)[np.searchsorted(left.places, reached) :]
-            assert (
-                page[0] == slate_keys_by_second(left.columns)[-1]
-                or (page == page[0]).sum() > stop - reached
-            )
+            is_unread = left.places >= reached
+            keys = slate_keys_by_second(left.columns)[is_unread]
+            # Invalid records may lie inside the page, so it can reach further than its size suggests.
+            next_page = left.places[is_unread][keys == keys[0]]
+            assert keys[0] == keys[-1] or next_page[-1] >= stop

@@ -70,7 +70,9 @@ def running_loop(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Call
 def test_model_learns_from_its_own_impressions(tmp_path: Path, model) -> None:
     """Users click on item 1 whenever they see it, and on nothing else."""
     shown, rng, pause, clock = 0, random.Random(1), threading.Event(), SystemClock()  # noqa: S311
-    with running_loop(tmp_path, model=model) as (run, wait_learned):
+    # A module takes one step per batch, and the default batches would give it too few for 600 examples.
+    train = {"batch_size": 6}
+    with running_loop(tmp_path, model=model, train=train) as (run, wait_learned):
         assert run.events_address is not None
         with (
             PredictClient(run.addresses, timeout_s=60.0) as predict,
