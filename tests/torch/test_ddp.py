@@ -31,6 +31,7 @@ def outcomes_by_rank(tmp_path_factory):
 
     not_run = dict.fromkeys(SCENARIOS, f"the rank has exited:\n{ranks.stderr}")
     files = [folder / f"{rank}.json" for rank in range(WORLD_SIZE)]
+    assert all(file.exists() for file in files), ranks.stderr
     return [not_run | json.loads(file.read_text()) for file in files]
 
 

@@ -70,8 +70,8 @@ def running_loop(folder: Path, **sections: Any) -> Iterator[tuple[LocalRun, Call
 def test_model_learns_from_its_own_impressions(tmp_path: Path, model) -> None:
     """Users click on item 1 whenever they see it, and on nothing else."""
     shown, rng, pause, clock = 0, random.Random(1), threading.Event(), SystemClock()  # noqa: S311
-    # A module takes one step per batch, and the default batches would give it too few for 600 examples.
-    train = {"batch_size": 6}
+    # A module takes one step per batch, and batches of 256 would give it too few for 600 examples.
+    train = {"batch_size": 6 if model is TORCH else 256}
     with running_loop(tmp_path, model=model, train=train) as (run, wait_learned):
         assert run.events_address is not None
         with (
