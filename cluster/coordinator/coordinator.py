@@ -217,6 +217,7 @@ class Coordinator:
             self.job,
             self.checkpoints,
             self._training,
+            self.operations,
             self._heartbeats.request_exit,
             lambda: self.holds.is_training_paused,
         )

@@ -95,6 +95,11 @@ class RunningOperation(WaitReporter):
             self._cancel_reason = why
             return True
 
+    @property
+    def is_changing(self) -> bool:
+        """Whether the operation has begun to change the job, so that it can no longer be canceled."""
+        return self._is_changing
+
     def to_report(self) -> Operation:
         return Operation(self.name, self._waits_for, self._since_us, not self._is_changing)
 
@@ -119,6 +124,12 @@ class OperationTracker:
         # The job state to report while an operation holds the lock, or None.
         self.state: str | None = None
         self._is_stopping = False
+
+    @property
+    def is_changing_job(self) -> bool:
+        """Whether the holder of the lock can no longer be canceled. Once False during a shutdown, this stays False."""
+        holder = self._holder
+        return holder is not None and holder.is_changing
 
     def list_running(self) -> tuple[Operation, ...]:
         with self._lock:

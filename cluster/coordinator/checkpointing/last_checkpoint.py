@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
-    from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.cluster.coordinator.operation_tracker import OperationTracker, WaitReporter
     from trilith.cluster.coordinator.training_state import TrainingState
 
 # How long to wait for workers to pause.
@@ -46,6 +46,7 @@ class LastCheckpoint:
         job: CoordinatorContext,
         checkpoints: Checkpoints,
         training: TrainingState,
+        operations: OperationTracker,
         end_workers: Callable[[], None],
         is_training_paused: Callable[[], bool],
     ) -> None:
@@ -55,11 +56,12 @@ class LastCheckpoint:
         self._job = job
         self._checkpoints = checkpoints
         self._training = training
+        self._operations = operations
 
     def commit(self, reporter: WaitReporter, *, to_end: bool) -> None:
         """Commit the final checkpoint, with all shards at the same stream offsets if possible.
 
-        1. If the stream has ended, record the current shard leaders.
+        1. If the stream has ended and no operation is changing the job, record the current shard leaders.
         2. Pause the workers, with all shards at the same offsets.
         3. Save and commit.
         4. If a leader was replaced since step 1, start over. The new leader may lack the last records.
@@ -70,7 +72,7 @@ class LastCheckpoint:
         job = self._job
         # `finished` is the routing table's version at the end of the stream, or None while training continues. Every
         # new leader changes the version, so only an equal version shows that the current leaders have reached the end.
-        finished = self._training.finished_version
+        finished = self._finished_version()
         # After a reassignment, a finished job looks unfinished until its workers report again.
         had_ended = self._training.last_finished_version == job.leaders.routing_table.version
         if to_end:
@@ -108,13 +110,22 @@ class LastCheckpoint:
         # The workers did not pause, or all attempts failed. Save the shards that respond.
         self._try_commit(whole=False)
 
+    def _finished_version(self) -> tuple[int, int] | None:
+        """Return the routing table's version if the stream has ended, and no operation can still undo that."""
+        finished = self._training.finished_version
+        return None if self._operations.is_changing_job else finished
+
     def _wait_until_done(self, deadline_s: float, reporter: WaitReporter) -> tuple[int, int] | None:
         """Wait for the end of the stream. Return the routing table's version, or None on giving up."""
         while True:
-            finished = self._training.finished_version
+            finished = self._finished_version()
             if finished is not None or self._should_stop(deadline_s):
                 return finished
-            reporter.report_waiting("workers to train a replaced shard to the end of the stream")
+
+            if self._operations.is_changing_job:
+                reporter.report_waiting("an operation that is changing the job")
+            else:
+                reporter.report_waiting("the workers to reach the end of the stream again")
             self._job.members.wait_for_heartbeat(_PAUSE_S)
 
     def _should_stop(self, deadline_s: float) -> bool:

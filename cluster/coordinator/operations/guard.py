@@ -59,6 +59,10 @@ if TYPE_CHECKING:
     from trilith.worker.guard.settings import GuardSection
 
 _CLOSE_S = 5.0
+# The name of the guard's operation in the job's status.
+_ROLLBACK = "automatic rollback"
+# How long a rollback waits for another operation, such as a resharding, to end.
+_LOCK_TIMEOUT_S = 600.0
 # The guard protects up to this many recent checkpoints from pruning, until it knows whether their data was normal.
 _MOST_LATER_CHECKPOINTS = 4
 # This starts each reason that comes from the verdict of the job that trains the live model.
@@ -424,18 +428,24 @@ class PublishingGuard(StreamWatch):
         self._report_event("released", f"publishing {what}: {why}")
 
     def _roll_back(self, good: Cursor) -> None:
-        """Roll back to the last good checkpoint, and skip all records since."""
+        """Roll back to the last good checkpoint, and skip all records since.
+
+        This is an operation like an operator's rollback, so a stop cancels it. The hold then remains, and the guard
+        rolls back after the next normal guard window.
+        """
         coordinator = self._coordinator
+        operations = coordinator.operations
         job = self._job
         with (
-            coordinator.operations.turn,
-            paused_workers(job, "the guard's rollback", PAUSE_WORKERS_S),
+            operations.track(_ROLLBACK) as operation,
+            operations.hold_operation_lock(operation, "rolling back", timeout_s=_LOCK_TIMEOUT_S),
+            paused_workers(job, _ROLLBACK, PAUSE_WORKERS_S, operation),
         ):
             store = job.store.require_store("the guard")
             target = store.manifest_at(good.epoch)
-            present = commit_current_state(coordinator)
+            present = commit_current_state(coordinator, operation)
             skips = skip_ranges_since(store, target, present)
-            report = roll_back(coordinator, good.epoch, skips)
+            report = roll_back(coordinator, good.epoch, skips, operation)
 
         skipped = sum(
             end - begin

@@ -6,8 +6,9 @@ import pytest
 
 from tests.cluster.coordinator.world import NEVER_S
 from tests.simulation.guard import ScriptedGuard
+from trilith.base.errors import OperationCancelledError
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
-from trilith.ps.store.names import GUARD
+from trilith.ps.store.names import GUARD, MANIFESTS
 from trilith.worker.guard.settings import GuardSection
 
 
@@ -78,6 +79,33 @@ def test_guard_rolls_back_again_only_if_the_data_turns_bad_again(started):
     guard.step()
     assert world.messages[-1] == "guard: publishing resumes: the data is normal again"
     assert sum("rolled back" in message for message in world.messages) == 2
+
+
+def test_a_stop_cancels_the_guards_rollback_and_the_next_run_performs_it(started):
+    world, guard = started(rolls_back=True)
+    for offset in (5, 10):
+        step_at(world, guard, offset)
+    world.cluster.has_bad_data = True
+    step_at(world, guard, 20)
+    world.cluster.has_bad_data = False
+    coordinator = world.coordinator
+    steps = []
+
+    def step_during_the_stop(name, _):
+        if name.startswith(MANIFESTS) and not steps:
+            steps.append(world.in_background(guard.step))
+
+    world.train_to(None)
+    world.cluster.store.observers.append(step_during_the_stop)
+    coordinator.stop(to_end=True)
+    with pytest.raises(OperationCancelledError, match="the job is stopping"):
+        steps[0].result()
+    assert coordinator.is_finished
+    assert (world.newest().positions, world.newest().skips) == ({"p": 99}, {})
+
+    world.start()
+    world.target._guard.step()
+    assert world.newest().skips == {"p": ((5, 99),)}
 
 
 def test_operator_can_resume_publishing_while_the_data_is_still_anomalous(started):

@@ -251,7 +251,8 @@ def test_metrics_that_arrive_late_trigger_an_extra_checkpoint(
 def stop(job, checkpoints, training, *, to_end=False, is_paused=False):
     """Commit the last checkpoint, and return its duration, whether it holds all, and whether workers were ended."""
     end = Mock()
-    last = LastCheckpoint(job, checkpoints, training, end, lambda: is_paused)
+    operations = SimpleNamespace(is_changing_job=False)
+    last = LastCheckpoint(job, checkpoints, training, operations, end, lambda: is_paused)
     return (
         virtual_duration_s(job.clock, lambda: last.commit(NO_REPORTER, to_end=to_end)),
         last.holds_all,

@@ -8,6 +8,7 @@ import pytest
 
 from tests.cluster.coordinator.world import NEVER_S
 from trilith.base.errors import StoreError
+from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.ps.store.names import MANIFESTS
 
 if TYPE_CHECKING:
@@ -119,3 +120,33 @@ def test_coordinator_replaced_while_stopping_does_not_report_finished(
     with pytest.raises(StoreError, match="taken over"):
         coordinator.stop(to_end=True)
     assert not coordinator.is_finished
+
+
+def test_stop_waits_for_a_rollback_that_can_no_longer_be_canceled(
+    make_world: Callable[..., World],
+) -> None:
+    """A rollback that reshards first releases the workers and the checkpoints between its steps."""
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    coordinator = world.start()
+    world.train_to(10)
+    early = coordinator.checkpoints.commit_all().at
+    world.train_to(None)
+    operations = coordinator.operations
+
+    def roll_back_during_the_stop() -> None:
+        with (
+            operations.track("rollback") as operation,
+            operations.hold_operation_lock(operation, "rolling back"),
+        ):
+            operation.mark_uncancelable()
+            world.scheduler.sleep(5.0)
+            roll_back(coordinator, early.epoch, {"p": ((10, 15),)}, operation)
+
+    rollback = world.in_background(roll_back_during_the_stop)
+    world.until(lambda: operations.state, "the rollback has begun")
+    coordinator.stop(to_end=True)
+    rollback.result()
+    assert coordinator.is_finished
+    assert world.newest().positions == world.stream.lengths
+    world.check_checkpoint(world.newest(), {"p": ((10, 15),)})
