@@ -272,7 +272,9 @@ def iter_slate_batches(
         return
 
     limit = sys.maxsize if stop is None else stop
-    # The records that are not yielded yet, which begin at cuts[start].
+    # Combine only batches in which each record is one example, because split_every() must separate them again.
+    rules = _SlateRules(size_at, cut_at, density, at_once if sizes is None else 1)
+    # The records that are not yielded yet.
     held: MicroBatch | None = None
     with closing(flush_at_end(pieces)) as stream:
         for piece in stream:
@@ -281,49 +283,72 @@ def iter_slate_batches(
             if held is None:
                 continue
 
-            # A batch reaches from cuts[start] to cuts[end]. cuts[last] is the last cut within the limit.
+            # The next batch begins at cuts[0], and ends at one of the other cuts.
             cuts = slate_boundaries(held)
             before = cumulative_examples(held, sizes)[cuts - held.begin]
-            start = 0
-            last = _last_at_most(cuts, limit)
             may_get_more = piece is not None and held.end < limit
-            while start < len(cuts) - 1:
-                # Begin with as many slates as fit. `cut_at`, `density` and `limit` may each move `end` back.
-                size = size_at(held.begin)
-                end = _last_at_most(before, before[start] + size)
-                if may_get_more and end == len(cuts) - 1:
+            while len(cuts) > 1:
+                all_slates_fit = before[-1] <= before[0] + size_at(held.begin)
+                if all_slates_fit and may_get_more:
                     break  # The next piece may add to this batch.
-                if cut_at is not None:
-                    end = min(end, _last_at_most(cuts, cut_at(held, size)))
 
-                is_grown = False
-                if density is not None and start < last:
-                    usable = slice(start, last + 1)
-                    size = density.limit_size(size, held, cuts[usable], before[usable])
-                    end = min(end, _last_at_most(before, before[start] + size))
-                    is_grown = size > density.least
-                    # Combine only batches of `size` single records, which split_every() can separate again.
-                    is_full = end == start + size and end <= last
-                    if is_full and not is_grown and sizes is None:
-                        count = density.count_small_batches(
-                            size, at_once, size_at, held, cuts[usable], before[usable]
-                        )
-                        end = start + count * size
-
-                next_slate_crosses_limit = start >= last
+                next_slate_crosses_limit = cuts[1] > limit
                 if next_slate_crosses_limit and held.begin > 0:
                     return
 
                 # A batch has at least one slate, even if that slate is too large.
-                end = max(min(end, last), start + 1)
-                head, held = held.split_at(int(cuts[end]))
-                yield replace(head, is_grown=True) if is_grown else head
+                within_limit = slice(_last_at_most(cuts, limit) + 1)
+                end = rules.choose_end(held, cuts[within_limit], before[within_limit])
+                index = max(end.cut, 1)
+
+                head, held = held.split_at(int(cuts[index]))
+                yield replace(head, is_grown=True) if end.is_grown else head
                 if held.begin >= limit:
                     return
-                start = end
+                cuts = cuts[index:]
+                before = before[index:]
 
             if held.begin >= held.end:
                 held = None
+
+
+class _BatchEnd(NamedTuple):
+    """The index of the cut at which a batch ends, and whether a dense stream has made the batch larger."""
+
+    cut: int
+    is_grown: bool = False
+
+
+class _SlateRules(NamedTuple):
+    """The rules that limit a batch of slates. iter_slate_batches() describes the fields."""
+
+    size_at: Callable[[int], int]
+    cut_at: Callable[[MicroBatch, int], int] | None
+    density: DensityLimit | None
+    at_once: int
+
+    def choose_end(self, records: MicroBatch, cuts: I64, before: I64 | F64) -> _BatchEnd:
+        """Return the last cut that all rules allow. See DensityLimit.limit_size() for `cuts` and `before`."""
+        size = self.size_at(records.begin)
+        end = _last_at_most(before, before[0] + size)
+        if self.cut_at is not None:
+            end = min(end, _last_at_most(cuts, self.cut_at(records, size)))
+
+        density = self.density
+        if density is None or len(cuts) == 1:
+            return _BatchEnd(end)
+
+        size = density.limit_size(size, records, cuts, before)
+        end = min(end, _last_at_most(before, before[0] + size))
+        if size > density.least:
+            return _BatchEnd(end, is_grown=True)
+
+        # Small batches may be combined if they are full, and each slate is a single record.
+        if end == size:
+            end *= density.count_small_batches(
+                size, self.at_once, self.size_at, records, cuts, before
+            )
+        return _BatchEnd(end)
 
 
 def _last_at_most(ascending: I64 | F64, limit: float) -> int:
