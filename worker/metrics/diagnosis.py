@@ -187,14 +187,17 @@ def _likely_cause(
     if cause := _cause_in_labels(recent, metrics):
         return cause
 
-    if setup.per_example_without_statistics:
-        # See "Training example by example" in docs/concepts/parallel-training.md.
-        return (
-            "training example by example lets the weights of known IDs drift away from zero, where new IDs start; "
-            "set train.grain: batch, or add `statistics: auto`"
-        )
+    if _has_lost_gain(metrics, recent):
+        return _LOST_GAIN
 
-    return _cause_in_fit(recent)
+    cause = _cause_in_fit(recent)
+    if setup.per_example_without_statistics:
+        # The metrics cannot show the drift that "Training example by example" in docs/concepts/parallel-training.md
+        # describes, so the advice names its condition.
+        return (
+            f"{cause}. If items are short-lived, set train.grain: batch, or add `statistics: auto`"
+        )
+    return cause
 
 
 def _cause_in_labels(summary: MetricSummary, metrics: ProgressiveMetrics) -> str | None:

@@ -130,10 +130,12 @@ def test_a_second_label_without_a_gain_is_followed_by_its_cause(tmp_path: Path) 
     file = shop(tmp_path, labels=[{"column": "cooked"}, {"column": "shared"}])
     lines = [f"r{at % 2},{at % 2},{int(at % 3 == 0)}" for at in range(500)]
     (tmp_path / "log.csv").write_text("\n".join(["recipe,cooked,shared", *lines, ""]))
-    result = run("train", file, "--no-report")
+    result = run("train", file, "--report", tmp_path / "report.html")
     assert result.exit_code == 0, result.output
     _, after_verdict = result.output.split("\nshared: ")
     assert after_verdict.splitlines()[1].startswith("Likely cause: 500 examples are too few")
+    report = (tmp_path / "report.html").read_text()
+    assert "no gain for shared. Likely cause: 500 examples are too few" in report
 
 
 @pytest.mark.system

@@ -65,6 +65,8 @@ def test_only_sustained_and_current_underperformance_is_reported(hours, is_repor
         (NOISY, WorkerSkew(3, 86_400), {"grain": "batch"}, "little signal"),
         (BIASED, WorkerSkew(), {}, "times the mean label"),
         (NOISY, WorkerSkew(), {}, "train.grain: batch"),
+        (NOISY, WorkerSkew(), {}, "little signal"),
+        (OVERCONFIDENT, WorkerSkew(), {}, "trilith tune"),
         (NOISY, WorkerSkew(), {"grain": "batch"}, "little signal"),
         (OVERCONFIDENT, WorkerSkew(), {"grain": "batch"}, "trilith tune"),
     ],
@@ -74,6 +76,14 @@ def test_likely_cause_comes_with_a_suggested_fix(hour, skew, options, advice):
         measured(*[hour] * 6), skew, training_setup(plan(**options), in_one_process=True)
     )
     assert advice in found.cause
+
+
+@pytest.mark.parametrize("options", [{}, {"grain": "batch"}])
+def test_a_long_run_that_has_lost_its_gain_is_blamed_on_a_change_of_the_data(options):
+    metrics = measured(*[GOOD] * 30, *[NOISY] * 6)
+    setup = training_setup(plan(**options), in_one_process=True)
+    found = diagnose_underperformance(metrics, WorkerSkew(), setup)
+    assert "predicted the earlier labels, but not the latest" in found.cause
 
 
 def test_cluster_job_is_also_advised_to_train_in_batches():

@@ -14,6 +14,7 @@ from trilith.base.units import format_duration
 from trilith.job.model_recipe import format_recipe
 from trilith.tools.report.page import DataTable, Page, Tile
 from trilith.tools.report.run_plots import run_plots
+from trilith.worker.metrics.diagnosis import explain_other_labels
 from trilith.worker.metrics.loop_figures import (
     SOURCE_HEADINGS,
     candidate_source_rows,
@@ -281,7 +282,13 @@ def _label_table(run: Run) -> list[DataTable]:
     bad = frozenset(
         row for row, quality in enumerate(labels.values()) if quality["verdict_good"] is False
     )
-    return [DataTable("By label", CAPTION, ("label", *HEADINGS), rows, bad)]
+
+    # The page's verdict already gives the cause for the first label.
+    caption = CAPTION
+    for name, cause in explain_other_labels(run.metrics, run.final.rows_admitted).items():
+        if cause is not None:
+            caption += f" The model has no gain for {name}. Likely cause: {cause}."
+    return [DataTable("By label", caption, ("label", *HEADINGS), rows, bad)]
 
 
 def _group_tables(run: Run) -> list[DataTable]:
