@@ -23,12 +23,21 @@ CASES = [
 ]
 # Every pair of a loss and a shape, with the model in turn.
 USUAL = [CASES[at * len(KINDS) + at % len(KINDS)] for at in range(len(LOSSES) * len(SHAPES))]
+# The manual promises a lower limit only with pair counts. This is the only model without them that predicts less.
+BELOW_LIMIT = (159, "poisson", "abrupt change", "dcn")
+EXTRA = [
+    *extra_cases(case for case in CASES if case not in (*USUAL, BELOW_LIMIT)),
+    pytest.param(
+        *BELOW_LIMIT,
+        marks=[
+            pytest.mark.more,
+            pytest.mark.xfail(reason="it predicts 0.22 for labels of at least 1", strict=True),
+        ],
+    ),
+]
 
 
-@pytest.mark.parametrize(
-    ("seed", "loss", "shape", "kind"),
-    [*USUAL, *extra_cases(case for case in CASES if case not in USUAL)],
-)
+@pytest.mark.parametrize(("seed", "loss", "shape", "kind"), [*USUAL, *EXTRA])
 def test_predictions_stay_near_the_labels_seen(seed, loss, shape, kind, caplog):
     """The limits are those of docs/reference/modeling.md#labels. The test rows come from the same table."""
     table = awkward_stream(shape, loss, seed, rows=8_000)

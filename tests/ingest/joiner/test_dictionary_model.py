@@ -158,6 +158,8 @@ def rng(seed, monkeypatch):
 def test_each_step_matches_a_dictionary_reference_model(tmp_path, rng, seed):
     spec, restarts = SPECS[seed % 4], 0.3 * (seed // 4 % 2)
     model, steps = Dictionary(spec), traffic(rng)
+    # Some seeds draw no impression that is too late, so the last step adds one.
+    steps.append(([record("too late", -1_000, item=0)], steps[-1][1]))
     with closing(Durable(tmp_path, spec)) as durable:
         while durable.joiner.watermark_us < AFTER_ALL:
             rows, watermark_us = steps.pop(0) if steps else ([], AFTER_ALL)
