@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
+from trilith.worker.guard.guard import RollbackState
 from trilith.worker.guard.settings import GuardSection
 
 
@@ -19,6 +20,7 @@ class _Detector:
 
     has_bad_data = True  # as opposed to a stream that only stalled
     accepted = frozenset()
+    rollback = RollbackState.DUE
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -35,6 +37,9 @@ class _Detector:
         self._cluster.has_bad_data = False
 
     def is_ready(self, _):
+        return True
+
+    def has_learned(self, _):
         return True
 
     def close_window(self, *_):

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import zlib
 from dataclasses import dataclass
+from enum import StrEnum
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
@@ -88,6 +89,14 @@ class Alarm:
         return describe_anomaly(self.figure, self.value, self.usual)
 
 
+class RollbackState(StrEnum):
+    """Whether a model has trained on the bad data of an alarm, and whether a rollback has undone that."""
+
+    NOT_NEEDED = "none"
+    DUE = "due"
+    DONE = "done"
+
+
 class Guard:
     """A deterministic anomaly detector that checks a stream's time windows in order against a baseline.
 
@@ -97,6 +106,7 @@ class Guard:
     accepted: The names of the metrics whose anomalies raise no alarm. See accept_as_normal().
     served_from: The first window whose served predictions the caller should pass in. It is saved with the baseline.
     overruled_us: The start of the other job's alarm that the caller should ignore, or 0. It is saved likewise.
+    rollback: Whether the caller's current hold needs a rollback. It is saved likewise.
     """
 
     def __init__(
@@ -112,6 +122,8 @@ class Guard:
         self.accepted = frozenset[str]()
         self.served_from = 0
         self.overruled_us = 0
+        # If the saved state of a hold is lost, the model may have trained on bad data.
+        self.rollback = RollbackState.DUE
 
         self._metric_set = MetricSet(columns)
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
@@ -385,6 +397,7 @@ class Guard:
             "accepted": sorted(self.accepted),
             "served_from": self.served_from,
             "overruled_us": self.overruled_us,
+            "rollback": self.rollback.value,
             "rates": pack_floats(self._rates.largest.values),
             "history": self._baseline.to_dict(),
         }
@@ -404,6 +417,7 @@ class Guard:
             accepted = frozenset(state.get("accepted", ()))
             served_from = int(state.get("served_from", 0))
             overruled_us = int(state.get("overruled_us", 0))
+            rollback = RollbackState(state.get("rollback", RollbackState.DUE))
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
@@ -415,9 +429,9 @@ class Guard:
         self.accepted = accepted
         self.served_from = served_from
         self.overruled_us = overruled_us
-        if (
-            learned >= self._live_from
-        ):  # a baseline that was saved during the backfill has yet to settle
+        self.rollback = rollback
+        # A baseline that was saved during the backfill has yet to settle.
+        if learned >= self._live_from:
             self._live_windows = live
 
 

@@ -19,7 +19,7 @@ If another job trains the live model, that job's guard judges the model, and an 
 The predictions of this job's own model then raise no alarm, unless that model still has a share of the traffic.
 Only the job that trains a model can roll it back, so `roll_back` then causes a warning.
 
-A hold and its end are recorded in the store, so the next coordinator continues from them after a crash.
+The store records a hold, its end, and whether its rollback is due, so the next coordinator continues from them.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.stream import EVENT_TIME
+from trilith.worker.guard.guard import RollbackState
 from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED
 
 if TYPE_CHECKING:
@@ -95,8 +96,8 @@ class PublishingGuard(StreamWatch):
         # The checkpoints after _good_checkpoint, oldest first, with at most one per guard window.
         self._later_checkpoints: deque[_LaterCheckpoint] = deque()
 
-        # Whether the shards were rolled back during the current hold. If so, the next normal guard window ends the hold.
-        self._has_rolled_back = False
+        # Whether the hold is that of an earlier run, and this run has not yet evaluated a guard window.
+        self._awaits_evaluation = False
         # Whether this job's own data or model has raised an alarm during the current hold.
         self._has_own_alarm = False
         # The latest verdict on a live model that another job trains.
@@ -226,9 +227,22 @@ class PublishingGuard(StreamWatch):
             return
 
         self._has_own_alarm |= bool(self._own_reasons())
+        if self._guard.rollback is not RollbackState.DUE and self._has_new_bad_data():
+            self._guard.rollback = RollbackState.DUE
+            self._save_baseline(at_once=True)
+
         good_until_us = self._live_good_until_us()
         if good_until_us and not hold.live_good_until_us:
             self._coordinator.holds.set_hold(replace(hold, live_good_until_us=good_until_us))
+
+    def _has_new_bad_data(self) -> bool:
+        """Return whether the shards train on bad data that no rollback has undone."""
+        guard = self._guard
+        # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
+        if not self._own_reasons() or not guard.has_bad_data:
+            return False
+        # The model's metrics may stay anomalous for a while after a rollback.
+        return guard.rollback is not RollbackState.DONE or not guard.is_model_only_anomaly
 
     def _check_closed_window(self, number: int, seen: Observation) -> None:
         """Check a closed guard window. Then handle the current hold, begin one, or advance the last good checkpoint."""
@@ -356,20 +370,21 @@ class PublishingGuard(StreamWatch):
     def _handle_ongoing_hold(self) -> None:
         """Continue the hold, roll back or end the hold, after a guard window has closed."""
         guard = self._guard
-        # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
-        has_bad_data = self._has_own_alarm and guard.has_bad_data
-        rolls_back = self._plan.on_alarm == "roll_back" and has_bad_data
-        if rolls_back and self._good_checkpoint is not None:
-            # Wait while the data itself is anomalous. Since the shards train on it, any earlier rollback must be
-            # repeated.
-            is_data_anomalous = not guard.is_model_only_anomaly
-            if is_data_anomalous:
-                self._has_rolled_back = False
-                return
-            if not self._has_rolled_back:
+        # A restart clears the alarms. On a quiet stream, it takes several guard windows to raise them again.
+        is_evaluated = bool(guard.alarms) or guard.has_learned(self._latest_window)
+        if self._awaits_evaluation and not is_evaluated:
+            return
+        self._awaits_evaluation = False
+
+        is_due = self._has_own_alarm and guard.rollback is RollbackState.DUE
+        if is_due and self._plan.on_alarm == "roll_back" and self._good_checkpoint is not None:
+            # Wait while the data itself is anomalous.
+            if guard.is_model_only_anomaly:
                 self._roll_back(self._good_checkpoint)
-                self._has_rolled_back = True
-                return
+                guard.rollback = RollbackState.DONE
+                self._save_baseline(at_once=True)
+            return
+
         # End the hold only if the guard has a baseline. A restart can lose it, and the guard then raises no alarms.
         can_judge = guard.is_ready(self._latest_window) or not self._has_own_alarm
         if can_judge and not self._alarm_reasons():
@@ -381,7 +396,9 @@ class PublishingGuard(StreamWatch):
         hold = Hold(reasons, job.clock.now_us(), live_good_until_us=self._live_good_until_us())
         self._coordinator.holds.set_hold(hold)
         self._has_own_alarm = bool(self._own_reasons())
-        self._has_rolled_back = False
+        self._awaits_evaluation = False
+        has_bad_data = self._has_own_alarm and self._guard.has_bad_data
+        self._guard.rollback = RollbackState.DUE if has_bad_data else RollbackState.NOT_NEEDED
 
         where = "replicas keep their current weights"
         try:
@@ -441,6 +458,10 @@ class PublishingGuard(StreamWatch):
             operations.hold_operation_lock(operation, "rolling back", timeout_s=_LOCK_TIMEOUT_S),
             paused_workers(job, _ROLLBACK, PAUSE_WORKERS_S, operation),
         ):
+            # An operator may have accepted the data while this waited for the lock.
+            if self._acceptance_requested.is_set():
+                return
+
             store = job.store.require_store("the guard")
             target = store.manifest_at(good.epoch)
             present = commit_current_state(coordinator, operation)
@@ -505,6 +526,7 @@ class PublishingGuard(StreamWatch):
         self._good_checkpoint = last_good or job.publishing.checkpoint
         hold = hold or Hold(("publishing was held when the job stopped",), job.clock.now_us())
         self._has_own_alarm = not all(reason.startswith(_LIVE_MODEL) for reason in hold.reasons)
+        self._awaits_evaluation = self._has_own_alarm
         self._coordinator.holds.set_hold(replace(hold, checkpoint=last_good), saves=False)
         where = "" if last_good is None else f" at the checkpoint of epoch {last_good.epoch}"
         job.notify(

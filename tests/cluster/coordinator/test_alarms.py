@@ -108,6 +108,24 @@ def test_a_stop_cancels_the_guards_rollback_and_the_next_run_performs_it(started
     assert world.newest().skips == {"p": ((5, 99),)}
 
 
+def test_resuming_publishing_drops_a_rollback_that_waits_for_another_operation(started):
+    world, guard = started(rolls_back=True)
+    for offset in (5, 10):
+        step_at(world, guard, offset)
+    world.cluster.has_bad_data = True
+    step_at(world, guard, 20)
+    world.cluster.has_bad_data = False
+    operations = world.coordinator.operations
+
+    with operations.turn:
+        step = world.in_background(guard.step)
+        world.until(operations.list_running, "the rollback waits")
+        world.target.resume("publishing")
+    step.result()
+    guard.step()
+    assert (world.newest().skips, guard.status().state) == ({}, "watching")
+
+
 def test_operator_can_resume_publishing_while_the_data_is_still_anomalous(started):
     world, guard = started()
     world.cluster.has_bad_data = True

@@ -1,0 +1,148 @@
+"""A restart or a canceled rollback does not change how a hold ends. These tests use the real anomaly detector."""
+
+from itertools import count
+
+import numpy as np
+import pytest
+
+from tests.cluster.coordinator.world import NEVER_S
+from tests.simulation.guard import ScriptedGuard
+from trilith.base.errors import OperationCancelledError
+from trilith.cluster.coordinator.operations.guard import PublishingGuard
+from trilith.model.batch import Batch, FidColumn
+from trilith.worker.guard.observation import Observation, ObservedColumns
+from trilith.worker.guard.observer import StreamObserver
+from trilith.worker.guard.settings import GuardSection
+from trilith.worker.guard.windows import GuardWindows
+
+# The model trains on these offsets while the data is bad.
+BAD_RECORDS = {"p": ((5, 20),)}
+
+
+class GuardedJob:
+    """A simulated job whose guard has finished its warm-up. The test supplies each guard window."""
+
+    def __init__(self, make_world, monkeypatch, on_alarm="roll_back", window_examples=400):
+        monkeypatch.setattr(ScriptedGuard, "run", lambda _: None)
+        monkeypatch.setattr(GuardWindows, "take_closed_windows", self._take_closed_windows)
+        self.world = make_world(
+            lengths={"p": 99},
+            checkpoint_every_s=NEVER_S,
+            has_guard=True,
+            rolls_back=on_alarm == "roll_back",
+            shards=1,
+            batch_size=1,
+            pace_s=0.01,
+        )
+        self.world.stream.limit = 0
+        plan = self.world.start().plan
+
+        self._examples = window_examples
+        self._settings = GuardSection(window_s=60.0, warm_up_s=900.0, on_alarm=on_alarm)
+        self._columns = ObservedColumns.from_layout(
+            plan.examples.features.layout, plan.train.metrics
+        )
+        self._observer = StreamObserver(self._columns, self._settings, count(0.0, 60.0).__next__)
+        self._numbers = count(1)
+        self._closed = []
+
+        self.train_to(5)
+        self._guard = PublishingGuard(self.world.coordinator, self._settings)
+        assert self.close_windows("good", 80)[-1] == "watching"
+
+    def train_to(self, offset):
+        self.world.train_to(offset)
+        self.world.coordinator.checkpoints.commit_all()
+
+    def restart(self):
+        self.world.coordinator.stop()
+        self._guard = PublishingGuard(self.world.start(), self._settings)
+
+    def close_windows(self, kind, windows):
+        """Close guard windows of good, bad or no data, and return the guard's state after each."""
+        states = []
+        for _ in range(windows):
+            number = next(self._numbers)
+            self._closed = [(number, self._observe(number, kind))]
+            self._guard.step()
+            states.append(self._guard.status().state)
+        return states
+
+    def train_on_bad_data(self):
+        self.train_to(20)
+        assert self.close_windows("bad", 8)[-1] == "holding"
+
+    def cancel_rollback(self):
+        operations = self.world.coordinator.operations
+        with operations.turn:
+            step = self.world.in_background(lambda: self.close_windows("good", 1))
+            self.world.until(operations.list_running, "the rollback waits")
+            operations.cancel("automatic rollback")
+        with pytest.raises(OperationCancelledError):
+            step.result()
+
+    def skips_after_recovery(self):
+        assert self.close_windows("good", 12)[-1] == "watching"
+        return self.world.newest().skips
+
+    def _take_closed_windows(self, _):
+        closed, self._closed = self._closed, []
+        return closed
+
+    def _observe(self, number, kind):
+        if kind == "empty":
+            return Observation.empty(self._columns)
+
+        size = self._examples
+        labels = (np.arange(size) % 4 == 0).astype(np.float32)
+        predictions = 0.1 + 0.6 * labels
+        if kind == "bad":
+            labels = 1 - labels
+
+        ids = {name: FidColumn(np.ones(size, np.uint64)) for name in self._columns.ids}
+        numbers = np.zeros((size, len(self._columns.numbers)), np.float32)
+        times_us = np.full(size, number * 60_000_000)
+        self._observer.observe(Batch(size, ids, numbers, times_us, labels), predictions, None)
+        return self._observer.snapshot().windows[number]
+
+
+@pytest.fixture
+def make_job(make_world, monkeypatch):
+    return lambda **settings: GuardedJob(make_world, monkeypatch, **settings)
+
+
+@pytest.mark.parametrize("empty_windows", [0, 2])
+@pytest.mark.parametrize("interrupt", [GuardedJob.restart, GuardedJob.cancel_rollback])
+def test_an_interrupted_hold_still_rolls_back(make_job, interrupt, empty_windows):
+    job = make_job()
+    job.train_on_bad_data()
+    interrupt(job)
+    job.close_windows("empty", empty_windows)
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+def test_a_stalled_stream_is_not_rolled_back_after_a_restart(make_job):
+    job = make_job()
+    job.train_to(20)
+    assert job.close_windows("empty", 3)[-1] == "holding"
+    job.restart()
+    assert job.skips_after_recovery() == {}
+
+
+@pytest.mark.parametrize("on_alarm", ["hold", "roll_back"])
+def test_windows_that_are_too_small_to_judge_do_not_end_a_restored_hold(make_job, on_alarm):
+    job = make_job(on_alarm=on_alarm, window_examples=60)
+    job.train_on_bad_data()
+    job.restart()
+    assert job.close_windows("bad", 6) == ["holding"] * 6
+    assert job.world.newest().skips == {}
+
+
+def test_a_restart_does_not_repeat_a_rollback(make_job):
+    job = make_job()
+    job.train_on_bad_data()
+    job.close_windows("good", 1)
+    assert job.world.newest().skips == BAD_RECORDS
+    job.train_to(40)
+    job.restart()
+    assert job.skips_after_recovery() == BAD_RECORDS
