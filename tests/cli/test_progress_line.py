@@ -135,6 +135,13 @@ def test_a_growing_count_is_reported_at_each_power_of_ten_and_every_ten_minutes(
     assert re.findall(r"quarantined: ([\d,]+)\n    \1 × no label", out.getvalue()) == reported
 
 
+def test_quarantined_records_come_with_advice_for_the_most_frequent_reason() -> None:
+    out = io.StringIO()
+    quarantined = {"no label": 1, "more than 3 fields": 2}
+    LineReporter(Console(file=out)).show_progress(RunProgress(quarantined=quarantined))
+    assert "If this is unexpected, set source.delimiter" in out.getvalue()
+
+
 @pytest.mark.parametrize("state", ["paused", "rolling back", "failed", "finished"])
 def test_a_stall_is_resolved_only_when_the_job_trains_again(state) -> None:
     events = ProgressEvents()

@@ -165,6 +165,31 @@ def test_numeric_label_is_inferred_as_regression(tmp_path):
     assert facts.mean_label == pytest.approx(BASE["price"].mean())
 
 
+@pytest.mark.parametrize(("values", "is_hinted"), [(3, True), (50, False)])
+def test_a_regression_on_few_integers_shows_how_to_predict_a_class(tmp_path, values, is_hinted):
+    codes = 1 + random(1).integers(values, size=N)
+    draft, _ = draft_from_columns(tmp_path, {"clicked": None, "y": codes}, label="y")
+    hint = f"are classes, give a rule such as --positive-if '== {values}'"
+    assert (hint in draft.label.reason) == is_hinted
+
+
+def test_invalid_records_are_noted_with_their_file_and_a_remedy(tmp_path):
+    rows = [*ROWS[:4], [*ROWS[4], "surplus"], *ROWS[5:]]
+    (tmp_path / "log.csv").write_text(text(rows=rows))
+    draft, _ = draft_and_validate(tmp_path / "log.csv")
+    [note] = [note.text for note in draft.notes if "invalid" in note.text]
+    assert "the first is record 5 of log.csv. Correct them, or set source.delimiter" in note
+
+
+@pytest.mark.parametrize(("name", "is_noted"), [("birthDate", False), ("orderDate", True)])
+def test_unreadable_dates_of_birth_are_not_suggested_as_the_event_time(tmp_path, name, is_noted):
+    path = tmp_path / "log.parquet"
+    dates = [f"10/07/{year}" for year in random(2).integers(1930, 2000, size=N)]
+    pq.write_table(pa.table({name: dates, "price": BASE["price"], "clicked": Y}), path)
+    draft, _ = draft_and_validate(path)
+    assert any(f"--time {name}" in note.text for note in draft.notes) == is_noted
+
+
 SHOWN = [random(row).choice(90, 3 + row % 2, replace=False).tolist() for row in range(N)]
 SLATES = {
     "lists": {"shown": SHOWN, "clicked": [slate[1:2] for slate in SHOWN]},

@@ -119,6 +119,12 @@ def test_an_export_is_recognized_and_counted(text, counts, expected, capsys, cap
     assert not caplog.text
 
 
+def test_a_malformed_row_counts_as_skipped(capsys):
+    write_job(WOOCOMMERCE + "9,f,1,visible,1,,7,,surplus\n", as_json=True)
+    report = json.loads(capsys.readouterr().out)["catalog"]
+    assert (report["rows"], report["skipped"]) == (9, 1)
+
+
 @pytest.mark.parametrize(
     ("text", "bought", "expected", "values"),
     [

@@ -127,8 +127,10 @@ def count_catalog(job: LoadedJob) -> dict[str, Any] | None:
 
     source, rows = open_catalog(job, section)
     for name in source.partitions():
-        if batches := [chunk.columns for chunk in source.read(name, 0)]:
-            rows.merge(concat_batches(batches))
+        if chunks := list(source.read(name, 0)):
+            rows.merge(concat_batches([chunk.columns for chunk in chunks]))
+            malformed = sum(len(chunk.rejected) for chunk in chunks)
+            rows.counts.update(rows=malformed, skipped=malformed)
     return {"export": rows.export.name, **rows.counts} if rows.counts else None
 
 

@@ -144,9 +144,10 @@ def time_problem(
 
     The result is None for usable times, and also for a column that does not resemble times at all.
     """
+    has_other_name = column.name_has_any_word(_OTHER_TIMES)
     if times is None:
         has_time_name = (_STAMPS | {"date"}).intersection(column.words[-1:])
-        if has_time_name and column.values:
+        if has_time_name and not has_other_name and column.values:
             return f"{column.values[0]} is not a date with a year in a known format"
         return None
 
@@ -155,7 +156,7 @@ def time_problem(
         return f"{invalid:.0%} of its times are missing or invalid"
     if is_complete and not times.span_us:
         return "it is constant"
-    is_other = column.name_has_any_word(_OTHER_TIMES) and not times.is_ordered
+    is_other = has_other_name and not times.is_ordered
     return "its name suggests a time other than the event's" if is_other else None
 
 

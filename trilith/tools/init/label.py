@@ -257,9 +257,16 @@ def _number_rule(column: ColumnProfile, numbers: F64, empty_share: float) -> _Ru
         return _Rule(
             "an amount that is mostly 0 (--loss poisson predicts the amount)", positive_if="> 0"
         )
+
+    # The values alone cannot tell the codes of classes from grades or counts.
+    may_be_classes = len(values) <= _MOST_CLASSES and not (values % 1).any()
+    hint = ""
+    if may_be_classes:
+        hint = f" (if its {len(values)} values are classes, give a rule such as --positive-if '== {highest:.15g}')"
+
     if lowest >= 0 and highest > 1:
-        return _Rule("an amount, which the model predicts", loss="poisson")
-    return _Rule("a number, which the model predicts", loss="squared")
+        return _Rule(f"an amount, which the model predicts{hint}", loss="poisson")
+    return _Rule(f"a number, which the model predicts{hint}", loss="squared")
 
 
 def _is_rating(column: ColumnProfile, sorted_values: F64) -> bool:

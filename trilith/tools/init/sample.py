@@ -35,6 +35,7 @@ from trilith.job.opening.file import (
     source_section,
 )
 from trilith.job.opening.formats import FILE_FORMATS, FORMATS, ReadOptions, make_reader
+from trilith.ps.stream import display_name
 from trilith.tools.init.columns import ColumnProfile, profile_columns
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.text_format import (
@@ -44,6 +45,7 @@ from trilith.tools.init.text_format import (
     infer_text_settings,
     to_plain_numbers,
 )
+from trilith.worker.accounting.usability import advice_for_rejection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -264,9 +266,7 @@ def _read_sample(
             failures[number] = error
 
     rejected = [record for _, chunk in chunks for record in chunk.rejected]
-    notes = [*map(str, failures.values())]
-    for reason, count in Counter(record.reason for record in rejected).items():
-        notes.append(f"{count:,} sampled records are invalid: {reason}")
+    notes = [*map(str, failures.values()), *_describe_rejections(rejected)]
 
     chunks = [(number, chunk) for number, chunk in chunks if chunk.columns.num_rows]
     if not chunks:
@@ -276,6 +276,16 @@ def _read_sample(
     file_of = np.concatenate([np.full(chunk.columns.num_rows, file) for file, chunk in chunks])
     records = concat_batches([chunk.columns for _, chunk in chunks])
     return Sample(source, records, file_of, is_complete, notes, rejected)
+
+
+def _describe_rejections(rejected: Sequence[RejectedRecord]) -> Iterator[str]:
+    """Yield a note for each reason, with the first record that it applies to and a remedy."""
+    for reason, count in Counter(record.reason for record in rejected).items():
+        first = next(record for record in rejected if record.reason == reason)
+        yield (
+            f"{count:,} sampled records are invalid: {reason}; the first is record {first.offset + 1:,} of {display_name(first.partition)}. "
+            f"Correct them, or {advice_for_rejection(reason)}"
+        )
 
 
 def _plan_passes(length: int, records: int, *, is_long: bool) -> list[list[tuple[int, int]]]:
