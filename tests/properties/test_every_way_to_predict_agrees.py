@@ -132,7 +132,9 @@ def draw_slates(rng: random.Random, count: int, *, is_new: bool) -> list[Slate]:
             if is_new:
                 candidate |= {name: None for name in ITEM_COLUMNS[1:] if rng.random() < 0.4}
             else:
-                click = int(rng.random() < (0.7 if (candidate["look"][0] > 0) == user % 2 else 0.1))
+                # A linear model needs the user's own effect. Without one, the floor makes it predict a constant.
+                is_match = (candidate["look"][0] > 0) == user % 2
+                click = int(rng.random() < 0.05 + 0.4 * is_match + 0.045 * user)
                 candidate |= {"click": click, "spent": click * user}
         if is_new:
             context["user"] = rng.choice([user, user, f"{user}.0", "nobody", None, -7, 2**63 + 5])
