@@ -96,7 +96,7 @@ class PublishingGuard(StreamWatch):
         # The checkpoints after _good_checkpoint, oldest first, with at most one per guard window.
         self._later_checkpoints: deque[_LaterCheckpoint] = deque()
 
-        # Whether the hold is that of an earlier run, and this run has not yet evaluated a guard window.
+        # Whether the hold was restored from an earlier run, and this run has not yet evaluated a guard window.
         self._awaits_evaluation = False
         # Whether this job's own data or model has raised an alarm during the current hold.
         self._has_own_alarm = False
@@ -230,6 +230,14 @@ class PublishingGuard(StreamWatch):
         if self._guard.rollback is not RollbackState.DUE and self._has_new_bad_data():
             self._guard.rollback = RollbackState.DUE
             self._save_baseline(at_once=True)
+        elif self._is_save_pending:
+            self._save_baseline(at_once=True)
+
+        # A restart recognizes this job's own alarm by the hold's reasons.
+        own_reasons = self._own_reasons()
+        if own_reasons and not _has_own_reason(hold):
+            hold = replace(hold, reasons=(*own_reasons, *hold.reasons))
+            self._coordinator.holds.set_hold(hold)
 
         good_until_us = self._live_good_until_us()
         if good_until_us and not hold.live_good_until_us:
@@ -440,6 +448,8 @@ class PublishingGuard(StreamWatch):
         # event time is the time at which they were served, so ignore served predictions up to the present time.
         self._guard.served_from = 1 + self._windows.window_index_at(job.clock.now_us())
         self._coordinator.holds.set_hold(None)
+        # The next hold may fail to save its own state, and must not inherit this one's.
+        self._guard.rollback = RollbackState.DUE
         self._save_baseline(at_once=True)
         what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
         self._report_event("released", f"publishing {what}: {why}")
@@ -525,7 +535,7 @@ class PublishingGuard(StreamWatch):
             return
         self._good_checkpoint = last_good or job.publishing.checkpoint
         hold = hold or Hold(("publishing was held when the job stopped",), job.clock.now_us())
-        self._has_own_alarm = not all(reason.startswith(_LIVE_MODEL) for reason in hold.reasons)
+        self._has_own_alarm = _has_own_reason(hold)
         self._awaits_evaluation = self._has_own_alarm
         self._coordinator.holds.set_hold(replace(hold, checkpoint=last_good), saves=False)
         where = "" if last_good is None else f" at the checkpoint of epoch {last_good.epoch}"
@@ -533,3 +543,8 @@ class PublishingGuard(StreamWatch):
             f"{phrases.GUARD_PREFIX} publishing is still held{where}; it resumes when the data is normal, or with "
             "ps-admin resume publishing"
         )
+
+
+def _has_own_reason(hold: Hold) -> bool:
+    """Return whether this job raised one of the hold's alarms, and not only the job that trains the live model."""
+    return not all(reason.startswith(_LIVE_MODEL) for reason in hold.reasons)

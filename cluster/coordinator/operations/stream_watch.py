@@ -71,6 +71,8 @@ class StreamWatch(ABC):
 
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
+        # Whether the last attempt to save the baseline failed.
+        self._is_save_pending = False
         self._reported: set[str] = set()
 
     def run(self) -> None:
@@ -185,8 +187,10 @@ class StreamWatch(ABC):
             with job.store.require_store("the guard").location.writer(GUARD) as file:
                 file.write(encode_guard(self._guard))
         except PsError as error:
+            self._is_save_pending = True
             self._warn_once(str(error), "cannot save the baseline: ")
         else:
+            self._is_save_pending = False
             self._reported.clear()
 
     def _save_verdict(self) -> None:

@@ -1,14 +1,17 @@
 """A restart or a canceled rollback does not change how a hold ends. These tests use the real anomaly detector."""
 
 from itertools import count
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
 from tests.cluster.coordinator.world import NEVER_S
 from tests.simulation.guard import ScriptedGuard
-from trilith.base.errors import OperationCancelledError
+from trilith.base.errors import OperationCancelledError, StoreUnavailableError
+from trilith.cluster.coordinator.operations import stream_watch
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
+from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 from trilith.model.batch import Batch, FidColumn
 from trilith.worker.guard.observation import Observation, ObservedColumns
 from trilith.worker.guard.observer import StreamObserver
@@ -54,9 +57,9 @@ class GuardedJob:
         self.world.train_to(offset)
         self.world.coordinator.checkpoints.commit_all()
 
-    def restart(self):
+    def restart(self, guard_class=PublishingGuard):
         self.world.coordinator.stop()
-        self._guard = PublishingGuard(self.world.start(), self._settings)
+        self._guard = guard_class(self.world.start(), self._settings)
 
     def close_windows(self, kind, windows):
         """Close guard windows of good, bad or no data, and return the guard's state after each."""
@@ -65,7 +68,8 @@ class GuardedJob:
             number = next(self._numbers)
             self._closed = [(number, self._observe(number, kind))]
             self._guard.step()
-            states.append(self._guard.status().state)
+            status = self._guard.status()
+            states.append(status and status.state)
         return states
 
     def train_on_bad_data(self):
@@ -144,5 +148,40 @@ def test_a_restart_does_not_repeat_a_rollback(make_job):
     job.close_windows("good", 1)
     assert job.world.newest().skips == BAD_RECORDS
     job.train_to(40)
+    job.restart()
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+@pytest.mark.parametrize("good_windows", [0, 12], ids=["same hold", "next hold"])
+def test_a_failed_save_does_not_lose_a_rollback_after_a_stall(make_job, good_windows):
+    job = make_job()
+    assert job.close_windows("empty", 3)[-1] == "holding"
+    job.close_windows("good", good_windows)
+    job.train_to(20)
+    with pytest.MonkeyPatch.context() as patch:
+        outage = StoreUnavailableError("store", "it is down")
+        patch.setattr(stream_watch, "encode_guard", Mock(side_effect=outage))
+        assert job.close_windows("bad", 1) == ["holding"]
+    job.close_windows("bad", 7)
+    job.restart()
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+def test_an_own_alarm_during_the_live_models_hold_survives_a_restart(make_job):
+    job = make_job()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PublishingGuard, "_live_model_reasons", lambda _: ("live model b: bad",))
+        assert job.close_windows("good", 1) == ["holding"]
+        job.train_on_bad_data()
+    job.restart()
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+def test_bad_data_of_a_run_without_replicas_is_rolled_back_at_the_end_of_a_stored_hold(make_job):
+    job = make_job()
+    assert job.close_windows("empty", 3)[-1] == "holding"
+    job.restart(TrainerGuard)
+    job.train_to(20)
+    job.close_windows("bad", 8)
     job.restart()
     assert job.skips_after_recovery() == BAD_RECORDS
