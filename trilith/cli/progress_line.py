@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.base import formatting, phrases
 from trilith.base.errors import error_signature
 from trilith.base.metrics import declared_metrics
-from trilith.worker.accounting.usability import advice_for_rejection
+from trilith.worker.accounting.usability import specific_advice
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.progress import CATCHING_UP
 
@@ -160,9 +160,10 @@ class ProgressEvents:
         quarantined = sum(progress.quarantined.values())
         if self._quarantined.take_if_due(quarantined, now_s):
             reasons = formatting.summarize_reason_counts(progress.quarantined, "\n")
+            text = f"{phrases.WARNING_PREFIX} records quarantined: {quarantined:,}\n{reasons}"
             commonest = max(progress.quarantined, key=progress.quarantined.__getitem__)
-            advice = f"If this is unexpected, {advice_for_rejection(commonest)}."
-            yield f"{phrases.WARNING_PREFIX} records quarantined: {quarantined:,}\n{reasons}\n{advice}"
+            advice = specific_advice(commonest)
+            yield text if advice is None else f"{text}\nIf this is unexpected, {advice}."
 
         if self._late.take_if_due(progress.late, now_s):
             yield f"{phrases.WARNING_PREFIX} examples later than source.lateness allows: {progress.late:,}"

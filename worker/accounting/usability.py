@@ -134,8 +134,14 @@ _ADVICE: Sequence[tuple[str, str]] = (
 
 def advice_for_rejection(reason: str) -> str:
     """Return advice on the setting that may fix records rejected for this reason."""
+    fallback = "set train.quarantine to a file and inspect the rejected records there"
+    return specific_advice(reason) or fallback
+
+
+def specific_advice(reason: str) -> str | None:
+    """Return the advice for this kind of reason, or None if there is none."""
     matching = (advice for pattern, advice in _ADVICE if re.search(pattern, reason))
-    return next(matching, "set train.quarantine to a file and inspect the rejected records there")
+    return next(matching, None)
 
 
 @dataclass(frozen=True, slots=True)

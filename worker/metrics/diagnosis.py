@@ -187,7 +187,7 @@ def _likely_cause(
     if cause := _cause_in_labels(recent, metrics):
         return cause
 
-    if _has_lost_gain(metrics, recent):
+    if _has_lost_gain(metrics, recent) and not _ranks_well(recent):
         return _LOST_GAIN
 
     cause = _cause_in_fit(recent)
@@ -270,14 +270,17 @@ def _has_lost_gain(metrics: ProgressiveMetrics, recent: MetricSummary) -> bool:
     return beats_constant and beats_running_rate and loses_recently and not lack_of_examples(total)
 
 
+def _ranks_well(summary: MetricSummary) -> bool:
+    return summary.auc is not None and summary.auc >= _WEAK_AUC
+
+
 def _has_diverged(summary: MetricSummary) -> bool:
     return (summary.share_of_baseline or 0) > _DIVERGED
 
 
 def _cause_in_fit(summary: MetricSummary) -> str:
     """Distinguish steps that are too large from features without signal, by the metrics of recent examples."""
-    ranks_well = summary.auc is not None and summary.auc >= _WEAK_AUC
-    if ranks_well or _has_diverged(summary):
+    if _ranks_well(summary) or _has_diverged(summary):
         return _LARGE_STEPS
 
     auc = "" if summary.auc is None else f" (recent AUC {summary.auc:.2f})"

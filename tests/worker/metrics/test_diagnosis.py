@@ -86,6 +86,13 @@ def test_a_long_run_that_has_lost_its_gain_is_blamed_on_a_change_of_the_data(opt
     assert "predicted the earlier labels, but not the latest" in found.cause
 
 
+def test_a_model_that_becomes_overconfident_late_is_blamed_on_its_steps():
+    metrics = measured(*[GOOD] * 60, *[OVERCONFIDENT] * 6)
+    setup = training_setup(plan(), in_one_process=True)
+    found = diagnose_underperformance(metrics, WorkerSkew(), setup)
+    assert "the learning rate is too high" in found.cause
+
+
 def test_cluster_job_is_also_advised_to_train_in_batches():
     found = diagnose_underperformance(
         measured(*[NOISY] * 6), WorkerSkew(), training_setup(plan(), in_one_process=False)

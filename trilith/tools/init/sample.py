@@ -283,7 +283,7 @@ def _describe_rejections(rejected: Sequence[RejectedRecord]) -> Iterator[str]:
     for reason, count in Counter(record.reason for record in rejected).items():
         first = next(record for record in rejected if record.reason == reason)
         yield (
-            f"{count:,} sampled records are invalid: {reason}; the first is record {first.offset + 1:,} of {display_name(first.partition)}. "
+            f"invalid records in the sample: {count:,} × {reason}; the first is record {first.offset + 1:,} of {display_name(first.partition)}. "
             f"Correct them, or {advice_for_rejection(reason)}"
         )
 
