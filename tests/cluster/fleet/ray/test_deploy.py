@@ -14,6 +14,7 @@ import ray
 from tests.cluster.fleet.counting import Occurrences, counts, newest, write_job
 from tests.conditions import DEADLINE_S, until
 from tests.ports import free_port
+from tests.ray_cluster import end_jobs
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.ray.actors import find_coordinator, member_actors
@@ -189,6 +190,7 @@ def test_a_failed_deploy_leaves_the_groups_into_which_the_old_run_has_resharded(
     with connect_to_cluster(cluster.address):
         assert "counts.shard-1" in job_groups("counts")
     wait_for_training(tmp_path)
+    end_jobs(cluster)
 
 
 def test_old_replicas_serve_until_the_model_of_an_empty_store_has_caught_up(
