@@ -200,10 +200,13 @@ class Evacuation:
                 self._switch(mover, departure)
 
     def _move_coordinator(self, mover: Mover, departure: Departure) -> None:
-        """Restart the coordinator once all other moves have ended or are blocked, because they need a coordinator."""
+        """Restart the coordinator once all urgent moves have ended or are blocked, because they need a coordinator."""
         blocked = {move.departure.name for move in self._coordinator.blocked_moves}
-        if any(other.name not in {departure.name, *blocked} for other in mover.departures()):
+        # A move without a reason is not urgent, because its old machine has ended. It is never reported as blocked.
+        urgent = {other.name for other in mover.departures() if other.reason is not None}
+        if urgent - blocked - {departure.name}:
             return
+
         job = self._job
         with self._changing_job(departure) as operation:
             # The metrics since the last checkpoint would be lost with this process.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from tests.cluster.coordinator.test_crash_points import crash_before
+from tests.cluster.coordinator.world import NEVER_S
 from tests.faults.crash_points import crash_points_of, on_reaching
 from tests.simulation.drains import Drains
 from tests.simulation.faults import Faults
@@ -79,6 +80,23 @@ def test_leader_hands_over_to_its_standby_even_if_nothing_has_room(make_world) -
     wait_until_empty(world, drains)
     world.until(lambda: not blocked(world), "no problem is left")
     world.finish_and_check()
+
+
+def test_coordinator_does_not_wait_for_a_move_whose_machine_has_ended(make_world) -> None:
+    """The guard's hold has no checkpoint, so the replica's replacement never gets a model."""
+    world = make_world(replicas=1, has_guard=True, checkpoint_every_s=NEVER_S)
+    cluster = world.cluster
+    drains = start(world)
+    cluster.has_bad_data = True
+    world.until(lambda: world.coordinator.job.publishing.hold, "publishing is held")
+    [replica] = cluster.replica_instances
+    drains.give_notice([replica])
+    world.until(lambda: drains.replacements.get(replica), "the replacement has a machine")
+    drains.end_machine([replica])
+
+    drains.give_notice([cluster.coordinator_instance])
+    world.until(lambda: not drains.remaining, "the coordinator has moved")
+    assert replica in drains.replacements
 
 
 def test_replacement_without_a_machine_is_canceled_when_the_old_machine_ends(make_world) -> None:
