@@ -134,7 +134,8 @@ class LayerVersions:
                 else:  # the previous layers belong to this version too
                     new.weights = previous.weights
                     new.first_us = previous.first_us
-                    new.may_be_older = previous.may_be_older
+                    # A new leader may have lost the updates that changed them.
+                    new.may_be_older = previous.may_be_older or has_new_leader
             self._received[block.shard] = new
 
         if len(self._received) == len(shards):

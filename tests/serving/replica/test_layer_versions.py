@@ -83,6 +83,16 @@ def test_a_restored_shard_does_not_join_the_unchanged_layers_of_another(replica,
     assert served_after(replica, restored(5, 3, offset=offset), block(1, 5, offset=20)) == [3, 2]
 
 
+def test_a_promoted_standby_that_has_lost_an_update_does_not_match_newer_layers(replica):
+    def promoted(*arguments, **options):
+        return replace(block(1, *arguments, **options), generation=2)
+
+    first = replace(promoted(3, offset=11), after=Cursor(1, 1))
+    assert served_after(replica, block(0, 2, 2), first) == [1, 1]
+    assert served_after(replica, promoted(4, offset=11)) == [1, 1]
+    assert served_after(replica, promoted(5, 2, offset=20)) == [2, 2]
+
+
 def test_a_checkpoint_is_served_whatever_its_shards_versions(replica):
     assert served_after(replica, block(0, 2, 2)) == [1, 1]
     replica.serve_checkpoint_layers()
