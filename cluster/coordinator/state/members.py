@@ -44,6 +44,7 @@ class _MergeInputs:
     prior_examples: The examples in the job's total that the shards' own count does not include.
     counted: The highest offset of each partition up to which workers have reported metrics.
     last: Each worker's latest heartbeat.
+    reset_s: When these inputs replaced the previous ones.
     polled_s: When the latest poll of the shards began.
     expected, due_s: Both the shards' and the workers' count of examples must reach `expected` by the time `due_s`.
     corrected: The true count of examples while that of the workers is wrong, and otherwise None.
@@ -52,6 +53,7 @@ class _MergeInputs:
     carried: WorkerState | None = None
     since: int = 0
     prior_examples: int = 0
+    reset_s: float = -inf
     polled_s: float = -inf
     expected: int = 0
     due_s: float = -inf
@@ -102,7 +104,7 @@ class Members:
         prior = 0 if carried is None else carried.prior_examples or 0
         with self._changed:
             self._counting = _MergeInputs(
-                carried, since, prior_examples=prior, polled_s=self._clock.monotonic_s()
+                carried, since, prior_examples=prior, reset_s=self._clock.monotonic_s()
             )
 
     def record_applied(self, examples: int, polled_s: float, *, is_paused: bool = False) -> None:
@@ -112,13 +114,15 @@ class Members:
 
         examples: The number of examples that the shards have applied.
         polled_s: When the poll began. A poll from before the previous one or the last reset() is ignored.
-        is_paused: Whether the workers were paused, in which case the counts must be equal.
+        is_paused: Whether the workers are paused. The counts must then be equal, and a later poll is no more current.
         """
         with self._changed:
             counting = self._counting
-            if polled_s < counting.polled_s:
+            is_superseded = polled_s < counting.polled_s and not is_paused
+            if is_superseded or polled_s < counting.reset_s:
                 return
-            counting.polled_s = polled_s
+
+            counting.polled_s = max(polled_s, counting.polled_s)
             applied = counting.prior_examples + examples
             reported = sum(state.examples for state in counting.states())
 

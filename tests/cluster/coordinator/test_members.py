@@ -129,6 +129,22 @@ def test_examples_that_no_shard_has_counted_are_added_once_in_every_run():
         assert WorkerState.decode(saved).examples == 100 + applied
 
 
+def test_a_poll_at_a_barrier_counts_even_if_a_later_poll_ended_first():
+    members = Members(ManualClock())
+    members.record(worker(0, examples=26))
+    members.record_applied(50, 2.0)
+    members.record_applied(50, 1.0, is_paused=True)
+    assert members.merged_state().examples == 50
+
+
+def test_a_poll_from_before_a_rollback_is_ignored_even_at_a_barrier():
+    clock = ManualClock()
+    members = Members(clock)
+    members.reset(WorkerState(METRICS, examples=100), since=5)
+    members.record_applied(7, clock.monotonic_s() - 1, is_paused=True)
+    assert members.merged_state().examples == 100
+
+
 def test_counted_offsets_never_decrease(scheduler):
     members = Members(scheduler)
     members.record(worker(0, counted={"p": 7, "q": 0}, event_ts_us=3))
