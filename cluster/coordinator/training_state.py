@@ -20,8 +20,8 @@ class TrainingState:
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
-        # The latest value of `finished_version` that was not None. Reading that property updates it.
-        self.last_finished_version: tuple[int, int] | None = None
+        # Whether `finished_version` has ever returned a version.
+        self.has_ever_finished = False
         self._began_s = job.clock.monotonic_s()
         self._initial_counts = self._example_counts()
 
@@ -37,7 +37,7 @@ class TrainingState:
         has_ended = not self._job.ownership.is_in_history and self._is_finished_for_routing(routing)
         if not has_ended:
             return None
-        self.last_finished_version = routing.version
+        self.has_ever_finished = True
         return routing.version
 
     @property

@@ -28,7 +28,7 @@ _BARRIER_S = 20.0
 # How often to retry while a shard is being replaced. After that, the shard keeps its stored state.
 _ATTEMPTS = 20
 _PAUSE_S = 0.2
-# How long a finished job waits for a replaced shard to catch up if a user stops it, and so expects a quick exit.
+# How long a job that has finished waits to reach the end again if a user stops it, and so expects a quick exit.
 _RETRAIN_S = 10.0
 # The same wait if the user waits for the end of the stream. It is limited, because cluster calls have a deadline.
 _RETRAIN_TO_END_S = 300.0
@@ -73,11 +73,10 @@ class LastCheckpoint:
         # `finished` is the routing table's version at the end of the stream, or None while training continues. Every
         # new leader changes the version, so only an equal version shows that the current leaders have reached the end.
         finished = self._finished_version()
-        # After a reassignment, a finished job looks unfinished until its workers report again.
-        had_ended = self._training.last_finished_version == job.leaders.routing_table.version
         if to_end:
             retrain_s = _RETRAIN_TO_END_S
-        elif finished is not None or had_ended:
+        elif self._training.has_ever_finished:
+            # After new assignments or new leaders, a finished job looks unfinished until its workers report again.
             retrain_s = _RETRAIN_S
         else:
             retrain_s = 0.0

@@ -150,3 +150,17 @@ def test_stop_waits_for_a_rollback_that_can_no_longer_be_canceled(
     assert coordinator.is_finished
     assert world.newest().positions == world.stream.lengths
     world.check_checkpoint(world.newest(), {"p": ((10, 15),)})
+
+
+def test_a_finished_job_that_is_stopped_right_after_an_operation_stays_finished(
+    make_world: Callable[..., World],
+) -> None:
+    """The operation changes the routing table, but not the offsets, as the retirement of offsets does."""
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_to(None)
+    present = coordinator.checkpoints.commit_all().at
+    roll_back(coordinator, present.epoch, {})
+    assert not coordinator.is_finished
+    coordinator.stop()
+    assert coordinator.is_finished
