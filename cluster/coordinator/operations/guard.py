@@ -227,11 +227,7 @@ class PublishingGuard(StreamWatch):
             return
 
         self._has_own_alarm |= bool(self._own_reasons())
-        if self._guard.rollback is not RollbackState.DUE and self._has_new_bad_data():
-            self._guard.rollback = RollbackState.DUE
-            self._save_baseline(at_once=True)
-        elif self._is_save_pending:
-            self._save_baseline(at_once=True)
+        self._update_rollback_state(has_alarm=bool(self._own_reasons()))
 
         # A restart recognizes this job's own alarm by the hold's reasons.
         own_reasons = self._own_reasons()
@@ -242,15 +238,6 @@ class PublishingGuard(StreamWatch):
         good_until_us = self._live_good_until_us()
         if good_until_us and not hold.live_good_until_us:
             self._coordinator.holds.set_hold(replace(hold, live_good_until_us=good_until_us))
-
-    def _has_new_bad_data(self) -> bool:
-        """Return whether the shards train on bad data that no rollback has undone."""
-        guard = self._guard
-        # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
-        if not self._own_reasons() or not guard.has_bad_data:
-            return False
-        # The model's metrics may stay anomalous for a while after a rollback.
-        return guard.rollback is not RollbackState.DONE or not guard.is_model_only_anomaly
 
     def _check_closed_window(self, number: int, seen: Observation) -> None:
         """Check a closed guard window. Then handle the current hold, begin one, or advance the last good checkpoint."""

@@ -19,7 +19,7 @@ from trilith.ps.store.records.verdict import (
     write_verdict,
 )
 from trilith.worker.errors import GuardError
-from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
+from trilith.worker.guard.guard import Guard, RollbackState, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.window_metrics import OF_SERVED
 from trilith.worker.guard.windows import GuardWindows
@@ -192,6 +192,20 @@ class StreamWatch(ABC):
         else:
             self._is_save_pending = False
             self._reported.clear()
+
+    def _update_rollback_state(self, *, has_alarm: bool) -> None:
+        """Make a rollback due if the shards train on bad data. Save that, and retry a save that has failed."""
+        guard = self._guard
+        # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
+        has_bad_data = has_alarm and guard.has_bad_data
+        # The model's metrics may stay anomalous for a while after a rollback.
+        is_undone = guard.rollback is RollbackState.DONE and guard.is_model_only_anomaly
+
+        becomes_due = has_bad_data and not is_undone and guard.rollback is not RollbackState.DUE
+        if becomes_due:
+            guard.rollback = RollbackState.DUE
+        if becomes_due or self._is_save_pending:
+            self._save_baseline(at_once=True)
 
     def _save_verdict(self) -> None:
         """Save the verdict if an alarm has begun or ended, so that other jobs that serve the model can act on it."""

@@ -12,7 +12,6 @@ from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ps.store.names import HELD_BY
-from trilith.worker.guard.guard import RollbackState
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
@@ -55,7 +54,8 @@ class TrainerGuard(StreamWatch):
         if open_window is not None:
             number, seen, elapsed_share = open_window
             self._guard.check_window(number, seen.without_served_stats(), elapsed_share)
-        self._record_bad_data()
+        # `trilith serve` may have left a hold in the store.
+        self._update_rollback_state(has_alarm=bool(self._guard.alarms))
 
         is_requested = self._acceptance_requested.is_set()
         self._acceptance_requested.clear()
@@ -65,15 +65,6 @@ class TrainerGuard(StreamWatch):
             self._accept_as_normal()
             self._save_baseline(at_once=True)
         self._save_verdict()
-
-    def _record_bad_data(self) -> None:
-        """Make the rollback due for any hold that `trilith serve` has left in the store, if the data is bad."""
-        guard = self._guard
-        if guard.alarms and guard.has_bad_data and guard.rollback is not RollbackState.DUE:
-            guard.rollback = RollbackState.DUE
-            self._save_baseline(at_once=True)
-        elif self._is_save_pending:
-            self._save_baseline(at_once=True)
 
     def _store_verdict(self, verdict: GuardVerdict | None) -> None:
         super()._store_verdict(verdict)

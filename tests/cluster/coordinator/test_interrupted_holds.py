@@ -62,7 +62,7 @@ class GuardedJob:
         self._guard = guard_class(self.world.start(), self._settings)
 
     def close_windows(self, kind, windows):
-        """Close guard windows of good, bad or no data, and return the guard's state after each."""
+        """Close guard windows of good, bad, mispredicted or no data, and return the guard's state after each."""
         states = []
         for _ in range(windows):
             number = next(self._numbers)
@@ -102,6 +102,8 @@ class GuardedJob:
         predictions = 0.1 + 0.6 * labels
         if kind == "bad":
             labels = 1 - labels
+        if kind == "mispredicted":
+            predictions = 1 - predictions
 
         ids = {name: FidColumn(np.ones(size, np.uint64)) for name in self._columns.ids}
         numbers = np.zeros((size, len(self._columns.numbers)), np.float32)
@@ -183,5 +185,17 @@ def test_bad_data_of_a_run_without_replicas_is_rolled_back_at_the_end_of_a_store
     job.restart(TrainerGuard)
     job.train_to(20)
     job.close_windows("bad", 8)
+    job.restart()
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+@pytest.mark.parametrize("guard_class", [PublishingGuard, TrainerGuard])
+def test_poor_predictions_after_a_rollback_do_not_repeat_it(make_job, guard_class):
+    job = make_job()
+    job.train_on_bad_data()
+    job.close_windows("good", 1)
+    job.train_to(40)
+    job.restart(guard_class)
+    job.close_windows("mispredicted", 4)
     job.restart()
     assert job.skips_after_recovery() == BAD_RECORDS
