@@ -212,22 +212,20 @@ class Coordinator:
             self._close()
             raise
 
-        self._training = TrainingState(self.job)
+        self.training = TrainingState(self.job)
         self._last_checkpoint = LastCheckpoint(
             self.job,
             self.checkpoints,
-            self._training,
+            self.training,
             self.operations,
             self._heartbeats.request_exit,
             lambda: self.holds.is_training_paused,
         )
-        self.schedule = Schedule(
-            self.job, self.checkpoints, self._training.has_enough_valid_records
-        )
+        self.schedule = Schedule(self.job, self.checkpoints, self.training.has_enough_valid_records)
         self.history_switch: HistorySwitch | None = None
         if partitions.staged is not None:
             self.history_switch = HistorySwitch(
-                self.job, partitions.staged, self.checkpoints, self._training, self.operations.turn
+                self.job, partitions.staged, self.checkpoints, self.training, self.operations.turn
             )
 
     def _choose_starting_point(
@@ -473,7 +471,7 @@ class Coordinator:
         return (
             self._last_checkpoint.holds_all
             if self.job.lifecycle.stopped.is_set()
-            else self._training.is_finished
+            else self.training.is_finished
         )
 
     @property
@@ -489,7 +487,7 @@ class Coordinator:
     @property
     def failed_worker_heartbeat(self) -> WorkerHeartbeat | None:
         """The heartbeat of a worker that failed in its current assignment, or None."""
-        return self._training.failed_heartbeat
+        return self.training.failed_heartbeat
 
     def worker_heartbeat(self, heartbeat: WorkerHeartbeat) -> DesiredWorkerState:
         return self._heartbeats.on_worker_heartbeat(heartbeat)
@@ -531,7 +529,7 @@ class Coordinator:
             return job.store.newest
 
         try:
-            if self._training.has_unusable_data:
+            if self.training.has_unusable_data:
                 return job.store.newest
             if self.plan.store is not None:
                 job.store.require_store("stopping").maintenance.prepare_to_stop()

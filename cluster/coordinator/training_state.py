@@ -20,7 +20,7 @@ class TrainingState:
 
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
-        # Whether `finished_version` has ever returned a version.
+        # Whether `finished_version` has returned a version since the start, or since a rollback to earlier offsets.
         self.has_ever_finished = False
         self._began_s = job.clock.monotonic_s()
         self._initial_counts = self._example_counts()

@@ -164,3 +164,17 @@ def test_a_finished_job_that_is_stopped_right_after_an_operation_stays_finished(
     assert not coordinator.is_finished
     coordinator.stop()
     assert coordinator.is_finished
+
+
+def test_a_stop_does_not_undo_the_rollback_of_a_finished_job(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    coordinator = world.start()
+    world.train_to(10)
+    early = coordinator.checkpoints.commit_all()
+    world.train_to(None)
+    roll_back(coordinator, early.at.epoch, {})
+    coordinator.stop()
+    assert world.newest().positions == early.positions
