@@ -202,8 +202,7 @@ class Evacuation:
     def _move_coordinator(self, mover: Mover, departure: Departure) -> None:
         """Restart the coordinator once all urgent moves have ended or are blocked, because they need a coordinator."""
         blocked = {move.departure.name for move in self._coordinator.blocked_moves}
-        # A move without a reason is not urgent, because its old machine has ended. It is never reported as blocked.
-        urgent = {other.name for other in mover.departures() if other.reason is not None}
+        urgent = {other.name for other in mover.departures() if not _is_left_over(other)}
         if urgent - blocked - {departure.name}:
             return
 
@@ -301,6 +300,11 @@ class Evacuation:
         if waited_s >= _SLOW_S:
             return "its replacement is still starting or loading the model; check the job's log"
         return None
+
+
+def _is_left_over(departure: Departure) -> bool:
+    """Return whether a replacement remains although the old machine has ended. It is never reported as blocked."""
+    return departure.reason is None and departure.replacement is not None
 
 
 def _ready_replacement(departure: Departure) -> Replacement | None:
