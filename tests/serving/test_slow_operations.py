@@ -129,6 +129,8 @@ def test_a_new_replica_loads_no_weights_before_its_deletions_apply(leaders):
 def test_a_switch_of_shards_delays_neither_withdrawals_nor_deletions(leaders):
     with Job(leaders) as job:
         job.start()
+        # The replica can have its weights just before the follower is recorded.
+        until(lambda: job.process.replication.follower is not None)
         job.block(job.process.replication.follower, "stop")
         job.instruct(publishing=False, checkpoint=leaders.save().at)
         until(job.blocked.is_set)
