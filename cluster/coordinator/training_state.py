@@ -21,7 +21,7 @@ class TrainingState:
     def __init__(self, job: CoordinatorContext) -> None:
         self._job = job
         # Whether `finished_version` has returned a version since the start, or since a rollback to earlier offsets.
-        self.has_ever_finished = False
+        self.had_finished = False
         self._began_s = job.clock.monotonic_s()
         self._initial_counts = self._example_counts()
 
@@ -37,7 +37,7 @@ class TrainingState:
         has_ended = not self._job.ownership.is_in_history and self._is_finished_for_routing(routing)
         if not has_ended:
             return None
-        self.has_ever_finished = True
+        self.had_finished = True
         return routing.version
 
     @property

@@ -75,7 +75,7 @@ class LastCheckpoint:
         finished = self._finished_version()
         if to_end:
             retrain_s = _RETRAIN_TO_END_S
-        elif self._training.has_ever_finished:
+        elif self._training.had_finished:
             # After new assignments or new leaders, a finished job looks unfinished until its workers report again.
             retrain_s = _RETRAIN_S
         else:

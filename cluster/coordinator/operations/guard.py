@@ -226,11 +226,11 @@ class PublishingGuard(StreamWatch):
         if hold is None:
             return
 
-        self._has_own_alarm |= bool(self._own_reasons())
-        self._update_rollback_state(has_alarm=bool(self._own_reasons()))
+        own_reasons = self._own_reasons()
+        self._has_own_alarm |= bool(own_reasons)
+        self._update_rollback_state(has_alarm=bool(own_reasons))
 
         # A restart recognizes this job's own alarm by the hold's reasons.
-        own_reasons = self._own_reasons()
         if own_reasons and not _has_own_reason(hold):
             hold = replace(hold, reasons=(*own_reasons, *hold.reasons))
             self._coordinator.holds.set_hold(hold)

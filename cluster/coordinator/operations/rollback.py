@@ -163,7 +163,7 @@ def _roll_back(
         coordinator.rolled_back = manifest
         if target.positions != present.positions:
             # A stop must not train on the records again that were just rolled back.
-            coordinator.training.has_ever_finished = False
+            coordinator.training.had_finished = False
 
     job.lifecycle.woken.set()
     job.fleet.request_heartbeat()

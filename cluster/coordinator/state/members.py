@@ -113,8 +113,9 @@ class Members:
         Counts that a worker has not yet reported die with it, so the shards' count is the true one.
 
         examples: The number of examples that the shards have applied.
-        polled_s: When the poll began. A poll from before the previous one or the last reset() is ignored.
-        is_paused: Whether the workers are paused. The counts must then be equal, and a later poll is no more current.
+        polled_s: When the poll began. A poll from before the last reset() is ignored.
+        is_paused: Whether the workers are paused. If so, the counts must be equal. If not, a poll that began
+            before the previous one is ignored too.
         """
         with self._changed:
             counting = self._counting

@@ -276,7 +276,7 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
     training = SimpleNamespace(
         finished_version=job.leaders.routing_table.version if was_finished else None,
         failed_heartbeat=failure,
-        has_ever_finished=was_finished,
+        had_finished=was_finished,
     )
 
     def replace_leader(**_):
@@ -298,7 +298,7 @@ def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, e
     training = SimpleNamespace(
         finished_version=job.leaders.routing_table.version,
         failed_heartbeat=None,
-        has_ever_finished=True,
+        had_finished=True,
     )
     checkpoints.commit.side_effect = [*[error] * 20, None]
     assert stop(job, checkpoints, training) == (4, False, False)
@@ -322,7 +322,7 @@ def test_a_stop_does_not_wait_for_training_that_is_paused(scheduler):
 def test_a_finished_job_that_stops_during_a_reassignment_stays_finished(scheduler):
     job = Job(scheduler)
     version = job.leaders.routing_table.version
-    training = Mock(has_ever_finished=True, failed_heartbeat=None)
+    training = Mock(had_finished=True, failed_heartbeat=None)
     type(training).finished_version = PropertyMock(side_effect=[None, None, None, version])
     assert stop(job, Mock(), training)[1:] == (True, True)
 
