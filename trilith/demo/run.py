@@ -72,7 +72,7 @@ class DemoResult:
     """The measurements of a demo run. Times are seconds since training began.
 
     caught_up_s, live_s: When the shard had applied the whole history, and when the site began to send requests.
-    history_rows: The number of embeddings when the site began to send requests.
+    history_rows: The number of embeddings after the history.
     shown, clicks: The site's own counts. A field is None if the run was stopped before its phase.
     """
 
@@ -170,6 +170,8 @@ class Demo:
                 with suppress(_StoppedError):
                     self._catch_up()
                     frozen = load(folder / "store")
+                    # Count in the checkpoint, because the job's own count can be a second old.
+                    result.history_rows = frozen.metrics["rows"]
                     self._serve(site, seconds)
             finally:
                 site.stop()
@@ -225,7 +227,6 @@ class Demo:
         for line in loop.instructions():
             self._notify(AddressMessage(line))
 
-        self._result.history_rows = loop.progress.rows
         self._result.live_s = live_s = self._now_s()
         site.start(live_s)
         self._wait_s(0.3 * seconds)

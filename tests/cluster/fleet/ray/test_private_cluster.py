@@ -166,7 +166,10 @@ def test_the_demo_recovers_from_a_killed_shard_process(tmp_path):
     summary = json.loads((tmp_path / "out" / "summary.json").read_text())
     assert summary["examples_applied"] == summary["examples_logged"] > 40_000
     assert summary["outage_requests"] > summary["predict_errors"] == 0
-    assert "active workers: 2 of 2" in command.log.read_text()
+    assert summary["history_rows"] > 0
+    # The job logs the number of active workers only if some are idle or start late.
+    changes = re.findall("active workers: (.*)", command.log.read_text())
+    assert not changes or changes[-1] == "2 of 2"
 
 
 @pytest.mark.parametrize("line", ADMIN_COMMANDS)
