@@ -111,12 +111,13 @@ def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
     when = ""
     if recent is not total:
         when = f"over the latest {100 * (recent.events / total.events):.0f} % of the events, "
+    margin = recent.difference_margin or 0.0
     compared = (
-        f"{when}HR@{recent.k} {hit_rate:.3f} ± {recent.margin:.3f} against {popular:.3f} "
-        f"({recent.requests:,} sampled)."
+        f"{when}HR@{recent.k} {hit_rate:.3f} against {popular:.3f} "
+        f"(± {margin:.3f}, {recent.requests:,} sampled)."
     )
 
-    if abs(hit_rate - popular) <= (recent.difference_margin or 0.0):
+    if abs(hit_rate - popular) <= margin:
         return Verdict(None, f"Recommends about as well as recently popular items: {compared}")
     if hit_rate > popular:
         return Verdict(True, f"Recommends better than recently popular items: {compared}")

@@ -123,6 +123,13 @@ def test_the_verdict_allows_for_the_sampling_error(batches, own, good, text):
     assert text in verdict.text
 
 
+def test_the_verdict_prints_the_margin_that_decides_it():
+    metrics = metrics_from_batches(range(60), 0.6)
+    recent = metrics.retrieval.second_half_summary()
+    assert abs(recent.difference_margin - recent.margin) > 0.001
+    assert f"(± {recent.difference_margin:.3f}, " in assess_job_quality(metrics).text
+
+
 @pytest.mark.parametrize("count", [1, 300, 12_000, 400_000])
 def test_distinct_ids_are_counted_once(count):
     fids, first, other = np.arange(1, count + 1, dtype=np.uint64), DistinctCount(), DistinctCount()
