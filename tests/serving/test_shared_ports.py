@@ -8,6 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import grpc
+import psutil
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
@@ -78,6 +79,20 @@ class Machine:
                 found.add((web.status("/readyz"), response.status))
         return found
 
+    def wait_for_sole_listener(self) -> None:
+        """Wait until the other replicas have left the job's ports to replica 0.
+
+        gRPC cancels a call that arrives just as a server stops, and health() does not retry.
+        """
+        expected = sorted([self.config.port, self.config.http_port])
+
+        def listening_ports() -> list[int]:
+            sockets = psutil.Process().net_connections("tcp")
+            ports = [each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN]
+            return sorted(port for port in ports if port in expected)
+
+        until(lambda: listening_ports() == expected, lambda: str(listening_ports()))
+
     def is_listening(self) -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", self.config.http_port)) == 0
@@ -139,8 +154,9 @@ def test_job_port_reaches_replica_0_if_it_is_ready_here_and_otherwise_another(ma
         first.start()
         assert (machine.answers(), machine.health()) == ({"second"}, READY)
         coordinator.desired = DesiredReplicaState(leaders.routing_table)
-        until(lambda: first.is_serving and second.server._job_port._listeners is None)
-        until(lambda: machine.answers() == {"first"})
+        until(lambda: first.is_serving)
+        machine.wait_for_sole_listener()
+        assert machine.answers() == {"first"}
         assert machine.answers(offset=1) == {"second"}
 
         first.mark_not_ready()
@@ -254,6 +270,7 @@ def test_parts_listen_once_all_are_ready_and_old_parts_outlast_their_peers(machi
     for replica in old:
         replica.start_when_ready()
     until(lambda: all(replica.is_serving for replica in old))
+    machine.wait_for_sole_listener()
     for replica in old:
         replica.stop_following_job()
 
