@@ -73,6 +73,7 @@ class PredictServicer(object):
         RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server is
         overloaded, and the trailing metadata grpc-retry-pushback-ms gives the time to wait. Try another replica.
         UNAVAILABLE: the replica has no model yet, or is shutting down. Try another replica.
+        CANCELLED: the server stopped before it responded. Try another replica.
         DEADLINE_EXCEEDED: the deadline passed before the response was ready.
         INTERNAL: a server error. The server's log has the details under the incident ID in the message.
         """

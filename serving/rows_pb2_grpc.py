@@ -49,7 +49,8 @@ class RowsServicer(object):
 
         INVALID_ARGUMENT: this server has no such table.
         FAILED_PRECONDITION: this server holds another part of the model.
-        RESOURCE_EXHAUSTED, UNAVAILABLE, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of the same part.
+        RESOURCE_EXHAUSTED, UNAVAILABLE, CANCELLED, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of
+        the same part.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

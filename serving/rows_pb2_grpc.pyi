@@ -58,7 +58,8 @@ class RowsStub(typing.Generic[_RowsReadType]):
 
     INVALID_ARGUMENT: this server has no such table.
     FAILED_PRECONDITION: this server holds another part of the model.
-    RESOURCE_EXHAUSTED, UNAVAILABLE, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of the same part.
+    RESOURCE_EXHAUSTED, UNAVAILABLE, CANCELLED, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of
+      the same part.
     """
 
 RowsAsyncStub: typing_extensions.TypeAlias = RowsStub[
@@ -79,7 +80,8 @@ class RowsServicer(metaclass=abc.ABCMeta):
 
         INVALID_ARGUMENT: this server has no such table.
         FAILED_PRECONDITION: this server holds another part of the model.
-        RESOURCE_EXHAUSTED, UNAVAILABLE, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of the same part.
+        RESOURCE_EXHAUSTED, UNAVAILABLE, CANCELLED, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of
+          the same part.
         """
 
 def add_RowsServicer_to_server(servicer: RowsServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -35,6 +35,7 @@ class AdminStub(object):
     try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
+    CANCELLED: the job stopped before it responded.
     UNAUTHENTICATED: the token is missing or wrong.
     DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
     INTERNAL: an unexpected error, which the job logs under the ID in the message.
@@ -151,6 +152,7 @@ class AdminServicer(object):
     try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
+    CANCELLED: the job stopped before it responded.
     UNAUTHENTICATED: the token is missing or wrong.
     DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
     INTERNAL: an unexpected error, which the job logs under the ID in the message.
@@ -396,6 +398,7 @@ class Admin(object):
     try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
+    CANCELLED: the job stopped before it responded.
     UNAUTHENTICATED: the token is missing or wrong.
     DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
     INTERNAL: an unexpected error, which the job logs under the ID in the message.

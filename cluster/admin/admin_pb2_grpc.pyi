@@ -187,6 +187,7 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
       try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
+    CANCELLED: the job stopped before it responded.
     UNAUTHENTICATED: the token is missing or wrong.
     DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
     INTERNAL: an unexpected error, which the job logs under the ID in the message.
@@ -486,6 +487,7 @@ class AdminServicer(metaclass=abc.ABCMeta):
       try again later.
     DATA_LOSS: a file of the store is damaged; the message names it.
     UNAVAILABLE: the store or the job could not be reached, or is shutting down.
+    CANCELLED: the job stopped before it responded.
     UNAUTHENTICATED: the token is missing or wrong.
     DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
     INTERNAL: an unexpected error, which the job logs under the ID in the message.

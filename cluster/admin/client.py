@@ -343,6 +343,8 @@ class AdminClient(CloseOnExit):
         if KIND_KEY in metadata:
             return deserialize_error(metadata[KIND_KEY], details, metadata.get(FACTS_KEY))
 
+        if code is grpc.StatusCode.CANCELLED:
+            return AdminUnreachableError(target, "the job stopped before it responded")
         if code is grpc.StatusCode.UNAVAILABLE:
             return AdminUnreachableError(
                 target,

@@ -87,7 +87,7 @@ _ERRORS: dict[grpc.StatusCode, type[PredictError]] = {
     grpc.StatusCode.RESOURCE_EXHAUSTED: BusyError,
     grpc.StatusCode.UNAVAILABLE: NoReplicaError,
     grpc.StatusCode.FAILED_PRECONDITION: NoReplicaError,  # it holds a different part
-    # The client never cancels, so this means that a stopping server's grace period has ended.
+    # The client never cancels, so this comes from a server that is stopping (base.rpc.statuses).
     grpc.StatusCode.CANCELLED: NoReplicaError,
     grpc.StatusCode.DEADLINE_EXCEEDED: PredictTimeoutError,
     grpc.StatusCode.INTERNAL: ServerFaultError,

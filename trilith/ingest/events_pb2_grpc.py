@@ -87,6 +87,7 @@ class EventsServicer(object):
         RESOURCE_EXHAUSTED: if the trailing metadata has grpc-retry-pushback-ms, the server is busy or its disk is
         full; retry after that delay. Otherwise the request is too large, or too many calls are running.
         UNAVAILABLE: the server is starting or stopping, or cannot write. Retry.
+        CANCELLED: the server stopped before it responded. Retry.
         UNAUTHENTICATED: the token is missing or wrong.
         INTERNAL: a server error. The server's log has the details under the incident ID in the message.
 

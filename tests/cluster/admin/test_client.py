@@ -10,6 +10,7 @@ import pytest
 from tests.cluster.admin.job import DEADLINE_S, STATUS, TOKEN, RecordingJob
 from tests.ports import refusing_address
 from tests.serving.world import make_world
+from tests.stopping_server import stopping_server
 from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin.client import replicas_from_admin
 from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
@@ -70,6 +71,18 @@ def test_a_client_finds_the_job_at_any_of_several_addresses() -> None:
         assert targets() == targets() == ("replica:8500",)
     with pytest.raises(AdminUnreachableError):
         targets()
+
+
+def test_a_client_tries_the_next_address_if_the_job_stops_during_the_call() -> None:
+    job = Job()
+    job.replicas = (ReplicaStatus("replica:8500", True, (1,), (1,), 1, None, None, None),)
+    with (
+        stopping_server() as stopping,
+        AdminServer(job, AdminSection(tokens=(TokenSource(TOKEN),))) as admin,
+    ):
+        assert replicas_from_admin(f"{stopping},{admin.address}", TOKEN)() == ("replica:8500",)
+        with pytest.raises(AdminUnreachableError, match="the job stopped before it responded"):
+            replicas_from_admin(stopping, TOKEN)()
 
 
 def test_wrong_token_and_unreachable_job_are_errors() -> None:

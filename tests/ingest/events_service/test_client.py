@@ -13,6 +13,7 @@ import pytest
 
 from tests.ingest.log.logs import numbered, read
 from tests.ports import free_port, refusing_address
+from tests.stopping_server import stopping_server
 from trilith.ingest.errors import AppendError, RecordsError, SinkError, StreamNameError
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.sender import SenderSettings
@@ -149,6 +150,11 @@ def test_client_can_check_service_availability(tmp_path: Path) -> None:
         assert client.answers(60.0)
     with EventsClient(refusing_address()) as client:
         assert not client.answers(0.01)
+
+
+def test_service_that_stops_during_the_check_is_unavailable() -> None:
+    with stopping_server() as address, EventsClient(address) as client:
+        assert not client.answers(60.0)
 
 
 def test_availability_check_starts_no_thread_that_could_outlive_the_client(monkeypatch) -> None:

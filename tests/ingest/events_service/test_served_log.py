@@ -15,6 +15,7 @@ from tests.certificates import make_certificate
 from tests.ingest.log.chunks import numbers, read_until_idle
 from tests.ingest.log.logs import numbered
 from tests.ports import free_port
+from tests.stopping_server import stopping_server
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.ingest import events_pb2 as pb
@@ -147,6 +148,11 @@ def test_records_that_a_job_still_needs_are_retained(server: EventsServer, tmp_p
     [partition] = source.partitions()
     source.retain_from("job", {partition: 40})
     assert committed_offsets(tmp_path / "clicks") == {"job": 40}
+
+
+def test_service_that_stops_during_a_call_is_reported_as_an_outage() -> None:
+    with stopping_server() as address, pytest.raises(SourceError, match="does not respond"):
+        ServedLogSource(EventsAddress(address), "clicks").known_columns()
 
 
 def test_missing_service_and_missing_token_give_clear_errors(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import CloseOnExit
+from trilith.base.rpc.statuses import NO_RESPONSE
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.errors import RecordsError, SinkError, StreamNameError
@@ -44,8 +45,6 @@ logger = logging.getLogger(__name__)
 # The approximate size of one request of an item call.
 _REQUEST_BYTES = 1 << 20
 _RETRY_S = 0.2
-# Any other status of a failed call comes from the service, which shows that it is reachable.
-_NO_RESPONSE = (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
 
 
 class EventsClient(CloseOnExit):
@@ -159,7 +158,8 @@ class EventsClient(CloseOnExit):
             self._health.Check(health_pb2.HealthCheckRequest(), within_s, wait_for_ready=True)
         except grpc.RpcError as error:
             failed: Any = error
-            return failed.code() not in _NO_RESPONSE
+            # Any other status comes from the service, which shows that it is reachable.
+            return failed.code() not in NO_RESPONSE
         return True
 
     def flush(self, timeout_s: float | None = None) -> None:

@@ -20,6 +20,7 @@ import grpc
 from trilith.base.rpc.addresses import host_of, join_host_port
 from trilith.base.rpc.certificates import internal_client_tls
 from trilith.base.rpc.metadata import bearer_metadata
+from trilith.base.rpc.statuses import NO_RESPONSE
 from trilith.base.rpc.tokens import pick_internal_token
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
@@ -54,10 +55,6 @@ _IMPRESSIONS_S = 90.0
 _MOST_BYTES = 4 << 20
 # All attempts of these requests get one time from the service's clock, so that they take effect once.
 _ITEM_CALLS = (pb.UpdateItemsRequest, pb.WithdrawItemsRequest, pb.RestoreItemsRequest)
-# Status codes of a service that is down or shutting down.
-_AWAY = frozenset(
-    {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED}
-)
 
 
 class RelayError(SinkError):
@@ -195,7 +192,7 @@ class EventsRelay:
                 waits_out_backpressure = (
                     token is None and retry_delay_s(call) > 0 and call.code() not in FINAL
                 )
-                if call.code() not in _AWAY and not waits_out_backpressure:
+                if call.code() not in NO_RESPONSE and not waits_out_backpressure:
                     raise RelayError(
                         call.code().name, call.details() or "", retry_delay_s(call) or None
                     ) from error

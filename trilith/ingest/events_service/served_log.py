@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import grpc
 
+from trilith.base.rpc.statuses import NO_RESPONSE
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.arrow import concat_batches
@@ -211,11 +212,7 @@ class ServedLogSource(EventLogSource):
             )
         except grpc.RpcError as error:
             call: Any = error
-            is_unreachable = call.code() in (
-                grpc.StatusCode.DEADLINE_EXCEEDED,
-                grpc.StatusCode.UNAVAILABLE,
-            )
-            reason = self._outage_message() if is_unreachable else call.details()
+            reason = self._outage_message() if call.code() in NO_RESPONSE else call.details()
             raise SourceError(self._stream, 0, reason) from error
         return response
 
