@@ -32,6 +32,8 @@ _PAUSE_S = 0.2
 _RETRAIN_S = 10.0
 # The same wait if the user waits for the end of the stream. It is limited, because cluster calls have a deadline.
 _RETRAIN_TO_END_S = 300.0
+# How long a job that has finished first waits for an operation that can no longer be canceled.
+_OPERATION_S = 30.0
 
 
 class LastCheckpoint:
@@ -70,18 +72,18 @@ class LastCheckpoint:
         Raises StoreError, or ShardUnavailableError if even a partial checkpoint cannot be saved.
         """
         job = self._job
-        # `finished` is the routing table's version at the end of the stream, or None while training continues. Every
-        # new leader changes the version, so only an equal version shows that the current leaders have reached the end.
-        finished = self._finished_version()
         if to_end:
             retrain_s = _RETRAIN_TO_END_S
-        elif self._training.had_finished:
+        elif self._stays_finished(reporter):
             # After new assignments or new leaders, a finished job looks unfinished until its workers report again.
             retrain_s = _RETRAIN_S
         else:
             retrain_s = 0.0
         deadline_s = job.clock.monotonic_s() + retrain_s
 
+        # `finished` is the routing table's version at the end of the stream, or None while training continues. Every
+        # new leader changes the version, so only an equal version shows that the current leaders have reached the end.
+        finished = self._finished_version()
         try:
             for _ in range(_ATTEMPTS):
                 crash_point("last_checkpoint.wait")
@@ -108,6 +110,21 @@ class LastCheckpoint:
 
         # The workers did not pause, or all attempts failed. Save the shards that respond.
         self._try_commit(whole=False)
+
+    def _stays_finished(self, reporter: WaitReporter) -> bool:
+        """Return whether the job has reached the end of the stream, and no operation has undone that.
+
+        This first waits for an operation that is changing a finished job, because that may be a rollback.
+        """
+        training = self._training
+        deadline_s = self._job.clock.monotonic_s() + _OPERATION_S
+        while self._operations.is_changing_job:
+            has_finished = training.is_finished or training.had_finished
+            if not has_finished or self._should_stop(deadline_s):
+                return False
+            reporter.report_waiting("an operation that is changing the job")
+            self._job.members.wait_for_heartbeat(_PAUSE_S)
+        return training.is_finished or training.had_finished
 
     def _finished_version(self) -> tuple[int, int] | None:
         """Return the routing table's version if the stream has ended, and no operation can still undo that."""

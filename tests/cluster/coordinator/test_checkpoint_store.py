@@ -277,6 +277,7 @@ def test_a_stop_waits_for_the_end_of_the_stream_only_if_that_is_expected(
         finished_version=job.leaders.routing_table.version if was_finished else None,
         failed_heartbeat=failure,
         had_finished=was_finished,
+        is_finished=was_finished,
     )
 
     def replace_leader(**_):
@@ -299,6 +300,7 @@ def test_stop_tries_all_shards_twenty_times_and_then_saves_the_rest(scheduler, e
         finished_version=job.leaders.routing_table.version,
         failed_heartbeat=None,
         had_finished=True,
+        is_finished=True,
     )
     checkpoints.commit.side_effect = [*[error] * 20, None]
     assert stop(job, checkpoints, training) == (4, False, False)

@@ -178,3 +178,50 @@ def test_a_stop_does_not_undo_the_rollback_of_a_finished_job(
     roll_back(coordinator, early.at.epoch, {})
     coordinator.stop()
     assert world.newest().positions == early.positions
+
+
+def stop_during_operation(world: World, operate: Callable[..., object]) -> None:
+    """Stop the job during an operation that cannot be canceled. `operate` receives that operation."""
+    operations = world.coordinator.operations
+
+    def run() -> None:
+        with (
+            operations.track("rollback") as operation,
+            operations.hold_operation_lock(operation, "rolling back"),
+        ):
+            operation.mark_uncancelable()
+            operate(operation)
+
+    running = world.in_background(run)
+    world.until(lambda: operations.is_changing_job, "the operation has begun")
+    world.coordinator.stop()
+    running.result()
+
+
+def test_a_stop_does_not_undo_a_rollback_that_is_in_flight(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    coordinator = world.start()
+    world.train_to(10)
+    early = coordinator.checkpoints.commit_all()
+    world.train_to(None)
+    world.before("roll_back", world.leader(0), lambda: world.scheduler.sleep(1.0))
+    stop_during_operation(
+        world, lambda operation: roll_back(coordinator, early.at.epoch, {}, operation)
+    )
+    assert world.newest().positions == early.positions
+    assert not coordinator.is_finished
+
+
+@pytest.mark.parametrize(("duration_s", "is_finished"), [(15.0, True), (45.0, False)])
+def test_a_finished_job_waits_a_limited_time_for_a_slow_operation(
+    make_world: Callable[..., World], duration_s: float, is_finished: bool
+) -> None:
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    coordinator = world.start()
+    world.train_to(None)
+    stop_during_operation(world, lambda _: world.scheduler.sleep(duration_s))
+    assert coordinator.is_finished is is_finished
+    assert world.newest().positions == world.stream.lengths
