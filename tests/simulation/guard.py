@@ -33,6 +33,10 @@ class _Detector:
     def is_model_only_anomaly(self):
         return not self._cluster.has_bad_data
 
+    @property
+    def has_anomalous_records(self):
+        return self._cluster.has_bad_data
+
     def accept_as_normal(self):
         self._cluster.has_bad_data = False
 

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F64
+    from trilith.ps.store.manifest import Skips
     from trilith.worker.guard.observation import ObservedColumns
     from trilith.worker.guard.window_metrics import WindowMetrics
 
@@ -85,6 +86,10 @@ class Alarm:
     value: float
     usual: float
 
+    @property
+    def is_traffic_drop(self) -> bool:
+        return self.figure == RATE and self.value < self.usual
+
     def __str__(self) -> str:
         return describe_anomaly(self.figure, self.value, self.usual)
 
@@ -94,6 +99,8 @@ class RollbackState(StrEnum):
 
     NOT_NEEDED = "none"
     DUE = "due"
+    # A rollback has begun, and only the newest checkpoint shows whether it was committed.
+    BEGUN = "begun"
     DONE = "done"
 
 
@@ -107,6 +114,7 @@ class Guard:
     served_from: The first window whose served predictions the caller should pass in. It is saved with the baseline.
     overruled_us: The start of the other job's alarm that the caller should ignore, or 0. It is saved likewise.
     rollback: Whether the caller's current hold needs a rollback. It is saved likewise.
+    rollback_skips: The ranges that the latest rollback was to skip. They are saved likewise.
     """
 
     def __init__(
@@ -124,6 +132,7 @@ class Guard:
         self.overruled_us = 0
         # If the saved state of a hold is lost, the model may have trained on bad data.
         self.rollback = RollbackState.DUE
+        self.rollback_skips: Skips = {}
 
         self._metric_set = MetricSet(columns)
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
@@ -147,6 +156,11 @@ class Guard:
     def is_model_only_anomaly(self) -> bool:
         """Whether the data is normal again, and only model-dependent metrics are still anomalous."""
         return all(alarm.figure in OF_MODEL for alarm in self.alarms)
+
+    @property
+    def has_anomalous_records(self) -> bool:
+        """Whether a current alarm concerns the records themselves, and not the model or a drop in traffic."""
+        return not all(alarm.figure in OF_MODEL or alarm.is_traffic_drop for alarm in self.alarms)
 
     def is_ready(self, number: int) -> bool:
         """Return whether the baseline has finished its warm-up by time window `number`."""
@@ -282,8 +296,7 @@ class Guard:
     def _raise_alarms(self, number: int, anomalies: tuple[Alarm, ...]) -> None:
         if anomalies:
             is_harmless = all(
-                alarm.figure in OF_SERVED or (alarm.figure == RATE and alarm.value < alarm.usual)
-                for alarm in anomalies
+                alarm.figure in OF_SERVED or alarm.is_traffic_drop for alarm in anomalies
             )
             # Once the data is bad, it stays so until the alarms are cleared.
             had_bad_data = bool(self.alarms) and self.has_bad_data
@@ -398,6 +411,7 @@ class Guard:
             "served_from": self.served_from,
             "overruled_us": self.overruled_us,
             "rollback": self.rollback.value,
+            "rollback_skips": self.rollback_skips,
             "rates": pack_floats(self._rates.largest.values),
             "history": self._baseline.to_dict(),
         }
@@ -418,6 +432,10 @@ class Guard:
             served_from = int(state.get("served_from", 0))
             overruled_us = int(state.get("overruled_us", 0))
             rollback = RollbackState(state.get("rollback", RollbackState.DUE))
+            rollback_skips = {
+                partition: tuple((begin, end) for begin, end in ranges)
+                for partition, ranges in dict(state.get("rollback_skips", {})).items()
+            }
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
@@ -430,6 +448,7 @@ class Guard:
         self.served_from = served_from
         self.overruled_us = overruled_us
         self.rollback = rollback
+        self.rollback_skips = rollback_skips
         # A baseline that was saved during the backfill has yet to settle.
         if learned >= self._live_from:
             self._live_windows = live

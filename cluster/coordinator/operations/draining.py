@@ -200,7 +200,10 @@ class Evacuation:
                 self._switch(mover, departure)
 
     def _move_coordinator(self, mover: Mover, departure: Departure) -> None:
-        """Restart the coordinator once all urgent moves have ended or are blocked, because they need a coordinator."""
+        """Restart the coordinator once all urgent moves have ended or are blocked, because they need a coordinator.
+
+        That includes the overlap of a moved replica, during which clients get its new address from the coordinator.
+        """
         blocked = {move.departure.name for move in self._coordinator.blocked_moves}
         urgent = {other.name for other in mover.departures() if not _is_left_over(other)}
         if urgent - blocked - {departure.name}:

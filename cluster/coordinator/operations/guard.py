@@ -463,6 +463,11 @@ class PublishingGuard(StreamWatch):
             target = store.manifest_at(good.epoch)
             present = commit_current_state(coordinator, operation)
             skips = skip_ranges_since(store, target, present)
+
+            # A repeated rollback would also skip the good records since, so record this one before it commits.
+            self._guard.rollback = RollbackState.BEGUN
+            self._guard.rollback_skips = skips
+            self._save_baseline(at_once=True)
             report = roll_back(coordinator, good.epoch, skips, operation)
 
         skipped = sum(

@@ -11,6 +11,7 @@ from trilith.base import phrases
 from trilith.base.errors import CorruptFileError, FileMissingError, PsError, error_signature
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
 from trilith.ingest.errors import WorkerError
+from trilith.ingest.stream.offset_ranges import subtract_ranges
 from trilith.ps.store.names import GUARD, VERDICT
 from trilith.ps.store.records.verdict import (
     GuardVerdict,
@@ -196,16 +197,26 @@ class StreamWatch(ABC):
     def _update_rollback_state(self, *, has_alarm: bool) -> None:
         """Make a rollback due if the shards train on bad data. Save that, and retry a save that has failed."""
         guard = self._guard
+        before = guard.rollback
+        if before is RollbackState.BEGUN:
+            guard.rollback = self._state_of_interrupted_rollback()
+
         # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
         has_bad_data = has_alarm and guard.has_bad_data
         # The model's metrics may stay anomalous for a while after a rollback.
-        is_undone = guard.rollback is RollbackState.DONE and guard.is_model_only_anomaly
-
-        becomes_due = has_bad_data and not is_undone and guard.rollback is not RollbackState.DUE
-        if becomes_due:
+        is_rolled_back = guard.rollback is RollbackState.DONE and not guard.has_anomalous_records
+        if has_bad_data and not is_rolled_back:
             guard.rollback = RollbackState.DUE
-        if becomes_due or self._is_save_pending:
+
+        if guard.rollback is not before or self._is_save_pending:
             self._save_baseline(at_once=True)
+
+    def _state_of_interrupted_rollback(self) -> RollbackState:
+        """Return whether a rollback is done or still due, after a crash or an error has interrupted it."""
+        newest = self._job.store.newest
+        if newest is None or subtract_ranges(self._guard.rollback_skips, newest.skips):
+            return RollbackState.DUE
+        return RollbackState.DONE
 
     def _save_verdict(self) -> None:
         """Save the verdict if an alarm has begun or ended, so that other jobs that serve the model can act on it."""

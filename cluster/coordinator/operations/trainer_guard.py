@@ -46,6 +46,8 @@ class TrainerGuard(StreamWatch):
         # The serving job judges the served predictions, because only it knows which of them a hold has affected.
         for number, seen in self._windows.take_closed_windows(live):
             self._close_window(number, seen.without_served_stats())
+            # `trilith serve` may have left a hold in the store, so record whether that hold needs a rollback.
+            self._update_rollback_state(has_alarm=bool(self._guard.alarms))
             self._save_verdict()
             if not self._guard.alarms:
                 self._save_baseline()
@@ -54,7 +56,6 @@ class TrainerGuard(StreamWatch):
         if open_window is not None:
             number, seen, elapsed_share = open_window
             self._guard.check_window(number, seen.without_served_stats(), elapsed_share)
-        # `trilith serve` may have left a hold in the store.
         self._update_rollback_state(has_alarm=bool(self._guard.alarms))
 
         is_requested = self._acceptance_requested.is_set()

@@ -9,7 +9,7 @@ import pytest
 from tests.cluster.coordinator.world import NEVER_S
 from tests.simulation.guard import ScriptedGuard
 from trilith.base.errors import OperationCancelledError, StoreUnavailableError
-from trilith.cluster.coordinator.operations import stream_watch
+from trilith.cluster.coordinator.operations import guard, stream_watch
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 from trilith.model.batch import Batch, FidColumn
@@ -65,12 +65,17 @@ class GuardedJob:
         """Close guard windows of good, bad, mispredicted or no data, and return the guard's state after each."""
         states = []
         for _ in range(windows):
-            number = next(self._numbers)
-            self._closed = [(number, self._observe(number, kind))]
-            self._guard.step()
+            self.close_windows_in_one_step(kind)
             status = self._guard.status()
             states.append(status and status.state)
         return states
+
+    def close_windows_in_one_step(self, *kinds):
+        """Close several guard windows together, as a job does that reads a backlog."""
+        for kind in kinds:
+            number = next(self._numbers)
+            self._closed.append((number, self._observe(number, kind)))
+        self._guard.step()
 
     def train_on_bad_data(self):
         self.train_to(20)
@@ -84,6 +89,19 @@ class GuardedJob:
             operations.cancel("automatic rollback")
         with pytest.raises(OperationCancelledError):
             step.result()
+
+    def fail_rollback(self, *, after_commit):
+        roll_back = guard.roll_back
+
+        def fail(*arguments):
+            if after_commit:
+                roll_back(*arguments)
+            raise StoreUnavailableError("store", "it is down")
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(guard, "roll_back", fail)
+            with pytest.raises(StoreUnavailableError):
+                self.close_windows("good", 1)
 
     def skips_after_recovery(self):
         assert self.close_windows("good", 12)[-1] == "watching"
@@ -199,3 +217,52 @@ def test_poor_predictions_after_a_rollback_do_not_repeat_it(make_job, guard_clas
     job.close_windows("mispredicted", 4)
     job.restart()
     assert job.skips_after_recovery() == BAD_RECORDS
+
+
+@pytest.mark.parametrize("guard_class", [PublishingGuard, TrainerGuard])
+def test_a_stall_after_a_rollback_does_not_repeat_it(make_job, guard_class):
+    job = make_job()
+    job.train_on_bad_data()
+    job.close_windows("mispredicted", 1)
+    job.train_to(40)
+    job.restart(guard_class)
+    job.close_windows("mispredicted", 3)
+    job.close_windows("empty", 3)
+    job.restart()
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+@pytest.mark.parametrize("guard_class", [PublishingGuard, TrainerGuard])
+def test_a_later_window_of_the_same_step_does_not_hide_bad_data(make_job, guard_class):
+    job = make_job()
+    job.train_on_bad_data()
+    job.close_windows("good", 1)
+    job.restart(guard_class)
+    job.train_to(40)
+    job.close_windows_in_one_step("bad", "bad", "bad", "mispredicted")
+    job.restart()
+    assert job.skips_after_recovery() == {"p": ((5, 40),)}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(("after_commit", "skipped_until"), [(False, 40), (True, 20)])
+def test_a_failed_rollback_is_repeated_only_if_it_was_not_committed(
+    make_job, after_commit, skipped_until, restarts
+):
+    job = make_job()
+    job.train_on_bad_data()
+    job.fail_rollback(after_commit=after_commit)
+    if restarts:
+        job.restart()
+    job.train_to(40)
+    assert job.skips_after_recovery() == {"p": ((5, skipped_until),)}
+
+
+def test_bad_data_after_an_interrupted_rollback_is_rolled_back_too(make_job):
+    job = make_job()
+    job.train_on_bad_data()
+    job.fail_rollback(after_commit=True)
+    job.restart()
+    job.train_to(40)
+    job.close_windows("bad", 3)
+    assert job.skips_after_recovery() == {"p": ((5, 40),)}
