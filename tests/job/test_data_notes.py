@@ -79,7 +79,9 @@ def test_order_by_sorts_by_the_time_that_training_reads(tmp_path: Path) -> None:
 
 def test_look_alike_ids_are_reported(tmp_path: Path) -> None:
     lines = records(9)
-    lines[1:3] = [lines[1].replace(",u", ", u"), lines[2].replace(",u", ",e\u0301")]
+    lines[1] = lines[1].replace(",u1", ", u1")
+    lines[2] = lines[2].replace(",u2", ",e\u0301")
+    lines[3] = lines[3].replace(",u3", ",\u00e9")
     for output in outputs(tmp_path, lines):
         assert "user has spaces around ' u1', which is a different ID from 'u1'" in output
         assert "user has combining accents" in output
@@ -127,6 +129,21 @@ WITH_HISTORY = [
 )
 def test_an_invisible_character_is_reported(tmp_path: Path, user: str, code: str) -> None:
     assert f"user has the invisible character {code}" in id_notes(tmp_path, [*USERS, user])
+
+
+@pytest.mark.parametrize(
+    ("odd", "usual", "note"),
+    [("{} ", "{}", "has spaces around"), ("e\u0301{}", "\u00e9{}", "has combining accents")],
+)
+def test_an_odd_spelling_is_reported_only_if_it_can_split_an_id(
+    tmp_path: Path, odd: str, usual: str, note: str
+) -> None:
+    assert not id_notes(tmp_path, [*USERS, odd.format("a")])
+    assert note in id_notes(tmp_path, [odd.format(user) for user in USERS])
+
+    notes = id_notes(tmp_path, [*USERS, odd.format("a"), odd.format("b"), usual.format("b")])
+    assert note in notes
+    assert repr(odd.format("b")) in notes
 
 
 @pytest.mark.parametrize("user", ["1.23457E+11", "1E+15", "1,234"])
@@ -180,7 +197,7 @@ def test_ids_that_rounding_merges_are_reported(tmp_path: Path) -> None:
 
 
 def test_validate_reports_an_id_once_across_all_samples(tmp_path: Path) -> None:
-    lines = [line.replace(",u6,", ", u6,") for line in records(40)]
+    lines = [line.replace(",u6,", ", u5,") for line in records(40)]
     lines[-1] = lines[-1].replace(",u", ",\u200bu")
     validated, trained = outputs(tmp_path, lines, order_by="ts")
     assert validated.count("U+200B") == validated.count("has spaces around") == 1
@@ -235,7 +252,7 @@ def test_a_problem_of_many_columns_is_explained_once(tmp_path: Path) -> None:
     spec = resolve_job_config(load_job(write_job(tmp_path, features=features))).examples
     chunks = [
         pa.record_batch({name: [*range(30), *[-1] * 9] for name in names}),
-        pa.record_batch({name: [-1] for name in names} | {"c0": ["-1"], "c49": [" a"]}),
+        pa.record_batch({name: [-1] for name in names} | {"c0": ["-1"], "c49": [" 7"]}),
     ]
     placeholders, spaces = (note.text for note in merge_columns(check_values(spec, chunks)))
     assert placeholders.startswith("c0 seems to have placeholders: '-1' in 10 of 40")

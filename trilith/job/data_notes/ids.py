@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -24,7 +25,7 @@ from trilith.model.recommender.events import EventWeights
 from trilith.ps.state.names import MOST_NAME_BYTES
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
     from trilith.base.arrays import I64, Bool
     from trilith.model.assembly.assemble import ExampleSpec
@@ -90,7 +91,7 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
 
     for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
         feature = features_by_column[column]
-        yield from _check_lookalike_ids(column, odd_ids)
+        yield from _check_lookalike_ids(column, odd_ids, ids)
         yield from _check_merging_ids(column, ids, rows)
         if feature.name == spec.features.recommended:
             yield from _check_id_lengths(column, ids)
@@ -255,9 +256,12 @@ def _odd_mask(values: Any) -> Bool:
     return np.asarray(pc.match_substring_regex(values.cast(pa.string()), _ODD, ignore_case=True))
 
 
-def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[Note]:
-    """Yield at most one warning for each way in which an ID can differ from another that looks the same."""
-    if spaced := next((text for text in values if text.strip(" \t") not in (text, "")), None):
+def _check_lookalike_ids(column: str, values: Collection[str], ids: _CountedIds) -> Iterator[Note]:
+    """Yield at most one warning for each way in which an ID can differ from another that looks the same.
+
+    values: Those of `ids` that match _ODD.
+    """
+    if spaced := _find_misspelled_id(values, ids, lambda text: text.strip(" \t")):
         yield Note(
             NoteKind.SPACES_AROUND_IDS,
             f"{column} has spaces around {_quote_truncated(spaced)}, which is a different ID from "
@@ -265,8 +269,7 @@ def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[Note]
             column,
         )
 
-    not_normalized = (text for text in values if not unicodedata.is_normalized("NFC", text))
-    if decomposed := next(not_normalized, None):
+    if decomposed := _find_misspelled_id(values, ids, partial(unicodedata.normalize, "NFC")):
         yield Note(
             NoteKind.COMBINING_ACCENTS,
             f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
@@ -293,6 +296,25 @@ def _check_lookalike_ids(column: str, values: Collection[str]) -> Iterator[Note]
                 details=(character,),
             )
             return
+
+
+def _find_misspelled_id(
+    values: Collection[str], ids: _CountedIds, normalize: Callable[[str], str]
+) -> str | None:
+    """Return one of `values` that `normalize` changes, if its spelling is likely to split an ID in two.
+
+    That is likely if both spellings occur. It is also likely if most IDs change, because an export has then altered
+    them, and requests will have the original spelling. Otherwise the odd spelling is simply the ID.
+    """
+    normalized = {text: normalize(text) for text in values}
+    changed = {text: usual for text, usual in normalized.items() if usual not in (text, "")}
+    if not changed:
+        return None
+    if len(changed) > len(ids.values) / 2:
+        return next(iter(changed))
+
+    present = set(ids.values.to_pylist())
+    return next((text for text, usual in changed.items() if usual in present), None)
 
 
 def _first_invisible_char(text: str) -> str | None:
