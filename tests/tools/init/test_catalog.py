@@ -65,7 +65,7 @@ def test_variants_become_one_item_that_no_attribute_drops(caplog):
         ("cape", "on sale", "S|M", "0", "9.50 USD"),
     ]
     assert [tuple(map(row.get, names)) for row in items_of(job)] == expected
-    assert "such as hat" in caplog.text
+    assert "'ask us' of hat is not a number" in caplog.text
     history = history_of(job)
     for begin, first in (0, 0), (1, 0), (2, 1), (4, 2):
         [chunk] = history.read(*history.partitions(), begin)

@@ -14,7 +14,7 @@ from trilith.job.data_notes.data_facts import profile_data
 from trilith.job.planner import resolve_plan
 from trilith.job.schema.job_file import parse_job
 from trilith.model.columns.values import as_strings
-from trilith.tools.init import job_text, sample
+from trilith.tools.init import job_text, sample, text_format
 from trilith.tools.init.columns import ColumnProfile
 from trilith.tools.init.draft import add_pair_counts, draft_job
 from trilith.tools.init.drafter import Options
@@ -116,6 +116,19 @@ def test_a_label_that_is_guessed_for_lack_of_a_header_is_noted(tmp_path, label, 
     (tmp_path / "log.csv").write_bytes(FILES["headerless.csv"])
     draft, _ = draft_and_validate(tmp_path / "log.csv", label=label)
     assert any("c4 is only a guess" in note.text for note in draft.notes) == is_noted
+
+
+@pytest.mark.parametrize(("user", "is_valid"), [('"u\n1"', True), ('"u1', False)])
+def test_a_line_break_in_a_value_is_found_beyond_the_start_of_a_file(
+    tmp_path, monkeypatch, user, is_valid
+):
+    monkeypatch.setattr(text_format, "_DECODED_BYTES", 2_000)
+    rows = [[row[0], user, *row[2:]] if at == 500 else row for at, row in enumerate(ROWS)]
+    (tmp_path / "log.csv").write_text(text(rows=rows))
+    draft, facts = draft_and_validate(tmp_path / "log.csv")
+    assert draft.sections["source"].get("newlines_in_values", False) is is_valid
+    assert facts.examples == (N if is_valid else N - 1)
+    assert any("invalid records" in note.text for note in draft.notes) is not is_valid
 
 
 def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):

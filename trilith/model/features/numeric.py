@@ -240,7 +240,8 @@ class Numeric(DenseFeature):
         if is_transformed and not self.mean:
             numbers = replace(numbers, values=rows.missing.round(numbers.values))
         if self.date_format is not None and numbers.unreadable is not None:
-            rows.reject(numbers.unreadable, self.name, self.column, "is not a date in date_format")
+            problem = f"is not a date in date_format {self.date_format}"
+            rows.reject(numbers.unreadable, self.name, self.column, problem)
 
         if self.normalised:
             inputs = self._clip_inputs(rows, numbers)

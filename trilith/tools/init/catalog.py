@@ -57,6 +57,7 @@ from trilith.tools.init.label import (
 )
 from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.roles import ID_ENDINGS, ROLES, best_column_by_name, id_feature, may_be_id
+from trilith.tools.init.text_format import has_quoted_fields
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -202,8 +203,7 @@ class CatalogDrafter(RecommenderDrafter):
         features += self._infer_attributes(no_visitors, item, model["item"], used)
 
         source = self._sections["source"]
-        is_quoted = "quote" not in source and len(source.get("delimiter", ",")) == 1
-        if source["format"] in ("csv", "tsv") and is_quoted:
+        if has_quoted_fields(source):
             source["newlines_in_values"] = True  # the next export may have them
 
         self._reasons |= {

@@ -343,7 +343,7 @@ def _evident_kind(column: ColumnProfile) -> _KindChoice | None:
     """Return a column's kind, or None for integers that may be IDs or quantities."""
     if column.is_open_list:
         kind = "weights" if "entries" in column.words else "multi_valued"
-        return _KindChoice(kind, "all other indices, including new ones")
+        return _KindChoice(kind, "the indices without their own column, including new ones")
     typed_kind = _kind_from_type(column)["kind"]
     if typed_kind == "vector":
         return _KindChoice("vector", _VECTOR_REASON)

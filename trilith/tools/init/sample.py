@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.base import phrases
 from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
@@ -41,6 +42,7 @@ from trilith.tools.init.errors import InitError
 from trilith.tools.init.text_format import (
     FormatOptions,
     Inferred,
+    has_quoted_fields,
     infer_separators,
     infer_text_settings,
     to_plain_numbers,
@@ -135,7 +137,32 @@ def _sample_files(path: str, options: FormatOptions) -> Sample:
     ]
     largest = max(chosen, key=_size_bytes)
 
-    settings, names, notes = infer_settings(largest, options)
+    inferred = infer_settings(largest, options)
+    sample = _read_files(path, files, chosen, inferred)
+    if not _may_have_multiline_values(sample):
+        return sample
+
+    # The inference reads only the start of a file, and the first value with a line break may come later.
+    multiline = inferred._replace(settings=inferred.settings | {"newlines_in_values": True})
+    second = _read_files(path, files, chosen, multiline)
+    return second if len(second.rejected) < len(sample.rejected) else sample
+
+
+def _may_have_multiline_values(sample: Sample) -> bool:
+    """Return whether records were rejected that `newlines_in_values` could make valid."""
+    if not has_quoted_fields(sample.source) or sample.source.get("newlines_in_values"):
+        return False
+    return any(phrases.QUOTE in record.reason for record in sample.rejected)
+
+
+def _read_files(
+    path: str, files: Sequence[DataFile], chosen: Sequence[DataFile], inferred: Inferred
+) -> Sample:
+    """Sample the `chosen` ones among `files`, with the settings that were inferred from the largest of them."""
+    largest = max(chosen, key=_size_bytes)
+    settings = inferred.settings
+    names = inferred.columns
+    notes = list(inferred.notes)
     section = source_section(**settings, path=path)
     size = sum(map(_size_bytes, chosen))
     can_count = settings["format"] == "parquet" or size <= _SCANNED_BYTES

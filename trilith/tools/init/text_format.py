@@ -27,7 +27,7 @@ from trilith.tools.init.errors import InitError
 from trilith.tools.init.json_documents import unreadable_json_error
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.model.columns.arrow import Column
@@ -141,6 +141,12 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
 
     header = _infer_header(rows, delimiter, options)
     return header._replace(settings=settings | header.settings)
+
+
+def has_quoted_fields(source: Mapping[str, Any]) -> bool:
+    """Return whether these inferred source settings describe delimited text whose fields may be quoted."""
+    is_delimited = source["format"] in ("csv", "tsv")
+    return is_delimited and "quote" not in source and len(source.get("delimiter", ",")) == 1
 
 
 def _infer_header(split_lines: list[list[str]], delimiter: str, options: FormatOptions) -> Inferred:

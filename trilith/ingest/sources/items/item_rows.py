@@ -30,7 +30,7 @@ from trilith.ingest.sources.items.shop_exports import (
 )
 from trilith.model.columns.arrow import is_list, null_mask, take_rows, to_simplest_type
 from trilith.model.columns.list_parsing import parse_bracketed_list
-from trilith.model.columns.values import as_strings, to_identifiers
+from trilith.model.columns.values import SHOWN_CHARS, as_strings, to_identifiers
 from trilith.model.features import Categorical, MultiValued
 from trilith.model.features.availability import (
     AVAILABLE_WORDS,
@@ -313,9 +313,10 @@ class ItemRows:
             if rows.rejections:
                 first, rejection = min(rows.rejections.items())
                 items = format_count(len(rows.rejections), "item")
+                value = str(columns[rejection.column][first])[:SHOWN_CHARS]
                 self.warn(
-                    f"{feature.name} is left out for {items}, such as {columns[self.item][first]}, "
-                    f"because it {rejection.problem}"
+                    f"{feature.name} is left out for {items}; correct their values, or the feature's settings. "
+                    f"For example, {value!r} of {columns[self.item][first]} {rejection.problem}"
                 )
                 kept = np.arange(rows.size)
                 kept[[*rows.rejections]] = -1  # row -1 gives null
