@@ -321,3 +321,12 @@ def test_repeated_items_get_a_note_only_if_a_column_may_name_users(values, is_no
     draft = draft_job("data.csv", Options(online=True))
     assert draft.is_catalog
     assert any("give --user key" in note.text for note in draft.notes) == is_noted
+
+
+@pytest.mark.parametrize(("name", "is_noted"), [("reviews", False), ("key", True)])
+def test_a_count_that_differs_between_copies_of_an_item_is_not_taken_for_a_user(name, is_noted):
+    numbers = np.random.default_rng(0).integers(120, size=600)
+    rows = (f"{n % 200},Lamp {n % 200},{n % 200}.5,{numbers[n]}\n" for n in range(600))
+    Path("data.csv").write_text(f"item_id,title,price,{name}\n" + "".join(rows))
+    draft = draft_job("data.csv", Options(online=True))
+    assert any("give --user" in note.text for note in draft.notes) == is_noted

@@ -131,6 +131,21 @@ def test_a_line_break_in_a_value_is_found_beyond_the_start_of_a_file(
     assert any("invalid records" in note.text for note in draft.notes) is not is_valid
 
 
+@pytest.mark.parametrize("inspected_bytes", [2_000, 1 << 20])
+@pytest.mark.parametrize("delimiter", [",", "\t"])
+@pytest.mark.parametrize("closed_at", [501, 520])
+def test_two_stray_quotes_do_not_merge_the_records_between_them(
+    tmp_path, monkeypatch, inspected_bytes, delimiter, closed_at
+):
+    monkeypatch.setattr(text_format, "_DECODED_BYTES", inspected_bytes)
+    users = {3: '"u3"', 4: '"u4"', 500: '"Best of', closed_at: 'vinyl 12"'}
+    rows = [[row[0], users.get(at, row[1]), *row[2:]] for at, row in enumerate(ROWS)]
+    (tmp_path / "log.csv").write_text(text(delimiter, rows=rows))
+    draft, facts = draft_and_validate(tmp_path / "log.csv")
+    assert facts.examples == N - 1
+    assert any("the first is record 501" in note.text for note in draft.notes)
+
+
 def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):
     for country, rows in (("DE", ROWS[:300]), ("FR", ROWS[300:])):
         (tmp_path / "log" / f"country={country}").mkdir(parents=True)
@@ -178,8 +193,8 @@ def test_numeric_label_is_inferred_as_regression(tmp_path):
     assert facts.mean_label == pytest.approx(BASE["price"].mean())
 
 
-@pytest.mark.parametrize(("values", "is_hinted"), [(3, True), (50, False)])
-def test_a_regression_on_few_integers_shows_how_to_predict_a_class(tmp_path, values, is_hinted):
+@pytest.mark.parametrize(("values", "is_hinted"), [(3, True), (10, True), (50, False)])
+def test_a_label_of_few_integers_shows_how_to_predict_a_class(tmp_path, values, is_hinted):
     codes = 1 + random(1).integers(values, size=N)
     draft, _ = draft_from_columns(tmp_path, {"clicked": None, "y": codes}, label="y")
     hint = f"are classes, give a rule such as --positive-if '== {values}'"

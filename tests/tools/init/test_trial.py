@@ -73,7 +73,7 @@ def test_an_amount_that_is_mostly_zero_is_no_slate():
     assert "it identifies a slate" not in [entry["reason"] for entry in report["left_out"]]
 
 
-def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_with_one_note():
+def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_without_a_warning():
     # The first one-hot field gives the label in all but 1% of the lines.
     labels = (ADS % 2) ^ (np.arange(ROWS) % 100 == 0)
     fields = 1 + np.column_stack([ADS, *(10 * k + np.arange(ROWS) % (4 + k) for k in range(1, 6))])
@@ -81,8 +81,8 @@ def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_with_one_note():
     Path("easy.svm").write_text("".join(lines))
     report = json.loads(run("init", "easy.svm", "--json").stdout)
     assert report["left_out"] == []
-    [note] = report["notes"]
-    assert "nearly perfect" in note
+    assert report["notes"] == []
+    assert "an easy task or a leak" in report["reasons"]["trial"]
 
 
 def test_a_libsvm_flag_that_occurs_only_in_positives_is_kept():

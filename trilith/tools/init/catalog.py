@@ -39,7 +39,7 @@ from trilith.tools.init.drafter import RECOMMENDER
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.event_time import describe_ambiguity
 from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
-from trilith.tools.init.features import Feature, exclude_if_useless
+from trilith.tools.init.features import MEASURES, Feature, exclude_if_useless
 from trilith.tools.init.item_ids import (
     HANDLE,
     PAGE_WORDS,
@@ -225,7 +225,8 @@ class CatalogDrafter(RecommenderDrafter):
             has_recurring_ids = (
                 may_be_id(column) and len(column.values) > _FEWEST_USERS and not is_distinct(column)
             )
-            if has_recurring_ids and varies_within_items(column, item):
+            is_measure = column.numbers is not None and column.name_has_any_word(MEASURES)
+            if has_recurring_ids and not is_measure and varies_within_items(column, item):
                 text = f"if the rows with the same {item.name} are events, give --user {quote(column.name)}"
                 self._notes.append(Note(NoteKind.GUESS, text, column.name))
                 return

@@ -246,23 +246,24 @@ def _number_rule(column: ColumnProfile, numbers: F64, empty_share: float) -> _Ru
     if len(values) == 2:
         return _Rule("two values, of which the larger is positive", positive_if=f"> {lowest:.15g}")
 
+    # The values alone cannot tell the codes of classes from ratings, grades or counts.
+    may_be_classes = len(values) <= _MOST_CLASSES and not (values % 1).any()
+    hint = ""
+    if may_be_classes and not column.name_has_any_word(RATINGS):
+        hint = f" (if its {len(values)} values are classes, give a rule such as --positive-if '== {highest:.15g}')"
+
     if is_rating:
         threshold = _POSITIVE_POINTS if highest > _MOST_STARS else _POSITIVE_STARS
         if not lowest < threshold <= highest:
             threshold = highest
-        return _Rule(f"ratings from {lowest:g} to {highest:g}", positive_if=f">= {threshold:g}")
+        reason = f"ratings from {lowest:g} to {highest:g}{hint}"
+        return _Rule(reason, positive_if=f">= {threshold:g}")
 
     is_mostly_zero = lowest == 0 and counts[0] >= 0.5 * counts.sum()
     if is_mostly_zero:
         return _Rule(
             "an amount that is mostly 0 (--loss poisson predicts the amount)", positive_if="> 0"
         )
-
-    # The values alone cannot tell the codes of classes from grades or counts.
-    may_be_classes = len(values) <= _MOST_CLASSES and not (values % 1).any()
-    hint = ""
-    if may_be_classes:
-        hint = f" (if its {len(values)} values are classes, give a rule such as --positive-if '== {highest:.15g}')"
 
     if lowest >= 0 and highest > 1:
         return _Rule(f"an amount, which the model predicts{hint}", loss="poisson")

@@ -127,7 +127,7 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
 
     # A column that may leak the label already explains a nearly perfect model.
     has_leak = any(note.kind is NoteKind.POSSIBLE_LEAK for note in notes)
-    for note in trial.notes:
+    for note in relevant_notes(trial.notes, job):
         is_explained = has_leak and note.kind is NoteKind.POSSIBLE_LEAK
         if not is_explained:
             notes.append(note)
@@ -274,6 +274,7 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
     if is_binary and loss < _SUSPICIOUS_LOSS * constant:
         text = "the trial's model is nearly perfect; --drop columns that requests will lack"
+        summary += ", which takes an easy task or a leak of the label"
         return Trial(summary, [Note(NoteKind.POSSIBLE_LEAK, text)], model_losses)
     if loss <= constant - margin:
         return Trial(summary, [], model_losses)
