@@ -146,6 +146,29 @@ def test_an_odd_spelling_is_reported_only_if_it_can_split_an_id(
     assert repr(odd.format("b")) in notes
 
 
+def test_two_odd_spellings_of_one_id_are_reported(tmp_path: Path) -> None:
+    assert "has spaces around" in id_notes(tmp_path, [*USERS, " a", "a "])
+
+
+def test_an_export_that_decomposes_all_accents_is_reported(tmp_path: Path) -> None:
+    decomposed = [f"e\u0301{at}" for at in range(15)]
+    precomposed = [f"\u00fc{at}" for at in range(30)]
+    assert "has combining accents" in id_notes(tmp_path, [*USERS, *decomposed])
+    assert not id_notes(tmp_path, [*USERS, *decomposed, *precomposed])
+
+
+@pytest.mark.parametrize("odd", ["Floor\u00a0Lamp", "Floor La\u200bmp"])
+def test_an_attribute_with_an_invisible_character_is_reported_only_beside_its_twin(
+    tmp_path: Path, odd: str
+) -> None:
+    features = [
+        {"name": "item", "kind": "categorical"},
+        {"name": "brand", "column": "user", "kind": "categorical", "attribute_of": "item"},
+    ]
+    assert "invisible" not in id_notes(tmp_path, [*USERS, odd], features=features)
+    assert "invisible" in id_notes(tmp_path, [*USERS, odd, "Floor Lamp"], features=features)
+
+
 @pytest.mark.parametrize("user", ["1.23457E+11", "1E+15", "1,234"])
 def test_an_id_that_a_spreadsheet_formatted_is_reported(tmp_path: Path, user: str) -> None:
     assert f"formatted numbers such as '{user}'" in id_notes(tmp_path, [*USERS, user])

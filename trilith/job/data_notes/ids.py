@@ -6,6 +6,7 @@ import re
 import unicodedata
 from collections import Counter
 from functools import partial
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -91,7 +92,7 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
 
     for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
         feature = features_by_column[column]
-        yield from _check_lookalike_ids(column, odd_ids, ids)
+        yield from _check_lookalike_ids(feature, odd_ids, ids)
         yield from _check_merging_ids(column, ids, rows)
         if feature.name == spec.features.recommended:
             yield from _check_id_lengths(column, ids)
@@ -256,12 +257,15 @@ def _odd_mask(values: Any) -> Bool:
     return np.asarray(pc.match_substring_regex(values.cast(pa.string()), _ODD, ignore_case=True))
 
 
-def _check_lookalike_ids(column: str, values: Collection[str], ids: _CountedIds) -> Iterator[Note]:
+def _check_lookalike_ids(
+    feature: ValueFeature, values: Collection[str], ids: _CountedIds
+) -> Iterator[Note]:
     """Yield at most one warning for each way in which an ID can differ from another that looks the same.
 
     values: Those of `ids` that match _ODD.
     """
-    if spaced := _find_misspelled_id(values, ids, lambda text: text.strip(" \t")):
+    column = feature.column
+    if spaced := _find_misspelled_id(values, ids, lambda text: text.strip(" \t"), len(ids.values)):
         yield Note(
             NoteKind.SPACES_AROUND_IDS,
             f"{column} has spaces around {_quote_truncated(spaced)}, which is a different ID from "
@@ -269,7 +273,11 @@ def _check_lookalike_ids(column: str, values: Collection[str], ids: _CountedIds)
             column,
         )
 
-    if decomposed := _find_misspelled_id(values, ids, partial(unicodedata.normalize, "NFC")):
+    # An export that decomposes accents changes only the IDs that have them. A few of those prove nothing.
+    accented = sum(not text.isascii() for text in values)
+    comparable = min(max(accented, _LEAST_IDS), len(ids.values))
+    precompose = partial(unicodedata.normalize, "NFC")
+    if decomposed := _find_misspelled_id(values, ids, precompose, comparable):
         yield Note(
             NoteKind.COMBINING_ACCENTS,
             f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
@@ -285,46 +293,67 @@ def _check_lookalike_ids(column: str, values: Collection[str], ids: _CountedIds)
             column,
         )
 
-    for text in values:
-        if character := _first_invisible_char(text):
-            name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
-            yield Note(
-                NoteKind.INVISIBLE_CHARACTER,
-                f"{column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
-                f"same; {_NORMALIZING_ADVICE}",
-                column,
-                details=(character,),
-            )
-            return
+    yield from _check_invisible_chars(feature, values, ids)
+
+
+def _check_invisible_chars(
+    feature: ValueFeature, values: Collection[str], ids: _CountedIds
+) -> Iterator[Note]:
+    """Warn about one of `values` that has an invisible character."""
+    suspects = [text for text in values if _first_invisible_char(text)]
+    if feature.attribute_of is None:
+        text = next(iter(suspects), None)
+    else:
+        # Requests need not spell an attribute, so its odd spelling is harmless in itself.
+        text = _find_misspelled_id(suspects, ids, _visible_spelling, len(ids.values))
+
+    if text and (character := _first_invisible_char(text)):
+        name = f"U+{ord(character):04X} {unicodedata.name(character, '')}".strip()
+        yield Note(
+            NoteKind.INVISIBLE_CHARACTER,
+            f"{feature.column} has the invisible character {name} in {_quote_truncated(text)}, so it differs from an ID that looks the "
+            f"same; {_NORMALIZING_ADVICE}",
+            feature.column,
+            details=(character,),
+        )
 
 
 def _find_misspelled_id(
-    values: Collection[str], ids: _CountedIds, normalize: Callable[[str], str]
+    values: Collection[str], ids: _CountedIds, normalize: Callable[[str], str], comparable: int
 ) -> str | None:
     """Return one of `values` that `normalize` changes, if its spelling is likely to split an ID in two.
 
-    That is likely if both spellings occur. It is also likely if most IDs change, because an export has then altered
+    That is likely if two spellings occur. It is also likely if most IDs change, because an export has then altered
     them, and requests will have the original spelling. Otherwise the odd spelling is simply the ID.
+
+    comparable: How many of the IDs such an export would have altered.
     """
     normalized = {text: normalize(text) for text in values}
     changed = {text: usual for text, usual in normalized.items() if usual not in (text, "")}
     if not changed:
         return None
-    if len(changed) > len(ids.values) / 2:
+    if len(changed) > comparable / 2:
         return next(iter(changed))
 
-    present = set(ids.values.to_pylist())
-    return next((text for text, usual in changed.items() if usual in present), None)
+    spellings = Counter(changed.get(text, text) for text in ids.values.to_pylist())
+    return next((text for text, usual in changed.items() if spellings[usual] > 1), None)
 
 
 def _first_invisible_char(text: str) -> str | None:
     """Return the first character that cannot be seen, other than a space."""
     if text.isascii() and text.strip("\t").isprintable():
         return None
-    for character in _SHAPING.sub("", text).replace(" ", ""):
-        if unicodedata.category(character) in _INVISIBLE_CATEGORIES or character in _BLANK_GLYPHS:
-            return character
-    return None
+    return next(filter(_is_invisible, _SHAPING.sub("", text).replace(" ", "")), None)
+
+
+def _is_invisible(character: str) -> bool:
+    return unicodedata.category(character) in _INVISIBLE_CATEGORIES or character in _BLANK_GLYPHS
+
+
+def _visible_spelling(text: str) -> str:
+    """Return a text as a reader would type it: with plain spaces, and without other invisible characters."""
+    words = ("".join(filterfalse(_is_invisible, word)) for word in text.split())
+    return " ".join(words)
 
 
 def _dominant_id_index(counts: I64) -> int | None:
