@@ -344,7 +344,9 @@ class AdminClient(CloseOnExit):
             return deserialize_error(metadata[KIND_KEY], details, metadata.get(FACTS_KEY))
 
         if code is grpc.StatusCode.CANCELLED:
-            return AdminUnreachableError(target, "the job stopped before it responded")
+            return AdminUnreachableError(
+                target, "the job stopped before it responded, so check whether the call took effect"
+            )
         if code is grpc.StatusCode.UNAVAILABLE:
             return AdminUnreachableError(
                 target,

@@ -114,7 +114,8 @@ class LastCheckpoint:
     def _stays_finished(self, reporter: WaitReporter) -> bool:
         """Return whether the job has reached the end of the stream, and no operation has undone that.
 
-        This first waits for an operation that is changing a finished job, because that may be a rollback.
+        This first waits for an operation that is changing a finished job, because that may be a rollback. It returns
+        False if the operation takes longer than _OPERATION_S.
         """
         training = self._training
         deadline_s = self._job.clock.monotonic_s() + _OPERATION_S

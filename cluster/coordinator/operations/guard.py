@@ -470,6 +470,14 @@ class PublishingGuard(StreamWatch):
             self._save_baseline(at_once=True)
             report = roll_back(coordinator, good.epoch, skips, operation)
 
+        self._report_rollback(f"rolled back from epoch {report.from_epoch} to {good.epoch}")
+        self._later_checkpoints.clear()
+        # Resume the checks at the next guard window, because the current one was only partly observed.
+        self._windows.reset_to_window(1 + self._windows.window_index_at(present.event_ts_us))
+
+    def _report_rollback(self, outcome: str) -> None:
+        """Report a committed rollback to the log and the webhook, with the number of skipped records."""
+        skips = self._guard.rollback_skips
         skipped = sum(
             end - begin
             for partition in skips.keys() - {EVENT_TIME}
@@ -477,12 +485,8 @@ class PublishingGuard(StreamWatch):
         )
         self._report_event(
             "rolled_back",
-            f"rolled back from epoch {report.from_epoch} to {good.epoch}, skipping {skipped:,} "
-            "records; replicas follow after the next good window",
+            f"{outcome}, skipping {skipped:,} records; replicas follow after the next good window",
         )
-        self._later_checkpoints.clear()
-        # Resume the checks at the next guard window, because the current one was only partly observed.
-        self._windows.reset_to_window(1 + self._windows.window_index_at(present.event_ts_us))
 
     def _report_event(self, event: str, message: str) -> None:
         job = self._job

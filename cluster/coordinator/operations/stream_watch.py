@@ -200,6 +200,8 @@ class StreamWatch(ABC):
         before = guard.rollback
         if before is RollbackState.BEGUN:
             guard.rollback = self._state_of_interrupted_rollback()
+            if guard.rollback is RollbackState.DONE:
+                self._report_rollback("an interrupted rollback has taken effect")
 
         # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
         has_bad_data = has_alarm and guard.has_bad_data
@@ -217,6 +219,10 @@ class StreamWatch(ABC):
         if newest is None or subtract_ranges(self._guard.rollback_skips, newest.skips):
             return RollbackState.DUE
         return RollbackState.DONE
+
+    def _report_rollback(self, outcome: str) -> None:
+        """Report that the guard's latest rollback was committed."""
+        self._job.notify(f"{phrases.GUARD_PREFIX} {outcome}")
 
     def _save_verdict(self) -> None:
         """Save the verdict if an alarm has begun or ended, so that other jobs that serve the model can act on it."""

@@ -256,6 +256,8 @@ def test_a_failed_rollback_is_repeated_only_if_it_was_not_committed(
         job.restart()
     job.train_to(40)
     assert job.skips_after_recovery() == {"p": ((5, skipped_until),)}
+    [report] = [message for message in job.world.messages if "replicas follow" in message]
+    assert f"skipping {skipped_until - 5} records" in report
 
 
 def test_bad_data_after_an_interrupted_rollback_is_rolled_back_too(make_job):
