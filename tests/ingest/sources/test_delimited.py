@@ -200,3 +200,24 @@ def test_ambiguous_separator_in_the_data_is_never_used_as_the_delimiter(tmp_path
 def test_invalid_formats_are_rejected(options: dict[str, object], message: str) -> None:
     with pytest.raises(SourceSpecError, match=message):
         DelimitedFormat(**options)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("value", "is_reported"),
+    [
+        ("Best of\n" + "2,u,x\n" * 5 + "3,u,vinyl 12", True),
+        ("Best of\r\n" + "2,u,x\r\n\r\n" * 5 + "2,u\r\n3,u,vinyl 12", True),
+        ("17 Main St, Apt 4\nSpringfield, IL, USA\nThanks, Bob", False),
+        ("Dear Ann,\n" + "red, green, blue\nand more\n" * 9 + "Bob", False),
+    ],
+    ids=["records", "records with a short one", "address", "letter"],
+)
+def test_a_quoted_value_that_encloses_records_is_reported_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, value: str, is_reported: bool
+) -> None:
+    data = f'a,b,c\n0,u,x\n1,u,"{value}"\n4,u,x\n'.encode()
+    for _ in range(2):
+        source = csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True))
+        rows, rejected = rows_and_rejections(source)
+        assert ([row[2] for row in rows], rejected) == (["x", value, "x"], [])
+    assert caplog.text.count(f"record 2 of {tmp_path / 'x.csv'} has a quoted value") == is_reported

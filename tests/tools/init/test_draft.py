@@ -132,18 +132,13 @@ def test_a_line_break_in_a_value_is_found_beyond_the_start_of_a_file(
 
 
 @pytest.mark.parametrize("inspected_bytes", [2_000, 1 << 20])
-@pytest.mark.parametrize("delimiter", [",", "\t"])
-@pytest.mark.parametrize("closed_at", [501, 520])
-def test_two_stray_quotes_do_not_merge_the_records_between_them(
-    tmp_path, monkeypatch, inspected_bytes, delimiter, closed_at
-):
+def test_two_stray_quotes_are_reported_once(tmp_path, monkeypatch, caplog, inspected_bytes):
     monkeypatch.setattr(text_format, "_DECODED_BYTES", inspected_bytes)
-    users = {3: '"u3"', 4: '"u4"', 500: '"Best of', closed_at: 'vinyl 12"'}
+    users = {3: '"u3"', 4: '"u4"', 500: '"Best of', 520: 'vinyl 12"'}
     rows = [[row[0], users.get(at, row[1]), *row[2:]] for at, row in enumerate(ROWS)]
-    (tmp_path / "log.csv").write_text(text(delimiter, rows=rows))
-    draft, facts = draft_and_validate(tmp_path / "log.csv")
-    assert facts.examples == N - 1
-    assert any("the first is record 501" in note.text for note in draft.notes)
+    (tmp_path / "log.csv").write_text(text(rows=rows))
+    draft_and_validate(tmp_path / "log.csv")
+    assert caplog.text.count("spans 21 lines") == 1
 
 
 def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):

@@ -10,8 +10,6 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import pyarrow as pa
-import pyarrow.compute as pc
 
 from trilith.base import phrases
 from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
@@ -47,13 +45,14 @@ from trilith.tools.init.text_format import (
     has_quoted_fields,
     infer_separators,
     infer_text_settings,
-    is_multiline_value,
     to_plain_numbers,
 )
 from trilith.worker.accounting.usability import advice_for_rejection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
+
+    import pyarrow as pa
 
     from trilith.base.arrays import I64
     from trilith.ingest.sources.file_access.files import DataFile
@@ -146,11 +145,7 @@ def _sample_files(path: str, options: FormatOptions) -> Sample:
     # The inference reads only the start of a file, and the first value with a line break may come later.
     multiline = inferred._replace(settings=inferred.settings | {"newlines_in_values": True})
     second = _read_files(path, files, chosen, multiline)
-    rejects_fewer = len(second.rejected) < len(sample.rejected)
-    delimiter = source_section(**inferred.settings, path=path).delimiter
-    if rejects_fewer and _has_multiline_values(second.records, delimiter, len(inferred.columns)):
-        return second
-    return sample
+    return second if len(second.rejected) < len(sample.rejected) else sample
 
 
 def _may_have_multiline_values(sample: Sample) -> bool:
@@ -158,17 +153,6 @@ def _may_have_multiline_values(sample: Sample) -> bool:
     if not has_quoted_fields(sample.source) or sample.source.get("newlines_in_values"):
         return False
     return any(phrases.QUOTE in record.reason for record in sample.rejected)
-
-
-def _has_multiline_values(records: pa.RecordBatch, delimiter: str, width: int) -> bool:
-    """Return whether a value has line breaks of its own, in a file with `width` fields per record."""
-    for column in records.columns:
-        if not pa.types.is_string(column.type):
-            continue
-        with_breaks = column.filter(pc.match_substring(column, "\n"))
-        if any(is_multiline_value(value.as_py(), delimiter, width) for value in with_breaks):
-            return True
-    return False
 
 
 def _read_files(

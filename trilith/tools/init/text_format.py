@@ -42,8 +42,6 @@ _ROWS = 500
 _NUMBER = re.compile(r"[-+]?[\d.,]*\d([eE][-+]?\d+)?|\d{4}-\d\d-\d\d.*|true|false", re.IGNORECASE)
 # Digits with a comma or any kind of space between them, in the syntax of Arrow's regular expressions.
 _SEPARATED_DIGITS = r"\d[, \x{a0}\x{202f}]\d"
-# The end of a line, with any blank lines after it.
-_LINE_BREAK = re.compile(r"[\r\n]+")
 # A header cell with a type, such as user_id:token.
 _TYPED = re.compile(r"[^:]+:[A-Za-z_]\w*")
 # An object or an array of objects, which may follow a few comments.
@@ -311,20 +309,7 @@ def _has_multiline_values(text: str, delimiter: str) -> bool:
         rows.extend(csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, strict=True))
     rows = _padded([row for row in rows if row])
     width = _modal_field_count(rows).width
-    cells = (cell for row in rows if len(row) == width for cell in row)
-    return any(is_multiline_value(cell, delimiter, width) for cell in cells)
-
-
-def is_multiline_value(value: str, delimiter: str, width: int) -> bool:
-    """Return whether a value has line breaks of its own, in a file with `width` fields per record.
-
-    Two stray quotes also enclose line breaks, but with the delimiters of a whole record for each break.
-    """
-    if "\n" not in value:
-        return False
-    breaks = len(_LINE_BREAK.findall(value))
-    are_records = width > 1 and value.count(delimiter) == breaks * (width - 1)
-    return not are_records
+    return any(len(row) == width and "\n" in cell for row in rows for cell in row)
 
 
 def _modal_field_count(rows: Sequence[Sequence[str]]) -> _FieldCount:
