@@ -345,7 +345,8 @@ class AdminClient(CloseOnExit):
 
         if code is grpc.StatusCode.CANCELLED:
             return AdminUnreachableError(
-                target, "the job stopped before it responded, so check whether the call took effect"
+                target,
+                "the job stopped before it responded, so a requested change may have taken effect",
             )
         if code is grpc.StatusCode.UNAVAILABLE:
             return AdminUnreachableError(

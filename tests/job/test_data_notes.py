@@ -157,16 +157,24 @@ def test_an_export_that_decomposes_all_accents_is_reported(tmp_path: Path) -> No
     assert not id_notes(tmp_path, [*USERS, *decomposed, *precomposed])
 
 
-@pytest.mark.parametrize("odd", ["Floor\u00a0Lamp", "Floor La\u200bmp"])
+@pytest.mark.parametrize(
+    ("odd", "usual"),
+    [
+        ("Floor\u00a0Lamp", "Floor Lamp"),
+        ("Floor \u00a0Lamp", "Floor  Lamp"),
+        ("Floor La\u200bmp", "Floor Lamp"),
+        ("\u0645\u200c\u0631\u00a0A", "\u0645\u200c\u0631 A"),
+    ],
+)
 def test_an_attribute_with_an_invisible_character_is_reported_only_beside_its_twin(
-    tmp_path: Path, odd: str
+    tmp_path: Path, odd: str, usual: str
 ) -> None:
     features = [
         {"name": "item", "kind": "categorical"},
         {"name": "brand", "column": "user", "kind": "categorical", "attribute_of": "item"},
     ]
     assert "invisible" not in id_notes(tmp_path, [*USERS, odd], features=features)
-    assert "invisible" in id_notes(tmp_path, [*USERS, odd, "Floor Lamp"], features=features)
+    assert "invisible" in id_notes(tmp_path, [*USERS, odd, usual], features=features)
 
 
 @pytest.mark.parametrize("user", ["1.23457E+11", "1E+15", "1,234"])

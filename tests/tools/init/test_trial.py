@@ -82,7 +82,7 @@ def test_the_strongest_feature_of_an_easy_libsvm_file_is_kept_without_a_warning(
     report = json.loads(run("init", "easy.svm", "--json").stdout)
     assert report["left_out"] == []
     assert report["notes"] == []
-    assert "an easy task or a leak" in report["reasons"]["trial"]
+    assert "the task is easy or a feature leaks" in report["reasons"]["trial"]
 
 
 def test_a_libsvm_flag_that_occurs_only_in_positives_is_kept():

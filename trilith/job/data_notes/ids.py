@@ -6,7 +6,6 @@ import re
 import unicodedata
 from collections import Counter
 from functools import partial
-from itertools import filterfalse
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -273,11 +272,11 @@ def _check_lookalike_ids(
             column,
         )
 
-    # An export that decomposes accents changes only the IDs that have them. A few of those prove nothing.
+    # An export that decomposes accents changes only the IDs that have them. A few such IDs are not enough evidence.
     accented = sum(not text.isascii() for text in values)
-    comparable = min(max(accented, _LEAST_IDS), len(ids.values))
+    affected_count = min(max(accented, _LEAST_IDS), len(ids.values))
     precompose = partial(unicodedata.normalize, "NFC")
-    if decomposed := _find_misspelled_id(values, ids, precompose, comparable):
+    if decomposed := _find_misspelled_id(values, ids, precompose, affected_count):
         yield Note(
             NoteKind.COMBINING_ACCENTS,
             f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
@@ -304,7 +303,7 @@ def _check_invisible_chars(
     if feature.attribute_of is None:
         text = next(iter(suspects), None)
     else:
-        # Requests need not spell an attribute, so its odd spelling is harmless in itself.
+        # Requests need not carry attributes, so one consistent spelling is harmless.
         text = _find_misspelled_id(suspects, ids, _visible_spelling, len(ids.values))
 
     if text and (character := _first_invisible_char(text)):
@@ -319,20 +318,20 @@ def _check_invisible_chars(
 
 
 def _find_misspelled_id(
-    values: Collection[str], ids: _CountedIds, normalize: Callable[[str], str], comparable: int
+    values: Collection[str], ids: _CountedIds, normalize: Callable[[str], str], affected_count: int
 ) -> str | None:
     """Return one of `values` that `normalize` changes, if its spelling is likely to split an ID in two.
 
     That is likely if two spellings occur. It is also likely if most IDs change, because an export has then altered
     them, and requests will have the original spelling. Otherwise the odd spelling is simply the ID.
 
-    comparable: How many of the IDs such an export would have altered.
+    affected_count: How many of the IDs such an export would have altered.
     """
     normalized = {text: normalize(text) for text in values}
     changed = {text: usual for text, usual in normalized.items() if usual not in (text, "")}
     if not changed:
         return None
-    if len(changed) > comparable / 2:
+    if len(changed) > affected_count / 2:
         return next(iter(changed))
 
     spellings = Counter(changed.get(text, text) for text in ids.values.to_pylist())
@@ -351,9 +350,15 @@ def _is_invisible(character: str) -> bool:
 
 
 def _visible_spelling(text: str) -> str:
-    """Return a text as a reader would type it: with plain spaces, and without other invisible characters."""
-    words = ("".join(filterfalse(_is_invisible, word)) for word in text.split())
-    return " ".join(words)
+    """Return a string as a reader would type it: with plain spaces, and without other invisible characters."""
+    shaping_positions = {match.start() for match in _SHAPING.finditer(text)}
+    typed = []
+    for position, character in enumerate(text):
+        if character.isspace():
+            typed.append(" ")
+        elif position in shaping_positions or not _is_invisible(character):
+            typed.append(character)
+    return "".join(typed).strip()
 
 
 def _dominant_id_index(counts: I64) -> int | None:

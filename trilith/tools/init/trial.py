@@ -274,7 +274,7 @@ def _score_frozen(engine: Engine, plan: Plan, records: int) -> Trial:
     summary = f"{name} {loss:.4g} on {len(labels):,} others, against {constant:.4g} for a constant"
     if is_binary and loss < _SUSPICIOUS_LOSS * constant:
         text = "the trial's model is nearly perfect; --drop columns that requests will lack"
-        summary += ", which takes an easy task or a leak of the label"
+        summary += "; either the task is easy or a feature leaks the label"
         return Trial(summary, [Note(NoteKind.POSSIBLE_LEAK, text)], model_losses)
     if loss <= constant - margin:
         return Trial(summary, [], model_losses)
