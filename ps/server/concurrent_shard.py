@@ -24,7 +24,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, TypeVar
 
 from trilith.base.crash_points import crash_point
-from trilith.base.errors import ForeignBlockError, NotLeadingError, SpecError
+from trilith.base.errors import ForeignBlockError, JobBusyError, NotLeadingError, SpecError
 from trilith.ps.block.log import BlockLog
 from trilith.ps.block.pieces import make_closing_block, make_opening_block, make_rows_block
 from trilith.ps.messages import WITH_STATE, PushReceipt
@@ -464,7 +464,7 @@ class ConcurrentShard:
     def change_token_at(self, positions: Positions) -> object:
         """Return a token by which roll_back() detects a change of the generation, the offsets or the row counts.
 
-        Raises SpecError unless the shard is at the offsets `positions`.
+        Raises JobBusyError unless the shard is at the offsets `positions`.
         """
         with self._lock:
             self._check_positions(positions)
@@ -475,15 +475,15 @@ class ConcurrentShard:
     ) -> None:
         """Return to the state `earlier`, whose rows `write` copies, and publish it as the next update.
 
-        Raises SpecError, and changes nothing, unless the shard is still at `state` (see change_token_at()) and
-        `generation` is higher than its current fencing token.
+        Raises JobBusyError unless the shard is still at `state` (see change_token_at()), and SpecError unless
+        `generation` is higher than its current fencing token. Nothing changes then.
         """
         with self._seal_lock:
             self._finish_seal()
             with self._lock:
                 shard = self._shard
                 if _state_fingerprint(shard) != state:
-                    raise SpecError(f"{self._where} changed during the rollback; try again")
+                    raise self._changed_during_pause_error()
                 self._require_newer_generation(generation)
 
                 # After an error below, this copy neither publishes nor can be elected.
@@ -582,13 +582,15 @@ class ConcurrentShard:
             self.log.append(block)
 
     def _check_positions(self, positions: Positions) -> None:
-        applied = self._shard.positions()
-        if applied != dict(positions) or self._shard.layer_lag():
-            raise SpecError(
-                f"{self._where}: shard {self.number} has trained up to the offsets {applied}, but the "
-                f"newest checkpoint is at {dict(positions)}; pause the workers and save a checkpoint "
-                "before rolling back"
-            )
+        if self._shard.positions() != dict(positions) or self._shard.layer_lag():
+            raise self._changed_during_pause_error()
+
+    def _changed_during_pause_error(self) -> JobBusyError:
+        # A pause does not wait for a worker that seemed dead and was replaced, so its last push may still arrive.
+        return JobBusyError(
+            f"{self._where}: shard {self.number} changed while the workers were paused, probably through a "
+            "late update from a replaced worker; try again"
+        )
 
     def _require_newer_generation(self, generation: int) -> None:
         current = self._shard.cursor.generation

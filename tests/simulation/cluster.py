@@ -110,6 +110,7 @@ class Cluster:
     drains: the machines that are being drained, or None if processes never move in this run.
     has_room: whether more shards and workers can be added.
     has_bad_data: whether the guard, if there is one, raises an alarm.
+    has_replaced_live_worker: whether a worker was replaced although it still ran, so that it may push during a pause.
     is_ending: whether the coordinator has told the fleet to restart no more processes.
     """
 
@@ -136,6 +137,7 @@ class Cluster:
         self.drains: Drains | None = None
         self.has_room = True
         self.has_bad_data = False
+        self.has_replaced_live_worker = False
         self.size = setup.workers, setup.replicas
         self.is_ending = False
         self.changes, self.changed = 0, WaitQueue()

@@ -147,6 +147,8 @@ class Faults:
         """Replace a process that only seems dead. It then runs beside its successor for a while."""
 
         def fault(instance: Instance, process: Process) -> None:
+            if process.name.startswith("worker"):
+                self._cluster.has_replaced_live_worker = True
             self._scheduler.suspend(process)
             self._restart(instance)
             self._scheduler.sleep(_RESTART_S * 2 * self._random.random())

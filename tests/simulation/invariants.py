@@ -225,6 +225,8 @@ class Checker:
         """Once a rollback has begun to change the shards, only a fault may stop it."""
         is_current = self._scheduler.current.process is self._cluster.coordinator_instance.running
         is_transient = isinstance(error, _TRANSIENT) or "holds no shard" in str(error)
+        if "changed while the workers were paused" in str(error):
+            is_transient = self._cluster.has_replaced_live_worker
         if is_current and not is_transient:
             self._scheduler.fail(CHECKS_FIRST, f"a rollback fails midway: {error}")
 

@@ -13,7 +13,7 @@ from tests.ps.server.servers import push, wait_for_catch_up
 from tests.ps.server.test_shard_rollback import roll_back, train_leader
 from tests.ps.shards import SPEC
 from tests.ps.store.models import Job, specs
-from trilith.base.errors import CorruptFileError, SpecError
+from trilith.base.errors import CorruptFileError, JobBusyError
 from trilith.ps.block import codec
 from trilith.ps.server import rollback
 from trilith.ps.server.concurrent_shard import ShardServerLimits
@@ -121,7 +121,7 @@ def test_push_while_computing_the_rollback_diff_cancels_the_rollback(world, monk
     train_leader(world, 3)
     leader, read = world.servers["a"], world.location.read
     monkeypatch.setattr(world.location, "read", lambda name: (push(leader, 1, 3), read(name))[1])
-    with pytest.raises(SpecError, match="changed during"):
+    with pytest.raises(JobBusyError, match="changed while the workers were paused"):
         roll_back(world, 0)
     assert push(leader, 1, 4)
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tests.ps.server.servers import World, push, wait_for_catch_up
 from tests.ps.shards import SPEC, make_push
-from trilith.base.errors import SpecError, StaleGenerationError, StaleTermError
+from trilith.base.errors import JobBusyError, SpecError, StaleGenerationError, StaleTermError
 from trilith.ps.block.block import Cursor
 from trilith.ps.shard.shard import Shard
 
@@ -93,7 +93,7 @@ def test_rollback_with_unsaved_updates_is_rejected(world: World) -> None:
     leader = world.servers["a"]
     push(leader, 1, 3)
     before = leader.digest()
-    with pytest.raises(SpecError, match="pause the workers"):
+    with pytest.raises(JobBusyError, match="changed while the workers were paused"):
         roll_back(world, 0)
     assert leader.digest() == before
     assert push(leader, 1, 4)
