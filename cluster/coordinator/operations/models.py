@@ -281,13 +281,13 @@ def _check_model_ready(
     lags_s = _known_lags_s(ready, name)
     if len(lags_s) < len(ready):
         raise SpecError(
-            f"{name} has not trained on anything yet; wait until its job has trained on some data"
+            f"{name} has not trained on anything yet; try again once its job has trained on some data"
         )
     behind_s = max(lags_s)
     # The negated form also rejects a limit of NaN.
     if not behind_s <= max_behind_s:
         how_ended = {"vanished": "has died", "ended": "has ended"}.get(trainer)
-        advice = "check that its job is running and wait until it catches up"
+        advice = "check that its job is running and try again once it has caught up"
         if how_ended is not None:
             advice = f"its job {how_ended}: start it again"
         raise SpecError(

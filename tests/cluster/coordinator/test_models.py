@@ -103,10 +103,10 @@ def test_model_is_promoted_only_if_up_to_date_on_every_replica(world, monkeypatc
             [model_status_at(100), model_status_at(100, ready=False, fault="no disk")],
             "ready on 1 of 2 replicas: no disk",
         ),
-        ([model_status_at(100), model_status_at(0)], "has not trained on anything"),
+        ([model_status_at(100), model_status_at(0)], "has not trained on anything yet; try again"),
         (
             [model_status_at(100), model_status_at(39)],
-            "is 61 s of event time behind .* catches up, or .* --max-behind 62s",
+            "is 61 s of event time behind .* try again .* caught up, or .* --max-behind 62s",
         ),
     ):
         report(world, monkeypatch, *replicas)
