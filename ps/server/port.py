@@ -188,7 +188,7 @@ class ShardPort(Protocol):
         Nothing changes if the result `is_too_large`.
         manifest: If it lists no shards, only the stream offsets change, to its `positions`.
         present: The newest checkpoint, which must match the shard's state.
-        Raises StoreError, SpecError, or JobBusyError if it does not match.
+        Raises JobBusyError if the shard differs from `present`. Also raises StoreError or SpecError.
         """
         ...
 

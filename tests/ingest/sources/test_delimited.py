@@ -220,4 +220,19 @@ def test_a_quoted_value_that_encloses_records_is_reported_once(
         source = csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True))
         rows, rejected = rows_and_rejections(source)
         assert ([row[2] for row in rows], rejected) == (["x", value, "x"], [])
-    assert caplog.text.count(f"record 2 of {tmp_path / 'x.csv'} has a quoted value") == is_reported
+    assert caplog.text.count("at least 5, from record 2 on") == is_reported
+    assert len(caplog.records) == is_reported
+
+
+def test_many_short_spans_between_stray_quotes_are_reported(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    data = b"a,b,c\n" + b'0,u,x\n1,u,"Best of\n2,u,x\n3,u,vinyl 12"\n' * 6
+    rows_and_rejections(csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True)))
+    assert "at least 6, from record 2 on" in caplog.text
+
+
+@pytest.mark.parametrize("key", ["delimiter", "quote"])
+def test_a_delimiter_or_quote_outside_ascii_is_rejected(key: str) -> None:
+    with pytest.raises(SourceSpecError, match="ASCII character"):
+        DelimitedFormat(**{key: "\u00a7"})

@@ -138,7 +138,7 @@ def test_two_stray_quotes_are_reported_once(tmp_path, monkeypatch, caplog, inspe
     rows = [[row[0], users.get(at, row[1]), *row[2:]] for at, row in enumerate(ROWS)]
     (tmp_path / "log.csv").write_text(text(rows=rows))
     draft_and_validate(tmp_path / "log.csv")
-    assert caplog.text.count("spans 21 lines") == 1
+    assert caplog.text.count("at least 19, from record 501 on") == 1
 
 
 def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):

@@ -274,9 +274,9 @@ def _check_lookalike_ids(
 
     # An export that decomposes accents changes only the IDs that have them. A few such IDs are not enough evidence.
     accented = sum(not text.isascii() for text in values)
-    affected_count = min(max(accented, _LEAST_IDS), len(ids.values))
+    eligible_count = min(max(accented, _LEAST_IDS), len(ids.values))
     precompose = partial(unicodedata.normalize, "NFC")
-    if decomposed := _find_misspelled_id(values, ids, precompose, affected_count):
+    if decomposed := _find_misspelled_id(values, ids, precompose, eligible_count):
         yield Note(
             NoteKind.COMBINING_ACCENTS,
             f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
@@ -318,20 +318,20 @@ def _check_invisible_chars(
 
 
 def _find_misspelled_id(
-    values: Collection[str], ids: _CountedIds, normalize: Callable[[str], str], affected_count: int
+    values: Collection[str], ids: _CountedIds, normalize: Callable[[str], str], eligible_count: int
 ) -> str | None:
     """Return one of `values` that `normalize` changes, if its spelling is likely to split an ID in two.
 
     That is likely if two spellings occur. It is also likely if most IDs change, because an export has then altered
     them, and requests will have the original spelling. Otherwise the odd spelling is simply the ID.
 
-    affected_count: How many of the IDs such an export would have altered.
+    eligible_count: How many of the IDs such an export would have altered.
     """
     normalized = {text: normalize(text) for text in values}
     changed = {text: usual for text, usual in normalized.items() if usual not in (text, "")}
     if not changed:
         return None
-    if len(changed) > affected_count / 2:
+    if len(changed) > eligible_count / 2:
         return next(iter(changed))
 
     spellings = Counter(changed.get(text, text) for text in ids.values.to_pylist())

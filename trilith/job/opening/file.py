@@ -76,7 +76,7 @@ def _section_adapter() -> TypeAdapter[Any]:
 
 
 def _with_multiline_values(section: Any) -> Any:
-    """Let quoted values span several lines. These files are always read from the beginning, which that requires."""
+    """Let quoted values span several lines. This requires reading from the beginning, which these files allow."""
     if isinstance(section, CsvSource | TsvSource) and len(section.delimiter) == 1 and section.quote:
         return section.model_copy(update={"newlines_in_values": True})
     return section

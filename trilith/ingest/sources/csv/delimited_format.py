@@ -39,6 +39,10 @@ class DelimitedFormat:
             raise SourceSpecError(
                 f"invalid delimiter {self.delimiter!r}: use one or more characters other than line ends"
             )
+        if len(self.delimiter) == 1 and not self.delimiter.isascii():
+            raise SourceSpecError(
+                f"invalid delimiter {self.delimiter!r}: replace it in the file with an ASCII character"
+            )
         if len(self.delimiter) > 1 and self.quote is not None:
             raise SourceSpecError(
                 f"delimiter {self.delimiter!r} has several characters, which cannot be combined "
