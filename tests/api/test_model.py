@@ -6,6 +6,7 @@ import json
 import pickle
 import socket
 import threading
+import warnings
 
 import numpy as np
 import polars as pl
@@ -123,8 +124,13 @@ def test_records_far_ahead_in_time_are_reported(tmp_path, count, subject):
     times = BEGIN_S + np.arange(6_000)
     times[3_000 : 3_000 + count] += 365 * 86_400
     pq.write_table(clicks().set_column(5, "ts", [times]), tmp_path / "a.parquet")
-    with pytest.warns(trilith.DataWarning, match=f"^{subject} far ahead in time"):
+    with pytest.warns(trilith.DataWarning, match=f"^{subject} far ahead in time.*max_jump"):
         model_of().fit(tmp_path / "a.parquet")
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        model_of(train={"max_jump": None}).fit(tmp_path / "a.parquet")
+    assert not any("far ahead" in str(warning.message) for warning in caught)
 
 
 def test_repeated_table_is_trained_on_but_excluded_from_the_log_loss():

@@ -563,10 +563,14 @@ def _warn_of_skipped(skipped: Counter[str]) -> None:
 
 
 def _warn_of_retimed(count: int) -> None:
+    if count == 0:
+        return
+
     if count == 1:
-        warn("1 record is far ahead in time, and was given its neighbors' time")
-    elif count:
-        warn(f"{count:,} records are far ahead in time, and were given their neighbors' time")
+        problem = "1 record is far ahead in time, and was given its neighbors' time"
+    else:
+        problem = f"{count:,} records are far ahead in time, and were given their neighbors' time"
+    warn(f"{problem}; if the times are right, pass train={{'max_jump': None}}")
 
 
 def _warn_of_late(count: int, *, is_file: bool) -> None:
