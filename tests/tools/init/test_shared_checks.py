@@ -189,3 +189,16 @@ def test_a_closed_loop_gets_the_warnings_about_its_log(tmp_path):
     command = ["init", str(tmp_path / "log.csv"), "-o", str(tmp_path / "loop.yaml"), "--json"]
     result = CliRunner().invoke(app, [*command, "--online", "--keep", "paid"])
     assert f"{warning} with --drop paid" in json.loads(result.stdout)["notes"]
+
+
+@pytest.mark.parametrize(
+    ("of_negatives", "reason"),
+    [
+        (np.nan, "it is set only for positives"),
+        (7.0, "only positives differ from the negatives' usual value"),
+    ],
+)
+def test_the_reason_for_a_leak_says_whether_negatives_have_a_value(of_negatives, reason):
+    labels = np.arange(200) % 2 * 1.0
+    values = np.where(labels == 1, 3.0, of_negatives)
+    assert find_leak(values, labels, is_number=False).reason == reason
