@@ -151,6 +151,37 @@ def test_baskets_and_ambiguous_columns_require_user_and_item_options(tmp_path, l
         draft_and_validate(tmp_path / "log.csv")
 
 
+def join_baskets(join):
+    """Return a string for each record, which `join` makes from one to three item numbers."""
+    rng = np.random.default_rng(1)
+    return [join(rng.integers(40, size=1 + n % 3).tolist()) for n in range(N)]
+
+
+@pytest.mark.parametrize(
+    ("items", "are_baskets"),
+    [
+        (join_baskets(lambda items: "|".join(map(str, items))), True),
+        (join_baskets(lambda items: " ".join(f"sku{item}" for item in items)), True),
+        (join_baskets(lambda items: ",".join(f"tea no {item}" for item in items)), True),
+        (join_baskets(lambda items: str([f"sku{item}" for item in items])), True),
+        (join_baskets(lambda items: " ".join("la" * (1 + item) for item in items)), False),
+        ([f"{item % 5}|{item}" for item in ITEMS], False),
+        ([f"{n % 300 * (1 if n % 2 else 1001):,}" for n in range(N)], False),
+    ],
+    ids=["bars", "spaces", "names", "printed", "titles", "composite IDs", "thousands"],
+)
+def test_items_that_are_lists_of_other_items_get_a_warning(tmp_path, items, are_baskets):
+    pq.write_table(pa.table(LOG | {"item": items}), tmp_path / "log.parquet")
+    _, facts = draft_and_validate(tmp_path / "log.parquet", user="user", item="item")
+    assert any("seems to hold lists of items" in note for note in facts.notes) == are_baskets
+
+
+@pytest.mark.parametrize(("kind", "is_noted"), [("multi_valued", True), ("categorical", False)])
+def test_a_kind_that_the_item_cannot_have_gets_a_note(tmp_path, kind, is_noted):
+    draft = draft_from_columns(tmp_path, {}, kinds={"item": kind})
+    assert any("remove its --kind" in note.text for note in draft.notes) == is_noted
+
+
 @pytest.mark.parametrize("name", ["time", "created", "event_time"])
 def test_serial_dates_are_parsed_under_any_time_column_name(tmp_path, name):
     draft = draft_from_columns(tmp_path, {"ts": None, name: 46_000 - np.arange(N) / 7})

@@ -12,6 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.job.data_notes.baskets import check_baskets
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.canonical import FRACTION
@@ -95,6 +96,7 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
         yield from _check_merging_ids(column, ids, rows)
         if feature.name == spec.features.recommended:
             yield from _check_id_lengths(column, ids)
+            yield from check_baskets(column, ids.values.to_pylist())
 
         # In any other feature, a placeholder gets one embedding, as a missing value does, so it does no harm.
         is_owner = column in owner_columns

@@ -20,6 +20,7 @@ class NoteKind(Enum):
     INVISIBLE_CHARACTER = auto()
     MERGING_IDS = auto()
     LONG_IDS = auto()
+    BASKETS = auto()
     ROUNDED_IDS = auto()
     PLACEHOLDERS = auto()
     UNDECLARED_ATTRIBUTE = auto()

@@ -397,6 +397,7 @@ class RecommenderDrafter(Drafter):
         stock = self._stock_column(used)
         for name, column in self._columns.items():
             if column in used:
+                self._note_ignored_kind(name)
                 continue
             is_kept = name in self._kept or column is stock
             if name in self._dropped:
@@ -429,6 +430,16 @@ class RecommenderDrafter(Drafter):
                 f"no user is called {' or '.join(sorted(self._placeholders))}"
             )
         return features
+
+    def _note_ignored_kind(self, name: str) -> None:
+        """Note if --kind asks for another kind than a column with a role, such as the item, can have."""
+        kind = self._kinds.get(name, "categorical")
+        if kind != "categorical":
+            text = (
+                f"{name} is not an attribute of the item, so it cannot have the kind {kind}; "
+                "remove its --kind option"
+            )
+            self._notes.append(Note(NoteKind.LIMITATION, text, name))
 
     def _add_stock(self, column: ColumnProfile, of: str) -> Feature:
         """Let a column decide which items are available, and return its feature."""
