@@ -165,10 +165,24 @@ def join_baskets(join):
         (join_baskets(lambda items: ",".join(f"tea no {item}" for item in items)), True),
         (join_baskets(lambda items: str([f"sku{item}" for item in items])), True),
         (join_baskets(lambda items: " ".join("la" * (1 + item) for item in items)), False),
+        (join_baskets(lambda items: "|".join(map(str, [*items, 39 - items[0]]))), True),
         ([f"{item % 5}|{item}" for item in ITEMS], False),
+        ([f"{n % 97}|{n % 4}" if n % 3 else f"{n % 97}" for n in range(N)], False),
+        ([f"{user % 40}|{item}" for user, item in zip(USERS, ITEMS, strict=True)], False),
         ([f"{n % 300 * (1 if n % 2 else 1001):,}" for n in range(N)], False),
     ],
-    ids=["bars", "spaces", "names", "printed", "titles", "composite IDs", "thousands"],
+    ids=[
+        "bars",
+        "spaces",
+        "names",
+        "printed",
+        "titles",
+        "no singles",
+        "shops",
+        "sizes",
+        "routes",
+        "thousands",
+    ],
 )
 def test_items_that_are_lists_of_other_items_get_a_warning(tmp_path, items, are_baskets):
     pq.write_table(pa.table(LOG | {"item": items}), tmp_path / "log.parquet")
@@ -176,9 +190,20 @@ def test_items_that_are_lists_of_other_items_get_a_warning(tmp_path, items, are_
     assert any("seems to hold lists of items" in note for note in facts.notes) == are_baskets
 
 
-@pytest.mark.parametrize(("kind", "is_noted"), [("multi_valued", True), ("categorical", False)])
-def test_a_kind_that_the_item_cannot_have_gets_a_note(tmp_path, kind, is_noted):
-    draft = draft_from_columns(tmp_path, {}, kinds={"item": kind})
+def test_baskets_with_commas_are_not_reported_as_formatted_numbers(tmp_path):
+    items = join_baskets(lambda items: ",".join(str(100 + item) for item in items))
+    pq.write_table(pa.table(LOG | {"item": items}), tmp_path / "log.parquet")
+    _, facts = draft_and_validate(tmp_path / "log.parquet")
+    [note] = facts.notes
+    assert "seems to hold lists of items" in note
+
+
+@pytest.mark.parametrize(
+    ("column", "kind", "is_noted"),
+    [("item", "multi_valued", True), ("item", "categorical", False), ("ts", "categorical", True)],
+)
+def test_a_kind_that_a_role_rules_out_gets_a_note(tmp_path, column, kind, is_noted):
+    draft = draft_from_columns(tmp_path, {}, kinds={column: kind})
     assert any("remove its --kind" in note.text for note in draft.notes) == is_noted
 
 

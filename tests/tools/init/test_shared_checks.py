@@ -196,6 +196,10 @@ def test_a_closed_loop_gets_the_warnings_about_its_log(tmp_path):
     [
         (np.nan, "it is set only for positives"),
         (7.0, "only positives differ from the negatives' usual value"),
+        (
+            np.resize([7.0, np.nan, np.nan], 200),
+            "only positives differ from the negatives' usual value",
+        ),
     ],
 )
 def test_the_reason_for_a_leak_says_whether_negatives_have_a_value(of_negatives, reason):

@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.job.data_notes.baskets import check_baskets
+from trilith.job.data_notes.baskets import find_basket
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.canonical import FRACTION
@@ -92,15 +92,20 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
 
     for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
         feature = features_by_column[column]
+        is_item = feature.name == spec.features.recommended
+        if is_item and (basket := find_basket(ids.values.to_pylist())):
+            # The other checks would mislead, for example by taking "443,117,845" for a formatted number.
+            yield _basket_note(column, basket)
+            continue
+
         yield from _check_lookalike_ids(feature, odd_ids, ids)
         yield from _check_merging_ids(column, ids, rows)
-        if feature.name == spec.features.recommended:
+        if is_item:
             yield from _check_id_lengths(column, ids)
-            yield from check_baskets(column, ids.values.to_pylist())
 
         # In any other feature, a placeholder gets one embedding, as a missing value does, so it does no harm.
         is_owner = column in owner_columns
-        is_identity = column in event_columns or feature.name == spec.features.recommended
+        is_identity = column in event_columns or is_item
         may_be_padded = feature.has_many and feature.attribute_of is None
         if is_owner or is_identity or may_be_padded:
             placeholders = find_placeholders(ids.values, ids.counts, is_owner=is_owner)
@@ -128,6 +133,14 @@ def _odd_ids(columns: Collection[_CountedIds]) -> Iterator[list[str]]:
         end = begin + len(ids.values)
         yield ids.values.filter(is_odd[begin:end]).to_pylist()
         begin = end
+
+
+def _basket_note(column: str, basket: str) -> Note:
+    text = (
+        f"{column} seems to hold lists of items, such as {_quote_truncated(basket)}, but each list counts as one "
+        "item; rewrite the data with one item in each record"
+    )
+    return Note(NoteKind.BASKETS, text, column)
 
 
 def _check_merging_ids(column: str, ids: _CountedIds, rows: InputRows) -> Iterator[Note]:

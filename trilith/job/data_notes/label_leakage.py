@@ -222,7 +222,7 @@ def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
         return None
 
     if _is_set_only_for(positives, negatives):
-        has_default = negatives[_PRESENT].sum() > negatives[0]
+        has_default = not _are_pure(_PRESENT, positives, negatives, coverage=0)
         if has_default:
             return Leak("only positives differ from the negatives' usual value", is_certain=True)
         return Leak("it is set only for positives", is_certain=True)

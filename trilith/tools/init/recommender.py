@@ -433,12 +433,10 @@ class RecommenderDrafter(Drafter):
 
     def _note_ignored_kind(self, name: str) -> None:
         """Note if --kind asks for another kind than a column with a role, such as the item, can have."""
-        kind = self._kinds.get(name, "categorical")
-        if kind != "categorical":
-            text = (
-                f"{name} is not an attribute of the item, so it cannot have the kind {kind}; "
-                "remove its --kind option"
-            )
+        kind = self._kinds.get(name)
+        holds_ids = name not in self._times
+        if kind is not None and not (holds_ids and kind == "categorical"):
+            text = f"{name} has a role in the recommender, so it cannot have the kind {kind}; remove its --kind option"
             self._notes.append(Note(NoteKind.LIMITATION, text, name))
 
     def _add_stock(self, column: ColumnProfile, of: str) -> Feature:
