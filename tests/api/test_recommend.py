@@ -304,3 +304,11 @@ def test_recommender_impressions_log_the_features_of_other_served_models(tmp_pat
         logged[row["model_name"]][row["item"]] = row["read as served"]
     assert [*map(len, logged["fm"].values())] == [3, 3, 3]
     assert logged["recommender"] == logged["fm"]
+
+
+def test_fit_warns_about_baskets_in_a_table_in_memory():
+    rng = np.random.default_rng(0)
+    baskets = ["|".join(map(str, rng.integers(ITEMS, size=1 + at % 3))) for at in range(300)]
+    records = [{"user": at % 50, "item": basket} for at, basket in enumerate(baskets)]
+    with pytest.warns(trilith.DataWarning, match="item seems to hold lists of items"):
+        trilith.Model("recommender").fit(records)

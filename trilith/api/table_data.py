@@ -18,8 +18,7 @@ from trilith.ingest.sources.memory import TABLE_PREFIX, MemorySource
 from trilith.ingest.sources.nested.stored_columns import find_column
 from trilith.ingest.stream.hashing import salted_hash
 from trilith.job.data_notes.ids import check_rounded_ids
-from trilith.job.data_notes.item_features import item_feature_warnings
-from trilith.job.data_notes.notes import collect_data_warnings
+from trilith.job.data_notes.notes import collect_data_warnings, recommender_table_warnings
 from trilith.job.model_spec import ModelSpec, source_columns
 from trilith.job.planner import resolve_plan
 from trilith.job.recipe.examples import resolve_event_time, resolve_timestamps
@@ -140,7 +139,7 @@ class TableData:
         warnings = collect_data_warnings(job, spec.examples, source, workers=spec.train.workers)
         # That function previews no records of a source in memory.
         if isinstance(source, MemorySource):
-            warnings += item_feature_warnings(spec.examples, source.table)
+            warnings += recommender_table_warnings(spec.examples, source.table)
         return warnings
 
     def open_for_prediction(

@@ -10,14 +10,11 @@ A feature of the user agrees too if each item appeals to one kind of user, so th
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.ingest.arrow import concat_batches
 from trilith.job.data_notes.note import Note, NoteKind
-from trilith.model.errors import FeatureError
 from trilith.model.features.categorical import Categorical, IdSequence, MultiValued
 from trilith.model.features.history import History
 from trilith.model.features.numeric import Bucketised, Numeric
@@ -30,12 +27,9 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I64, U64
-    from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.columns.arrow import Column
     from trilith.model.features import Feature, FeatureSpec
 
-# The number of a table's first records that are checked.
-_TABLE_RECORDS = 10_000
 # The values are compared in Python, so only this many repeats of items are used.
 _MOST_REPEATS = 1_000
 # With fewer differences among other items, the agreement within an item could be chance.
@@ -55,18 +49,6 @@ class _Repeats(NamedTuple):
     earlier: I64
     same_item: I64
     other_item: I64
-
-
-def item_feature_warnings(spec: ExampleSpec, table: pa.Table) -> list[str]:
-    """Return the texts of check_item_features() for the first records of a table."""
-    if spec.features.recommended is None or not table.num_rows:
-        return []
-
-    records = concat_batches(table.slice(0, _TABLE_RECORDS).to_batches())
-    with suppress(FeatureError):  # Training reports a missing column.
-        examples = records if spec.explode is None else spec.explode.explode(records).columns
-        return [note.text for note in check_item_features(spec.features, examples)]
-    return []
 
 
 def check_item_features(spec: FeatureSpec, examples: pa.RecordBatch) -> Iterator[Note]:

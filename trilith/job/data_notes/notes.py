@@ -33,6 +33,22 @@ _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 _FEWEST_RECORDS = 500
 _MOST_RECORDS = 10_000
 _SAMPLE_BYTES = 4 << 20
+# The number of a table's first records that are checked.
+_TABLE_RECORDS = 10_000
+
+
+def recommender_table_warnings(spec: ExampleSpec, table: pa.Table) -> list[str]:
+    """Return warnings about the IDs and item features in a table's first records, if the model recommends items."""
+    if spec.features.recommended is None or not table.num_rows:
+        return []
+
+    records = concat_batches(table.slice(0, _TABLE_RECORDS).to_batches())
+    notes: list[Note] = []
+    with suppress(FeatureError):  # Training reports a missing column.
+        examples = records if spec.explode is None else spec.explode.explode(records).columns
+        notes += ids.check_ids(spec, examples)
+        notes += item_features.check_item_features(spec.features, examples)
+    return [note.text for note in notes]
 
 
 def check_values(
