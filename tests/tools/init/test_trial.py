@@ -196,6 +196,16 @@ def test_trial_does_not_claim_that_the_catalog_lacks_its_items(caplog):
     assert "is not in the catalog" not in output + caplog.text
 
 
+@pytest.mark.parametrize(("prefix", "code"), [("s", 2), ("", 0)])
+def test_a_stock_is_not_taken_for_the_numbered_items_of_a_log(prefix, code):
+    events = (f"u{n % 17},{n % 60},{1_700_000_000 + 60 * n}\n" for n in range(200))
+    Path("log.csv").write_text("user_id,item_id,ts\n" + "".join(events))
+    items = (f"{n % 5},{prefix}{n}\n" for n in range(60))
+    Path("items.csv").write_text("stock,legacy\n" + "".join(items))
+    output = run("init", "log.csv", "--online", "--catalog=items.csv", code=code).output
+    assert ("has the IDs of item_id" if code else "60 items") in output
+
+
 def test_no_job_is_written_if_only_unlabeled_records_have_a_time():
     at = np.arange(ROWS)
     times, labels = pa.array(1_700_000_000 + at, mask=at < 100), pa.array(CLICKS, mask=at >= 100)

@@ -163,7 +163,9 @@ def _draft_catalog(sample: Sample, ids: ColumnProfile, options: Options) -> Draf
 
     candidates = [sample.columns.get(ids.name), drafter.item_column(is_certain=True)]
     if options.catalog is not None:
-        candidates += sample.columns.values()
+        candidates += [
+            column for column in sample.columns.values() if not _matches_by_chance(column, ids)
+        ]
 
     # A sample of a large catalog may have only a few of the log's items.
     needed_share = _SHARED_IDS if sample.is_complete else 0
@@ -172,6 +174,12 @@ def _draft_catalog(sample: Sample, ids: ColumnProfile, options: Options) -> Draf
         if shared > needed_share * min(len(ids.values), len(item.values)):
             return drafter.build_catalog_draft(item, ids.values)
     return None
+
+
+def _matches_by_chance(column: ColumnProfile, ids: ColumnProfile) -> bool:
+    """Return whether a catalog's column has only a few numbers, as a stock does. Any numbered items include those."""
+    expected_count = min(len(ids.values), len(column.codes))
+    return column.numbers is not None and len(column.values) <= _SHARED_IDS * expected_count
 
 
 def without_catalog(draft: Draft) -> Draft:
