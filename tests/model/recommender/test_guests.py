@@ -41,7 +41,9 @@ def test_each_event_belongs_to_exactly_one_guest_or_user(batch_size, history):
         user, cookie, item = random.integers(1, (6, 6, 40)).tolist()
         kind = random.choice(4, p=[0.7, 0.1, 0.1, 0.1])
         events.append(([None, "undefined", user, user][kind], None if kind == 3 else cookie, item))
-    state, pull = state_of(fitted(events, batch_size=batch_size, history=history))
+    with pytest.warns(trilith.DataWarning, match="user seems to have placeholders: 'undefined'"):
+        model = fitted(events, batch_size=batch_size, history=history)
+    state, pull = state_of(model)
     had = defaultdict(list)
     for user, cookie, item in events:
         guest = make_fid(state.guest_slot, cookie)
