@@ -1,5 +1,6 @@
 """The work of a call grows linearly with the number of columns."""
 
+import gc
 import sys
 
 import numpy as np
@@ -20,11 +21,14 @@ def count_executed_lines(function, *arguments):
         count += 1
         return trace
 
+    # A garbage collection would add hundreds of lines, in the finalizers of objects that earlier tests left behind.
+    gc.disable()
     sys.settrace(trace)
     try:
         function(*arguments)
     finally:
         sys.settrace(earlier)
+        gc.enable()
     return count
 
 
