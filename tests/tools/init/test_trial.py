@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+import yaml
 
 from tests.cli.test_init import run
 
@@ -196,14 +197,28 @@ def test_trial_does_not_claim_that_the_catalog_lacks_its_items(caplog):
     assert "is not in the catalog" not in output + caplog.text
 
 
-@pytest.mark.parametrize(("prefix", "code"), [("s", 2), ("", 0)])
-def test_a_stock_is_not_taken_for_the_numbered_items_of_a_log(prefix, code):
-    events = (f"u{n % 17},{n % 60},{1_700_000_000 + 60 * n}\n" for n in range(200))
-    Path("log.csv").write_text("user_id,item_id,ts\n" + "".join(events))
-    items = (f"{n % 5},{prefix}{n}\n" for n in range(60))
-    Path("items.csv").write_text("stock,legacy\n" + "".join(items))
-    output = run("init", "log.csv", "--online", "--catalog=items.csv", code=code).output
-    assert ("has the IDs of item_id" if code else "60 items") in output
+@pytest.mark.parametrize(
+    ("header", "row", "id_column", "is_doubtful"),
+    [
+        ("stock,legacy", lambda n: f"{n % 5},{n}", "legacy", False),
+        ("stock,item_id", lambda n: f"{n % 5},{n // 6}", "item_id", False),
+        ("stock,sku,parent", lambda n: f"{n % 5},v{n},{n // 6}", "parent", True),
+        ("stock,sku,parent", lambda n: f"{n % 7},v{n},{n % 60}", "parent", True),
+        ("stock,sku", lambda n: f"{n % 5},v{n}", "stock", True),
+    ],
+    ids=["numbered", "named", "adjacent variants", "scattered variants", "no IDs"],
+)
+def test_a_catalog_column_with_few_numbers_is_the_last_choice_and_gets_a_note(
+    header, row, id_column, is_doubtful
+):
+    events = (f"u{n % 17},{n % 400},{1_700_000_000 + 60 * n}" for n in range(800))
+    Path("log.csv").write_text("\n".join(["user_id,item_id,ts", *events]))
+    Path("items.csv").write_text("\n".join([header, *map(row, range(360))]))
+    output = run("init", "log.csv", "--online", "--catalog=items.csv").output
+
+    stages = yaml.safe_load(Path("job.yaml").read_text())["stages"]
+    assert stages["catalog_rows"].get("id", "item_id") == id_column
+    assert (f"the catalog's {id_column} is used as its item ID" in output) == is_doubtful
 
 
 def test_no_job_is_written_if_only_unlabeled_records_have_a_time():

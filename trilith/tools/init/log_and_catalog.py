@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
 from trilith.ingest.sources.formats.sparse.companions import COMPANION_SUFFIXES
+from trilith.job.data_notes.note import Note, NoteKind
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import Options
@@ -161,25 +162,42 @@ def _draft_catalog(sample: Sample, ids: ColumnProfile, options: Options) -> Draf
     if options.catalog is None and CatalogDrafter(sample, Options()).item_column() is None:
         return None  # a list of users, or another log
 
-    candidates = [sample.columns.get(ids.name), drafter.item_column(is_certain=True)]
+    named = [sample.columns.get(ids.name), drafter.item_column(is_certain=True)]
+    candidates = list(filter(None, named))
+    doubtful = []
     if options.catalog is not None:
-        candidates += [
-            column for column in sample.columns.values() if not _matches_by_chance(column, ids)
-        ]
+        others = [column for column in sample.columns.values() if column not in candidates]
+        doubtful = [column for column in others if _has_few_numbers(column, ids)]
+        doubtful.sort(key=lambda column: len(column.values), reverse=True)
+        candidates += [column for column in others if column not in doubtful]
 
     # A sample of a large catalog may have only a few of the log's items.
     needed_share = _SHARED_IDS if sample.is_complete else 0
-    for item in filter(None, candidates):
+    for item in (*candidates, *doubtful):
         shared = len(set(ids.values) & set(item.values))
         if shared > needed_share * min(len(ids.values), len(item.values)):
-            return drafter.build_catalog_draft(item, ids.values)
+            draft = drafter.build_catalog_draft(item, ids.values)
+            if item in doubtful:
+                return replace(draft, notes=[*draft.notes, _doubtful_match_note(item, ids)])
+            return draft
     return None
 
 
-def _matches_by_chance(column: ColumnProfile, ids: ColumnProfile) -> bool:
-    """Return whether a catalog's column has only a few numbers, as a stock does. Any numbered items include those."""
+def _has_few_numbers(column: ColumnProfile, ids: ColumnProfile) -> bool:
+    """Return whether a catalog's column has so few distinct numbers that it could match numbered items by chance.
+
+    The data cannot tell whether such a column is a quantity, such as the stock, or numbers products with many variants.
+    """
     expected_count = min(len(ids.values), len(column.codes))
     return column.numbers is not None and len(column.values) <= _SHARED_IDS * expected_count
+
+
+def _doubtful_match_note(column: ColumnProfile, ids: ColumnProfile) -> Note:
+    text = (
+        f"the catalog's {column.name} is used as its item ID, but it has only {len(column.values):,} distinct numbers, "
+        f"which may match {ids.name} by chance; if it is not the ID, add the log's IDs to the catalog as {ids.name}"
+    )
+    return Note(NoteKind.GUESS, text, column.name)
 
 
 def without_catalog(draft: Draft) -> Draft:
