@@ -198,6 +198,16 @@ def test_baskets_with_commas_are_not_reported_as_formatted_numbers(tmp_path):
     assert "seems to hold lists of items" in note
 
 
+def test_a_warning_about_baskets_does_not_hide_other_warnings_about_the_items(tmp_path):
+    items = join_baskets(lambda items: "|".join(map(str, items)))
+    items[::10] = ["undefined"] * len(items[::10])
+    pq.write_table(pa.table(LOG | {"item": items}), tmp_path / "log.parquet")
+    _, facts = draft_and_validate(tmp_path / "log.parquet")
+    baskets, placeholders = facts.notes
+    assert "seems to hold lists of items" in baskets
+    assert "seems to have placeholders" in placeholders
+
+
 @pytest.mark.parametrize(
     ("column", "kind", "is_noted"),
     [("item", "multi_valued", True), ("item", "categorical", False), ("ts", "categorical", True)],

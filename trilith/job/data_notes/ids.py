@@ -93,10 +93,11 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
     for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
         feature = features_by_column[column]
         is_item = feature.name == spec.features.recommended
-        if is_item and (basket := find_basket(ids.values.to_pylist())):
-            # The other checks would mislead, for example by taking "443,117,845" for a formatted number.
+        basket = find_basket(ids.values.to_pylist()) if is_item else None
+        if basket:
             yield _basket_note(column, basket)
-            continue
+        else:  # a basket such as "443,117,845" looks like a formatted number
+            yield from _check_formatted_numbers(column, odd_ids)
 
         yield from _check_lookalike_ids(feature, odd_ids, ids)
         yield from _check_merging_ids(column, ids, rows)
@@ -271,6 +272,17 @@ def _odd_mask(values: Any) -> Bool:
     return np.asarray(pc.match_substring_regex(values.cast(pa.string()), _ODD, ignore_case=True))
 
 
+def _check_formatted_numbers(column: str, values: Collection[str]) -> Iterator[Note]:
+    """Warn if one of `values` is a number that a spreadsheet has formatted, such as 1.23E+12."""
+    if formatted := next(filter(_FORMATTED.fullmatch, values), None):
+        yield Note(
+            NoteKind.FORMATTED_NUMBERS,
+            f"{column} has formatted numbers such as {_quote_truncated(formatted)}, which differ from the IDs in plain digits; "
+            "export the column as text",
+            column,
+        )
+
+
 def _check_lookalike_ids(
     feature: ValueFeature, values: Collection[str], ids: _CountedIds
 ) -> Iterator[Note]:
@@ -296,14 +308,6 @@ def _check_lookalike_ids(
             NoteKind.COMBINING_ACCENTS,
             f"{column} has combining accents in {_quote_truncated(decomposed)}, which is a different ID from its "
             f"precomposed (NFC) form; {_NORMALIZING_ADVICE}",
-            column,
-        )
-
-    if formatted := next(filter(_FORMATTED.fullmatch, values), None):
-        yield Note(
-            NoteKind.FORMATTED_NUMBERS,
-            f"{column} has formatted numbers such as {_quote_truncated(formatted)}, which differ from the IDs in plain digits; "
-            "export the column as text",
             column,
         )
 

@@ -432,7 +432,7 @@ class RecommenderDrafter(Drafter):
         return features
 
     def _note_ignored_kind(self, name: str) -> None:
-        """Note if --kind asks for another kind than a column with a role, such as the item, can have."""
+        """Add a note if the role of a column, such as the item, overrides its --kind option."""
         kind = self._kinds.get(name)
         holds_ids = name not in self._times
         if kind is not None and not (holds_ids and kind == "categorical"):
