@@ -265,3 +265,21 @@ def test_init_does_not_take_a_larger_weight_file_for_the_data(tmp_path):
     (tmp_path / "train.txt.weight").write_text("0.25\n" * 600)
     sample = sample_data(str(tmp_path), FormatOptions())
     assert (sample.source["format"], sample.weight_column) == ("libsvm", "file_weight")
+
+
+@pytest.mark.parametrize(
+    ("line", "part"),
+    [
+        (b"1 0:3:1 1:5:1%ID_87", "1:5:1%ID_87"),
+        (b"yes 0:3:1", "yes"),
+        (b"1 0:3:1 0:4 1:5:1", "0:4"),
+        (b"1 0:3:1 0:4:\xff 1:5:1", "0:4:\\xff"),
+    ],
+)
+def test_a_rejected_line_names_its_first_invalid_part(tmp_path, line, part):
+    path = tmp_path / "train.ffm"
+    file, reader = open_lines(path, b"1 0:1:1\n0 0:2:1\n" * 20 + line + b"\n", ["label"])
+    [chunk] = reader.read(file, 0)
+    assert [record.value for record in chunk.rejected] == [part]
+    [note] = sample_data(str(path), FormatOptions()).notes
+    assert f"which has {part!r}" in note

@@ -36,6 +36,7 @@ from trilith.job.opening.file import (
     source_section,
 )
 from trilith.job.opening.formats import FILE_FORMATS, FORMATS, ReadOptions, make_reader
+from trilith.model.columns.values import SHOWN_CHARS
 from trilith.ps.stream import display_name
 from trilith.tools.init.columns import ColumnProfile, profile_columns
 from trilith.tools.init.errors import InitError
@@ -309,8 +310,9 @@ def _describe_rejections(rejected: Sequence[RejectedRecord]) -> Iterator[str]:
     """Yield a note for each reason, with the first record that it applies to and a remedy."""
     for reason, count in Counter(record.reason for record in rejected).items():
         first = next(record for record in rejected if record.reason == reason)
+        value = "" if first.value is None else f", which has {first.value[:SHOWN_CHARS]!r}"
         yield (
-            f"invalid records in the sample: {count:,} × {reason}; the first is record {first.offset + 1:,} of {display_name(first.partition)}. "
+            f"invalid records in the sample: {count:,} × {reason}; the first is record {first.offset + 1:,} of {display_name(first.partition)}{value}. "
             f"Correct them, or {advice_for_rejection(reason)}"
         )
 

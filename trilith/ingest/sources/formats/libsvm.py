@@ -229,15 +229,18 @@ class LibsvmReader(Reader):
 
         invalid_rows = np.flatnonzero(~is_valid)
         weighted_grammar = self._grammar(has_weights=True)
-        are_weighted = pc.match_substring_regex(lines.take(invalid_rows), weighted_grammar).tolist()
+        invalid_lines = lines.take(invalid_rows)
+        are_weighted = pc.match_substring_regex(invalid_lines, weighted_grammar).tolist()
+        invalid_parts = _first_invalid_parts(invalid_lines, grammar)
+
         key_form = "field:index" if self.has_fields else "index"
         rejected = list(text.rejected)
-        for row, is_weighted in zip(invalid_rows, are_weighted, strict=True):
+        for row, is_weighted, part in zip(invalid_rows, are_weighted, invalid_parts, strict=True):
             reason = f"not a line of the form `label {key_form}:value ...`"
             if is_weighted:
                 reason = "the label has a weight; add `weight: {column: weight}` to the job"
             record = printable_text(raw_lines[row])
-            rejected.append(RejectedRecord(partition, int(text.offsets[row]), reason, record))
+            rejected.append(RejectedRecord(partition, int(text.offsets[row]), reason, record, part))
         rejected.sort(key=lambda record: record.offset)
 
         is_row = is_valid & ~is_comment
@@ -270,6 +273,13 @@ class LibsvmReader(Reader):
         batch = pa.record_batch(columns).select(names)
         comments = int(lines.is_comment.sum())
         return EventChunk(span, text.offsets[lines.is_row], batch, lines.rejected, comments)
+
+
+def _first_invalid_parts(lines: Any, grammar: str) -> list[str]:
+    """Return the first malformed label or entry of each line, which users could not find in a long line."""
+    valid_start = grammar.removesuffix("$")
+    remainders: Any = pc.replace_substring_regex(lines, valid_start, "", max_replacements=1)
+    return [printable_text(rest.split(maxsplit=1)[0]) for rest in remainders.tolist()]
 
 
 def _split_parts(lines: Any, *, has_weights: bool) -> dict[str, Any]:
