@@ -5,9 +5,11 @@ import pickle
 import threading
 import urllib.error
 import urllib.request
+import warnings
 from functools import cache
 
 import numpy as np
+import pyarrow as pa
 import pytest
 from typer.testing import CliRunner
 
@@ -312,3 +314,51 @@ def test_fit_warns_about_baskets_in_a_table_in_memory():
     records = [{"user": at % 50, "item": basket} for at, basket in enumerate(baskets)]
     with pytest.warns(trilith.DataWarning, match="item seems to hold lists of items"):
         trilith.Model("recommender").fit(records)
+
+
+def id_warnings(table, features=None):
+    """Return the warnings of a recommender's first fit."""
+    keys = {} if features is None else {"features": features}
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        trilith.Model("recommender", **keys).fit(table)
+    return [str(warning.message) for warning in caught]
+
+
+def test_a_problem_of_both_id_columns_in_memory_gets_one_warning():
+    ids = [f"{at % 37} " if at % 9 == 0 else f"{at % 37}" for at in range(300)]
+    [warning] = id_warnings({"user": ids, "item": sorted(ids)})
+    assert warning.endswith("These columns have the same problem: item")
+
+
+def test_nested_ids_in_memory_are_checked():
+    products = [{"id": f"i{at % 37}" if at % 9 else "undefined"} for at in range(300)]
+    features = [
+        {"name": "user", "kind": "categorical"},
+        {"name": "item", "kind": "categorical", "column": "product.id"},
+    ]
+    [warning] = id_warnings(pa.table({"user": np.arange(300) % 20, "product": products}), features)
+    assert "product.id seems to have placeholders" in warning
+
+
+def test_the_id_checks_skip_records_that_are_not_utf_8():
+    users = pa.array([b"u%d" % (at % 20) if at % 50 else b"caf\xe9" for at in range(300)])
+    table = pa.table({"user": users.view(pa.string()), "item": np.arange(300) % 37})
+    assert id_warnings(table) == ["6 records were skipped: user is not UTF-8 text"]
+
+
+def test_a_bestseller_with_attributes_is_not_taken_for_a_placeholder():
+    items = [at % 37 if at % 4 else 5 for at in range(600)]
+    table = {
+        "user": np.arange(600) % 23,
+        "item": [f"i{item}" for item in items],
+        "brand": [item % 3 for item in items],
+    }
+    features = [{"name": name, "kind": "categorical"} for name in table]
+    features[-1]["attribute_of"] = "item"
+    assert id_warnings(table, features) == []
+
+
+def test_an_unpaired_surrogate_is_rejected_with_its_column():
+    with pytest.raises(trilith.RecordsError, match="user has a string with an unpaired surrogate"):
+        trilith.Model("recommender").fit([{"user": "a\ud83d", "item": "b"}])

@@ -14,7 +14,8 @@ pytestmark = pytest.mark.system
 
 def count_executed_lines(function, *arguments):
     """Count the lines of Python that a call executes in this thread, including each turn of a loop."""
-    count, earlier = 0, sys.gettrace()
+    count = 0
+    earlier = sys.gettrace()
 
     def trace(*_):
         nonlocal count

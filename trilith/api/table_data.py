@@ -139,7 +139,7 @@ class TableData:
         warnings = collect_data_warnings(job, spec.examples, source, workers=spec.train.workers)
         # That function previews no records of a source in memory.
         if isinstance(source, MemorySource):
-            warnings += recommender_table_warnings(spec.examples, source.table)
+            warnings += recommender_table_warnings(job, spec.examples, source)
         return warnings
 
     def open_for_prediction(

@@ -151,10 +151,10 @@ def test_baskets_and_ambiguous_columns_require_user_and_item_options(tmp_path, l
         draft_and_validate(tmp_path / "log.csv")
 
 
-def join_baskets(join):
+def join_baskets(join, items=40):
     """Return a string for each record, which `join` makes from one to three item numbers."""
     rng = np.random.default_rng(1)
-    return [join(rng.integers(40, size=1 + n % 3).tolist()) for n in range(N)]
+    return [join(rng.integers(items, size=1 + n % 3).tolist()) for n in range(N)]
 
 
 @pytest.mark.parametrize(
@@ -166,6 +166,7 @@ def join_baskets(join):
         (join_baskets(lambda items: str([f"sku{item}" for item in items])), True),
         (join_baskets(lambda items: " ".join("la" * (1 + item) for item in items)), False),
         (join_baskets(lambda items: "|".join(map(str, [*items, 39 - items[0]]))), True),
+        (join_baskets(lambda items: "|".join(map(str, items)), items=10 * N), True),
         ([f"{item % 5}|{item}" for item in ITEMS], False),
         ([f"{n % 97}|{n % 4}" if n % 3 else f"{n % 97}" for n in range(N)], False),
         ([f"{user % 40}|{item}" for user, item in zip(USERS, ITEMS, strict=True)], False),
@@ -178,6 +179,7 @@ def join_baskets(join):
         "printed",
         "titles",
         "no singles",
+        "large catalog",
         "shops",
         "sizes",
         "routes",

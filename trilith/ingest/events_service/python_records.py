@@ -56,9 +56,14 @@ def to_plain_record(record: Any) -> dict[str, Any]:
 
 
 def values_to_column(name: str, values: list[Any]) -> ArrowArray:
-    """Convert Python values of any types to a column. Raises RecordsError for an unsupported type."""
+    """Convert Python values of any types to a column. Raises RecordsError for an unsupported value."""
     is_plain = set(map(type, values)) <= {int, float, bool, str, type(None)}
-    return json_column(values if is_plain else to_plain_record({name: values})[name])
+    try:
+        return json_column(values if is_plain else to_plain_record({name: values})[name])
+    except UnicodeEncodeError as error:
+        raise RecordsError(
+            f"{name} has a string with an unpaired surrogate, such as half of an emoji; remove or replace that character"
+        ) from error
 
 
 def _to_plain_value(value: object) -> Any:

@@ -7,6 +7,7 @@ vary, and that the same items occur at any position.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from typing import TYPE_CHECKING
 
 from trilith.job.data_notes.texts import remove_commas_in_numbers
@@ -21,6 +22,8 @@ _WRAPPING = " []{}()'\""
 # Baskets with several items must be at least this many of the distinct IDs, and at least this share.
 _LEAST_BASKETS = 8
 _LEAST_SHARE = 0.1
+# Fewer items could occur both first and later by chance.
+_LEAST_SHARED_ITEMS = 5
 
 
 def find_basket(ids: Sequence[str]) -> str | None:
@@ -46,8 +49,17 @@ def _are_baskets(texts: Sequence[str], separator: str) -> bool:
     if separator == " ":
         # The words of titles also occur at any position, so a space separates only codes with digits.
         at_any_position = set(filter(_DIGIT.search, at_any_position))
-    return _are_mostly_in(first, at_any_position) and _are_mostly_in(later, at_any_position)
+    if len(at_any_position) < _LEAST_SHARED_ITEMS:
+        return False
+    return _are_mixed(first, at_any_position) and _are_mixed(later, at_any_position)
 
 
-def _are_mostly_in(parts: Sequence[str], known: set[str]) -> bool:
-    return sum(part in known for part in parts) > len(parts) / 2
+def _are_mixed(parts: Sequence[str], at_any_position: set[str]) -> bool:
+    """Return whether parts recur at other positions at least half as often as they recur at their own.
+
+    The comparison is relative, because most items of a large catalog occur only once in a sample.
+    """
+    counts = Counter(parts)
+    recurring_here = sum(count for count in counts.values() if count > 1)
+    recurring_elsewhere = sum(counts[part] for part in at_any_position)
+    return recurring_elsewhere > recurring_here / 2

@@ -24,6 +24,7 @@ _ABOUT_VALUES = frozenset(
         NoteKind.FORMATTED_NUMBERS,
         NoteKind.INVISIBLE_CHARACTER,
         NoteKind.MERGING_IDS,
+        NoteKind.BASKETS,
         NoteKind.ROUNDED_IDS,
         NoteKind.PLACEHOLDERS,
         NoteKind.UNDECLARED_ATTRIBUTE,

@@ -109,7 +109,9 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
         is_identity = column in event_columns or is_item
         may_be_padded = feature.has_many and feature.attribute_of is None
         if is_owner or is_identity or may_be_padded:
-            placeholders = find_placeholders(ids.values, ids.counts, is_owner=is_owner)
+            # An item that is far more frequent than all others is usually a bestseller.
+            suspects_dominant = is_owner and not is_item
+            placeholders = find_placeholders(ids.values, ids.counts, is_owner=suspects_dominant)
             yield from _report_placeholders(placeholders, feature, ids, spec, rows)
 
 

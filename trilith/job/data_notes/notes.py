@@ -9,7 +9,7 @@ from trilith.ingest.arrow import concat_batches
 from trilith.job.data_notes import ids, item_features, labels, partitions, repeats, texts, times
 from trilith.job.data_notes.condense import merge_columns, relevant_notes, without_shown
 from trilith.job.data_notes.note import Note, NoteKind
-from trilith.job.data_notes.preview import DataPreview, first_records
+from trilith.job.data_notes.preview import DataPreview, first_chunk, first_records
 from trilith.job.opening.feedback import missing_join_reason
 from trilith.job.recipe.pooling import is_unstable_sum_pooling, unstable_sum_warning
 from trilith.job.schema.join import JoinSection
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.ingest.sources.memory import MemorySource
     from trilith.ingest.stream.source import Source
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
@@ -33,22 +34,25 @@ _USUAL_PAUSE_S: float = JoinSection.model_fields["idle"].default
 _FEWEST_RECORDS = 500
 _MOST_RECORDS = 10_000
 _SAMPLE_BYTES = 4 << 20
-# The number of a table's first records that are checked.
-_TABLE_RECORDS = 10_000
 
 
-def recommender_table_warnings(spec: ExampleSpec, table: pa.Table) -> list[str]:
+def recommender_table_warnings(
+    job: LoadedJob, spec: ExampleSpec, source: MemorySource
+) -> list[str]:
     """Return warnings about the IDs and item features in a table's first records, if the model recommends items."""
-    if spec.features.recommended is None or not table.num_rows:
+    if spec.features.recommended is None:
+        return []
+    chunk = first_chunk(source.read(source.name, 0))
+    if chunk is None:
         return []
 
-    records = concat_batches(table.slice(0, _TABLE_RECORDS).to_batches())
+    records = chunk.columns
     notes: list[Note] = []
     with suppress(FeatureError):  # Training reports a missing column.
         examples = records if spec.explode is None else spec.explode.explode(records).columns
         notes += ids.check_ids(spec, examples)
         notes += item_features.check_item_features(spec.features, examples)
-    return [note.text for note in notes]
+    return _texts_to_show(notes, job)
 
 
 def check_values(
@@ -169,8 +173,12 @@ def collect_data_warnings(
 
     Without a source, only the settings are checked.
     """
-    notes = relevant_notes(collect_notes(job, examples, source, workers=workers), job)
-    return [note.text for note in merge_columns(without_shown(notes, job))]
+    return _texts_to_show(collect_notes(job, examples, source, workers=workers), job)
+
+
+def _texts_to_show(notes: Iterable[Note], job: LoadedJob) -> list[str]:
+    new_notes = without_shown(relevant_notes(notes, job), job)
+    return [note.text for note in merge_columns(new_notes)]
 
 
 def collect_notes(
