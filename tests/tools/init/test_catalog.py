@@ -313,14 +313,25 @@ def test_commas_inside_numbers_do_not_separate_a_list(form, separator):
     assert column.separator == separator
 
 
-@pytest.mark.parametrize(("values", "is_noted"), [(6, False), (120, True)])
-def test_repeated_items_get_a_note_only_if_a_column_may_name_users(values, is_noted):
+def test_a_feed_without_an_item_column_is_first_advised_to_name_it():
+    rows = (f"{n % 7}.5,{n % 5}.5\n" for n in range(50))
+    Path("data.csv").write_text("fat,salt\n" + "".join(rows))
+    with pytest.raises(
+        InitError, match=r"^no column identifies an item; for a list of items, give --item"
+    ):
+        draft_job("data.csv", Options(online=True))
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "is_noted"), [("key", 6, False), ("key", 120, True), ("barcode", 120, False)]
+)
+def test_repeated_items_get_a_note_only_if_a_column_may_name_users(name, values, is_noted):
     others = np.random.default_rng(0).integers(values, size=600)
     rows = (f"{n % 200},Lamp {n % 200},{n % 200}.5,k{others[n]}\n" for n in range(600))
-    Path("data.csv").write_text("item_id,title,price,key\n" + "".join(rows))
+    Path("data.csv").write_text(f"item_id,title,price,{name}\n" + "".join(rows))
     draft = draft_job("data.csv", Options(online=True))
     assert draft.is_catalog
-    assert any("give --user key" in note.text for note in draft.notes) == is_noted
+    assert any(f"give --user {name}" in note.text for note in draft.notes) == is_noted
 
 
 @pytest.mark.parametrize(("name", "is_noted"), [("reviews", False), ("key", True)])

@@ -11,6 +11,9 @@ import pytest
 import yaml
 
 from tests.cli.test_init import run
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
+from trilith.model.features.rows import InputRows
 
 pytestmark = pytest.mark.system
 
@@ -197,28 +200,103 @@ def test_trial_does_not_claim_that_the_catalog_lacks_its_items(caplog):
     assert "is not in the catalog" not in output + caplog.text
 
 
-@pytest.mark.parametrize(
-    ("header", "row", "id_column", "is_doubtful"),
-    [
-        ("stock,legacy", lambda n: f"{n % 5},{n}", "legacy", False),
-        ("stock,item_id", lambda n: f"{n % 5},{n // 6}", "item_id", False),
-        ("stock,sku,parent", lambda n: f"{n % 5},v{n},{n // 6}", "parent", True),
-        ("stock,sku,parent", lambda n: f"{n % 7},v{n},{n % 60}", "parent", True),
-        ("stock,sku", lambda n: f"{n % 5},v{n}", "stock", True),
-    ],
-    ids=["numbered", "named", "adjacent variants", "scattered variants", "no IDs"],
-)
-def test_a_catalog_column_with_few_numbers_is_the_last_choice_and_gets_a_note(
-    header, row, id_column, is_doubtful
-):
-    events = (f"u{n % 17},{n % 400},{1_700_000_000 + 60 * n}" for n in range(800))
-    Path("log.csv").write_text("\n".join(["user_id,item_id,ts", *events]))
-    Path("items.csv").write_text("\n".join([header, *map(row, range(360))]))
-    output = run("init", "log.csv", "--online", "--catalog=items.csv").output
+def write_numbered_log():
+    events = (
+        f"u{n % 17},{n % 400},{('view', 'purchase')[n % 3 == 0]},{1_700_000_000 + 60 * n}"
+        for n in range(800)
+    )
+    Path("log.csv").write_text("\n".join(["user_id,item_id,type,ts", *events]))
 
+
+def init_with_catalog(header, row, *options, code=0):
+    """Draft a feed for a log of numbered items and a catalog of 360 rows, and return the output."""
+    write_numbered_log()
+    Path("items.csv").write_text("\n".join([header, *map(row, range(360))]))
+    return run("init", "log.csv", "--online", "--catalog=items.csv", *options, code=code).output
+
+
+@pytest.mark.parametrize(
+    ("header", "row", "options", "id_column", "is_noted"),
+    [
+        ("stock,legacy", lambda n: f"{n % 5},{n}", [], "legacy", False),
+        ("stock,item_id", lambda n: f"{n % 5},{n // 6}", [], "item_id", False),
+        ("stock,sku,family", lambda n: f"{n % 100},v{n},{n // 6}", [], "family", True),
+        ("family,sku,weight", lambda n: f"{n % 60},v{n},{n % 100}", [], "family", True),
+        (
+            "left,sku,family",
+            lambda n: f"{n % 7},v{n},{n // 6}",
+            ["--available=left"],
+            "family",
+            True,
+        ),
+        ("size,sku,family", lambda n: f"{n % 7},v{n},{n // 6}", [], "size", True),
+        ("size,sku,family", lambda n: f"{n % 7},v{n},{n // 6}", ["--drop=size"], "family", True),
+    ],
+    ids=["distinct", "named", "adjacent", "scattered", "available", "chance", "dropped"],
+)
+def test_a_catalog_id_that_only_its_repeated_numbers_suggest_gets_a_note(
+    header, row, options, id_column, is_noted
+):
+    output = init_with_catalog(header, row, *options)
     stages = yaml.safe_load(Path("job.yaml").read_text())["stages"]
     assert stages["catalog_rows"].get("id", "item_id") == id_column
-    assert (f"the catalog's {id_column} is used as its item ID" in output) == is_doubtful
+    assert (f"give --drop {id_column}" in output) == is_noted
+
+
+def test_a_stock_is_not_taken_for_the_numbered_items_of_a_log():
+    output = init_with_catalog("stock,sku", lambda n: f"{n % 5},v{n}", code=2)
+    assert "has the IDs of item_id" in output
+
+
+def test_a_kind_that_applies_to_the_catalog_is_not_reported_as_ignored_by_the_log():
+    output = init_with_catalog(
+        "item_id,type", lambda n: f"{n},a|b{n % 3}", "--kind=type=multi_valued"
+    )
+    assert "remove its --kind" not in output
+    assert yaml.safe_load(Path("job.yaml").read_text())["features"][-1]["kind"] == "multi_valued"
+
+
+def test_the_lists_of_a_parquet_catalog_are_read_beside_a_csv_log():
+    write_numbered_log()
+    tags = [[f"t{n % 3}", f"red, shade {n % 4}"] for n in range(400)]
+    pq.write_table(pa.table({"item_id": range(400), "tags": tags}), "items.parquet")
+    run("init", "log.csv", "--online", "--catalog=items.parquet")
+
+    feature = resolve_plan(load_job("job.yaml"), follow=True).examples.features.features[-1]
+    rows = InputRows(pa.record_batch({"tags": tags[:1]}), np.zeros(1, np.int64))
+    assert feature.fids_and_values(rows)[1].to_pylist() == tags[0]
+
+
+def test_a_list_in_both_a_csv_log_and_a_parquet_catalog_keeps_the_separator_of_the_log():
+    tags = [[f"t{n % 3}", f"shade{n % 4}"] for n in range(60)]
+    pq.write_table(pa.table({"item_id": range(60), "tags": tags}), "items.parquet")
+    events = (
+        f"u{n % 17},{n % 60},{'|'.join(tags[n % 60])},{1_700_000_000 + n}" for n in range(600)
+    )
+    Path("log.csv").write_text("\n".join(["user_id,item_id,tags,ts", *events]))
+    run("init", "log.csv", "--online", "--catalog=items.parquet")
+    assert yaml.safe_load(Path("job.yaml").read_text())["features"][-1]["separator"] == "|"
+
+
+def test_training_does_not_repeat_a_warning_about_baskets(caplog):
+    rng = np.random.default_rng(0)
+    baskets = ("|".join(map(str, rng.integers(40, size=1 + n % 3))) for n in range(600))
+    events = (f"u{n % 17},{basket},{1_700_000_000 + 60 * n}" for n, basket in enumerate(baskets))
+    Path("log.csv").write_text("\n".join(["user_id,item_id,ts", *events]))
+    assert "lists of items" in run("init", "log.csv").output
+    assert "lists of items" not in run("train", "job.yaml").output + caplog.text
+
+
+def test_a_bad_row_of_a_catalog_gets_one_warning_for_all_its_features(caplog):
+    def row(n):
+        return f"{n},{n % 7}.5,{n % 9}.5,{n % 11}.5" if n else "Item,Price,Fat,Salt"
+
+    output = init_with_catalog("item_id,price,fat,salt", row) + caplog.text
+    [warning] = {
+        line.partition("catalog: ")[2] for line in output.splitlines() if "is left out" in line
+    }
+    assert "'Price' of Item" in warning
+    assert "fat (1 item), salt (1 item)" in warning
 
 
 def test_no_job_is_written_if_only_unlabeled_records_have_a_time():

@@ -44,6 +44,7 @@ class NoteKind(Enum):
     # Only `trilith init` writes these.
     GUESS = auto()  # an inference that the user should check
     LIMITATION = auto()  # something that the drafted job cannot do
+    IGNORED_KIND = auto()  # a --kind option that the column's role overrides
     TRIAL = auto()  # a finding from running the job on a sample
 
 

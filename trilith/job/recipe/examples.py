@@ -141,12 +141,15 @@ def _check_members(job: LoadedJob, place: int, feature: Feature, names: Sequence
 
 
 def _check_separator(job: LoadedJob, place: int, feature: Feature) -> None:
-    """Reject a list feature without a separator if the source's format has no lists."""
+    """Reject a list feature without a separator if no source of its values can hold lists."""
     section = job.settings.features[place]
     needs_lists = (
         isinstance(feature, ValueFeature) and feature.has_many and feature.separator is None
     )
-    if needs_lists and job.settings.source.format in _WITHOUT_LISTS:
+    stages = job.settings.stages
+    catalog = None if stages is None or feature.attribute_of is None else stages.items
+    catalog_has_lists = catalog is not None and catalog.format not in _WITHOUT_LISTS
+    if needs_lists and job.settings.source.format in _WITHOUT_LISTS and not catalog_has_lists:
         job.reject(
             ("features", place),
             f"{section.name} has no separator, and {job.settings.source.format} files have no "

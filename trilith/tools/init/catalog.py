@@ -80,6 +80,8 @@ _FEWEST_TITLES = 50
 _MOST_VARIANTS = 5
 # A column with no more values than this more likely holds categories or sizes than users.
 _FEWEST_USERS = 50
+# These codes differ between the rows of an item, as users would, but identify its variants.
+_VARIANT_CODES = word_set("sku barcode ean upc gtin isbn")
 
 # The first values of a column, and the start of each, suffice to recognize links and objects.
 _PROBED_VALUES = 200
@@ -112,6 +114,15 @@ class CatalogDrafter(RecommenderDrafter):
         if is_distinct(item) or item.words == HANDLE or self._export.name:
             return item
         return item if self._repeats_are_variants(item) else None
+
+    def columns_without_role(self) -> list[ColumnProfile]:
+        """Return the columns that are not dropped, and do not say whether an item is available."""
+        stock_columns = availability_columns([*self._columns.values()])
+        if self._options.available not in (None, "none"):
+            stock_columns.append(
+                find_column(self._columns, str(self._options.available), "--available")
+            )
+        return self._unused_columns(stock_columns)
 
     def _best_id_column(self, candidates: Sequence[ColumnProfile]) -> ColumnProfile | None:
         if self._options.item is not None:
@@ -226,7 +237,8 @@ class CatalogDrafter(RecommenderDrafter):
                 may_be_id(column) and len(column.values) > _FEWEST_USERS and not is_distinct(column)
             )
             is_measure = column.numbers is not None and column.name_has_any_word(MEASURES)
-            if has_recurring_ids and not is_measure and varies_within_items(column, item):
+            describes_item = is_measure or column.name_has_any_word(_VARIANT_CODES)
+            if has_recurring_ids and not describes_item and varies_within_items(column, item):
                 text = f"if the rows with the same {item.name} are events, give --user {quote(column.name)}"
                 self._notes.append(Note(NoteKind.GUESS, text, column.name))
                 return
@@ -405,7 +417,7 @@ class CatalogDrafter(RecommenderDrafter):
 
         is_unique = len(column.values) > UNIQUE_SHARE * max(described_items, column.present.sum())
         if is_unique and kind == "categorical" and not column.has_name_in(GROUPS):
-            return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "it only names the item")
+            return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "few items share a value")
         return None
 
     def _describes_site(self, column: ColumnProfile) -> bool:

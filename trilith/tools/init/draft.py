@@ -131,6 +131,11 @@ def _draft_from_log(sample: Sample, options: Options, *, may_list_items: bool) -
         try:
             return RecommenderDrafter(sample, options).build_draft(are_named=are_named)
         except NoIdsError:
+            if options.online:
+                raise NoLabelError(
+                    "no column identifies an item; for a list of items, give --item with the column of their IDs. "
+                    f"For a log of positive events, such as purchases, give --user and --item. Also, {error}"
+                ) from None
             raise NoLabelError(
                 f"{error}. For a log of positive events, such as purchases, give --user and --item. "
                 "For a list of items, give --online and --item"

@@ -10,6 +10,7 @@ import os
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from shlex import quote
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
@@ -21,6 +22,7 @@ from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoIdsError
 from trilith.tools.init.exclusions import ExcludedColumn, Exclusion
+from trilith.tools.init.item_ids import is_distinct
 from trilith.tools.init.json_documents import reject_wrapped_records
 from trilith.tools.init.recommender import RecommenderDrafter
 from trilith.tools.init.sample import infer_settings, sample_data
@@ -162,42 +164,33 @@ def _draft_catalog(sample: Sample, ids: ColumnProfile, options: Options) -> Draf
     if options.catalog is None and CatalogDrafter(sample, Options()).item_column() is None:
         return None  # a list of users, or another log
 
-    named = [sample.columns.get(ids.name), drafter.item_column(is_certain=True)]
-    candidates = list(filter(None, named))
-    doubtful = []
-    if options.catalog is not None:
-        others = [column for column in sample.columns.values() if column not in candidates]
-        doubtful = [column for column in others if _has_few_numbers(column, ids)]
-        doubtful.sort(key=lambda column: len(column.values), reverse=True)
-        candidates += [column for column in others if column not in doubtful]
+    named_columns = [sample.columns.get(ids.name), drafter.item_column(is_certain=True)]
+    other_columns = [] if options.catalog is None else drafter.columns_without_role()
 
     # A sample of a large catalog may have only a few of the log's items.
     needed_share = _SHARED_IDS if sample.is_complete else 0
-    for item in (*candidates, *doubtful):
+    for item in filter(None, [*named_columns, *other_columns]):
         shared = len(set(ids.values) & set(item.values))
         if shared > needed_share * min(len(ids.values), len(item.values)):
             draft = drafter.build_catalog_draft(item, ids.values)
-            if item in doubtful:
-                return replace(draft, notes=[*draft.notes, _doubtful_match_note(item, ids)])
-            return draft
+            notes = [] if item in named_columns else _check_match_by_numbers(item, ids)
+            return replace(draft, notes=[*draft.notes, *notes])
     return None
 
 
-def _has_few_numbers(column: ColumnProfile, ids: ColumnProfile) -> bool:
-    """Return whether a catalog's column has so few distinct numbers that it could match numbered items by chance.
+def _check_match_by_numbers(column: ColumnProfile, ids: ColumnProfile) -> list[Note]:
+    """Return a note if a catalog's column repeats numbers, and may therefore match numbered items by chance.
 
-    The data cannot tell whether such a column is a quantity, such as the stock, or numbers products with many variants.
+    The values cannot show whether such a column is a quantity, or numbers products that have several variants.
     """
-    expected_count = min(len(ids.values), len(column.codes))
-    return column.numbers is not None and len(column.values) <= _SHARED_IDS * expected_count
+    if column.numbers is None or is_distinct(column):
+        return []
 
-
-def _doubtful_match_note(column: ColumnProfile, ids: ColumnProfile) -> Note:
     text = (
-        f"the catalog's {column.name} is used as its item ID, but it has only {len(column.values):,} distinct numbers, "
-        f"which may match {ids.name} by chance; if it is not the ID, add the log's IDs to the catalog as {ids.name}"
+        f"the catalog's {column.name} is used as its item ID only because its numbers occur in {ids.name}; "
+        f"if it is something else, such as a quantity, give --drop {quote(column.name)}"
     )
-    return Note(NoteKind.GUESS, text, column.name)
+    return [Note(NoteKind.GUESS, text, column.name)]
 
 
 def without_catalog(draft: Draft) -> Draft:
@@ -229,6 +222,13 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         for feature in (*log.features, *catalog.features)
         if "attribute_of" in feature.entry
     }
+    # The catalog's real lists need no separator, but the log's strings of the same name still do.
+    for feature in log.features:
+        if "attribute_of" in feature.entry and "separator" in feature.entry:
+            entry = attributes[feature.entry["name"]].entry
+            if entry["kind"] == "multi_valued":
+                entry.setdefault("separator", feature.entry["separator"])
+
     left_out = [
         entry for entry in (*log.left_out, *catalog.left_out) if entry.column not in attributes
     ]
@@ -251,6 +251,13 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
     if "missing" in catalog.sections:
         sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
 
+    # A --kind that the log ignores still applies to the catalog's column of the same name.
+    log_notes = [
+        note
+        for note in log.notes
+        if note.kind is not NoteKind.IGNORED_KIND or note.column not in attributes.keys() - taken
+    ]
+
     model_reason = f"{log.data} has the events, and {catalog.data} the items"
     return replace(
         log,
@@ -258,5 +265,5 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         reasons=catalog.reasons | log.reasons | {"model": model_reason},
         features=[*ids, *(feature for name, feature in attributes.items() if name not in taken)],
         left_out=left_out,
-        notes=[*log.notes, *catalog.notes],
+        notes=[*log_notes, *catalog.notes],
     )

@@ -436,8 +436,8 @@ class RecommenderDrafter(Drafter):
         kind = self._kinds.get(name)
         holds_ids = name not in self._times
         if kind is not None and not (holds_ids and kind == "categorical"):
-            text = f"{name} has a role in the recommender, so it cannot have the kind {kind}; remove its --kind option"
-            self._notes.append(Note(NoteKind.LIMITATION, text, name))
+            text = f"{name} has a role in the recommender, such as the item or the time, so it cannot have the kind {kind}; remove its --kind option"
+            self._notes.append(Note(NoteKind.IGNORED_KIND, text, name))
 
     def _add_stock(self, column: ColumnProfile, of: str) -> Feature:
         """Let a column decide which items are available, and return its feature."""

@@ -301,6 +301,8 @@ class ItemRows:
 
     def _clear_invalid_values(self, columns: dict[str, Column]) -> None:
         """Replace the values that a feature rejects with null, in place, so that their items are still loaded."""
+        # One bad row, such as a second header, can affect many features. They then share a warning.
+        invalid_by_first_row: dict[int, list[_InvalidValues]] = {}
         for feature in self.attributes:
             if feature.kind == "text" or not columns.keys() >= {*feature.columns}:
                 continue
@@ -312,15 +314,40 @@ class ItemRows:
 
             if rows.rejections:
                 first, rejection = min(rows.rejections.items())
-                items = format_count(len(rows.rejections), "item")
                 value = str(columns[rejection.column][first])[:SHOWN_CHARS]
-                self.warn(
-                    f"{feature.name} is left out for {items}; correct their values, or the feature's settings. "
-                    f"For example, {value!r} of {columns[self.item][first]} {rejection.problem}"
-                )
+                example = f"{value!r} of {columns[self.item][first]} {rejection.problem}"
+                invalid = _InvalidValues(feature.name, len(rows.rejections), example)
+                invalid_by_first_row.setdefault(first, []).append(invalid)
+
                 kept = np.arange(rows.size)
                 kept[[*rows.rejections]] = -1  # row -1 gives null
                 columns[rejection.column] = take_rows(columns[rejection.column], kept)
+
+        for group in invalid_by_first_row.values():
+            self.warn(_invalid_values_warning(*group))
+
+
+class _InvalidValues(NamedTuple):
+    """The number of items whose values a feature rejects, and a description of the first such value."""
+
+    feature: str
+    item_count: int
+    example: str
+
+
+def _invalid_values_warning(first: _InvalidValues, *others: _InvalidValues) -> str:
+    items = format_count(first.item_count, "item")
+    warning = (
+        f"{first.feature} is left out for {items}; correct their values, or the feature's settings. "
+        f"For example, {first.example}"
+    )
+    if not others:
+        return warning
+
+    counts = ", ".join(
+        f"{other.feature} ({format_count(other.item_count, 'item')})" for other in others
+    )
+    return f"{warning}. That item also has invalid values of these features: {counts}"
 
 
 def _number_items(fids: U64, rows: I64) -> tuple[I64, I64]:
