@@ -200,17 +200,13 @@ def test_trial_does_not_claim_that_the_catalog_lacks_its_items(caplog):
     assert "is not in the catalog" not in output + caplog.text
 
 
-def write_numbered_log():
+def init_with_catalog(header, row, *options, code=0):
+    """Draft a feed for a log of numbered items and a catalog of 360 rows, and return the output."""
     events = (
         f"u{n % 17},{n % 400},{('view', 'purchase')[n % 3 == 0]},{1_700_000_000 + 60 * n}"
         for n in range(800)
     )
     Path("log.csv").write_text("\n".join(["user_id,item_id,type,ts", *events]))
-
-
-def init_with_catalog(header, row, *options, code=0):
-    """Draft a feed for a log of numbered items and a catalog of 360 rows, and return the output."""
-    write_numbered_log()
     Path("items.csv").write_text("\n".join([header, *map(row, range(360))]))
     return run("init", "log.csv", "--online", "--catalog=items.csv", *options, code=code).output
 
@@ -256,9 +252,12 @@ def test_a_kind_that_applies_to_the_catalog_is_not_reported_as_ignored_by_the_lo
     assert yaml.safe_load(Path("job.yaml").read_text())["features"][-1]["kind"] == "multi_valued"
 
 
-def test_the_lists_of_a_parquet_catalog_are_read_beside_a_csv_log():
-    write_numbered_log()
-    tags = [[f"t{n % 3}", f"red, shade {n % 4}"] for n in range(400)]
+@pytest.mark.parametrize("tag", ["red, dark", "red|dark"])
+@pytest.mark.parametrize("logged", ["other", "tags"])
+def test_the_lists_of_a_parquet_catalog_are_not_split_beside_a_csv_log(tag, logged):
+    events = (f"u{n % 17},{n % 400},t{n % 400 % 3},{1_700_000_000 + n}" for n in range(1200))
+    Path("log.csv").write_text("\n".join([f"user_id,item_id,{logged},ts", *events]))
+    tags = [[f"t{n % 3}", f"{tag} {n % 4}"] for n in range(400)]
     pq.write_table(pa.table({"item_id": range(400), "tags": tags}), "items.parquet")
     run("init", "log.csv", "--online", "--catalog=items.parquet")
 

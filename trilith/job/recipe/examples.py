@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _UNIQUE_PATH = ("source", "unique")
 # The source formats whose values cannot be lists.
-_WITHOUT_LISTS = ("csv", "tsv")
+FORMATS_WITHOUT_LISTS = ("csv", "tsv")
 # Maps each setting that a sequence feature inherits to the key, `of` or `aligned_with`, that names its origin.
 _INHERITED = dict.fromkeys(("slot", "table", "ttl", "admission", "learning_rate"), "of")
 _INHERITED |= dict.fromkeys(("last", "oldest_first", "padding"), "aligned_with")
@@ -141,15 +141,12 @@ def _check_members(job: LoadedJob, place: int, feature: Feature, names: Sequence
 
 
 def _check_separator(job: LoadedJob, place: int, feature: Feature) -> None:
-    """Reject a list feature without a separator if no source of its values can hold lists."""
+    """Reject a list feature without a separator if the source's format has no lists."""
     section = job.settings.features[place]
     needs_lists = (
         isinstance(feature, ValueFeature) and feature.has_many and feature.separator is None
     )
-    stages = job.settings.stages
-    catalog = None if stages is None or feature.attribute_of is None else stages.items
-    catalog_has_lists = catalog is not None and catalog.format not in _WITHOUT_LISTS
-    if needs_lists and job.settings.source.format in _WITHOUT_LISTS and not catalog_has_lists:
+    if needs_lists and job.settings.source.format in FORMATS_WITHOUT_LISTS:
         job.reject(
             ("features", place),
             f"{section.name} has no separator, and {job.settings.source.format} files have no "
@@ -411,7 +408,7 @@ def resolve_explode(
         return None
 
     source_format = job.settings.source.format
-    if section.separator is None and source_format in _WITHOUT_LISTS:
+    if section.separator is None and source_format in FORMATS_WITHOUT_LISTS:
         job.reject(
             ("explode",),
             f'explode has no separator, and {source_format} files have no lists; set one, such as separator: "|"',

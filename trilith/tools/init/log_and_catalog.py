@@ -17,6 +17,9 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
 from trilith.ingest.sources.formats.sparse.companions import COMPANION_SUFFIXES
 from trilith.job.data_notes.note import Note, NoteKind
+from trilith.job.recipe.examples import FORMATS_WITHOUT_LISTS
+from trilith.model.columns.arrow import as_lists
+from trilith.model.columns.values import as_strings
 from trilith.tools.init.catalog import CatalogDrafter
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import Options
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
 
     from trilith.tools.init.columns import ColumnProfile
     from trilith.tools.init.drafter import Draft
+    from trilith.tools.init.features import Feature
     from trilith.tools.init.sample import Sample
 
 # A folder with more files than this is not searched for separate tables.
@@ -41,6 +45,8 @@ _MOST_FILES = 100
 _SHARED_COLUMNS = 0.7
 # A catalog matches a log if they share more than this part of the smaller set of IDs.
 _SHARED_IDS = 0.2
+# The separators for a list feature whose data has none, in order of preference.
+_SEPARATORS = "|;\t"
 
 
 def find_tables(path: str, options: Options) -> list[str]:
@@ -217,18 +223,12 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
     taken |= {entry.column for entry in log.left_out if entry.kind is Exclusion.NOT_OF_ITEM}
 
     # If both tables have an attribute, the catalog's entry wins.
+    catalog_features = [_with_separator(feature, log, catalog) for feature in catalog.features]
     attributes = {
         feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
-        for feature in (*log.features, *catalog.features)
+        for feature in (*log.features, *catalog_features)
         if "attribute_of" in feature.entry
     }
-    # The catalog's real lists need no separator, but the log's strings of the same name still do.
-    for feature in log.features:
-        if "attribute_of" in feature.entry and "separator" in feature.entry:
-            entry = attributes[feature.entry["name"]].entry
-            if entry["kind"] == "multi_valued":
-                entry.setdefault("separator", feature.entry["separator"])
-
     left_out = [
         entry for entry in (*log.left_out, *catalog.left_out) if entry.column not in attributes
     ]
@@ -252,10 +252,11 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
 
     # A --kind that the log ignores still applies to the catalog's column of the same name.
+    used_attributes = attributes.keys() - taken
     log_notes = [
         note
         for note in log.notes
-        if note.kind is not NoteKind.IGNORED_KIND or note.column not in attributes.keys() - taken
+        if not (note.kind is NoteKind.IGNORED_KIND and note.column in used_attributes)
     ]
 
     model_reason = f"{log.data} has the events, and {catalog.data} the items"
@@ -267,3 +268,28 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         left_out=left_out,
         notes=[*log_notes, *catalog.notes],
     )
+
+
+def _with_separator(feature: Feature, log: Draft, catalog: Draft) -> Feature:
+    """Give a catalog's list feature the separator that the job needs if the log's format has no lists."""
+    entry = feature.entry
+    needs_lists = entry["kind"] == "multi_valued" and "separator" not in entry
+    if not needs_lists or log.sections["source"].get("format") not in FORMATS_WITHOUT_LISTS:
+        return feature
+
+    name = entry.get("column", entry["name"])
+    logged = log.sample.columns.get(name)
+    separator = None if logged is None else logged.separator
+    if separator is None:
+        separator = _unused_separator(catalog.sample.columns.get(name))
+    return replace(feature, entry=entry | {"separator": separator})
+
+
+def _unused_separator(column: ColumnProfile | None) -> str:
+    """Return a separator that no element of a column's lists contains, because it would split those too."""
+    if column is None or not column.is_typed_list:
+        return _SEPARATORS[0]
+
+    elements, _ = as_strings(as_lists(column.column).values)
+    text = "".join(filter(None, elements.unique().to_pylist()))
+    return next((option for option in _SEPARATORS if option not in text), _SEPARATORS[-1])
