@@ -87,7 +87,7 @@ def test_rejection_reports_the_most_common_reason_its_value_and_the_setting() ->
         usability.check(has_ended=True)
     reported = str(caught.value)
     assert reported.startswith("159 of 610 records cannot be used, more than the 20%")
-    assert f"99 × {LABEL}, mostly 'purchase'" in reported
+    assert f"99 × {LABEL}, such as 'purchase'" in reported
     assert "label.positive_if" in reported
     assert "raise train.max_unusable" in reported
     assert "--keep-going" not in reported

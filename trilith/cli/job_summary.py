@@ -186,8 +186,8 @@ def print_data_summary(screen: Console, profile: DataFacts) -> None:
     values = {entry.reason: entry.value for entry in profile.reasons}
     counts = {entry.reason: entry.records for entry in profile.reasons}
     for reason, records in formatting.limit_reason_counts(counts):
-        mostly = "" if values.get(reason) is None else f", mostly {values[reason]!r}"
-        print_line(f"  quarantined: {records:,} × {reason}{mostly}")
+        example = "" if values.get(reason) is None else f", such as {values[reason]!r}"
+        print_line(f"  quarantined: {records:,} × {reason}{example}")
 
 
 def _describe_sample(profile: DataFacts) -> str:

@@ -202,9 +202,9 @@ class UnusableDataError(WorkerError, DataError):
         self.count = count
         self.value = value
         self.advice = advice
-        mostly = "" if value is None else f", mostly {value!r}"
+        example = "" if value is None else f", such as {value!r}"
         super().__init__(
             f"{unusable:,} of {records:,} records cannot be used, more than the {max_share:.0%} that "
-            f"train.max_unusable allows\n  - {count:,} × {reason}{mostly}\nto fix it, {advice}; or "
+            f"train.max_unusable allows\n  - {count:,} × {reason}{example}\nto fix it, {advice}; or "
             "raise train.max_unusable to train on the other records"
         )

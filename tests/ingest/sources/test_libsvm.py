@@ -272,6 +272,7 @@ def test_init_does_not_take_a_larger_weight_file_for_the_data(tmp_path):
     [
         (b"1 0:3:1 1:5:1%ID_87", "1:5:1%ID_87"),
         (b"yes 0:3:1", "yes"),
+        (b"1 0:3:1 \v 1:5:1", "\v"),
         (b"1 0:3:1 0:4 1:5:1", "0:4"),
         (b"1 0:3:1 0:4:\xff 1:5:1", "0:4:\\xff"),
     ],

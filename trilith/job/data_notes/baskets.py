@@ -55,7 +55,7 @@ def _are_baskets(texts: Sequence[str], separator: str) -> bool:
 
 
 def _are_mixed(parts: Sequence[str], at_any_position: set[str]) -> bool:
-    """Return whether parts recur at other positions at least half as often as they recur at their own.
+    """Return whether parts recur at other positions more than half as often as they recur at their own.
 
     The comparison is relative, because most items of a large catalog occur only once in a sample.
     """

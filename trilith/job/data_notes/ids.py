@@ -109,9 +109,11 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
         is_identity = column in event_columns or is_item
         may_be_padded = feature.has_many and feature.attribute_of is None
         if is_owner or is_identity or may_be_padded:
-            # An item that is far more frequent than all others is usually a bestseller.
+            # A dominant ID would share one history among many users, but a dominant item is usually a bestseller.
             suspects_dominant = is_owner and not is_item
-            placeholders = find_placeholders(ids.values, ids.counts, is_owner=suspects_dominant)
+            placeholders = find_placeholders(
+                ids.values, ids.counts, suspects_dominant=suspects_dominant
+            )
             yield from _report_placeholders(placeholders, feature, ids, spec, rows)
 
 
@@ -211,13 +213,11 @@ def rounded_id_notes(spec: FeatureSpec, records: pa.RecordBatch | pa.Table) -> I
             yield Note(NoteKind.ROUNDED_IDS, text, name)
 
 
-def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[str, int]:
+def find_placeholders(values: Column, counts: I64, *, suspects_dominant: bool) -> dict[str, int]:
     """Return the counts of the placeholders among distinct strings, which occur `counts` times.
 
     A placeholder is blank, a known marker of missing values or an unfilled template. An ID that is far more
-    frequent than all others is one too, if it matches _SUSPECTS or if `is_owner` is set.
-
-    is_owner: Whether the IDs have histories or attributes.
+    frequent than all others is one too, if it matches _SUSPECTS or if `suspects_dominant` is set.
     """
     odd_counts = {
         values[index].as_py(): int(counts[index])
@@ -226,7 +226,7 @@ def find_placeholders(values: Column, counts: I64, *, is_owner: bool) -> dict[st
     placeholders = {text: count for text, count in odd_counts.items() if _is_placeholder(text)}
     if (index := _dominant_id_index(counts)) is not None:
         text = values[index].as_py()
-        if is_owner or _SUSPECTS.fullmatch(text.lower()):
+        if suspects_dominant or _SUSPECTS.fullmatch(text.lower()):
             placeholders[text] = int(counts[index])
     return placeholders
 

@@ -129,7 +129,7 @@ class RecommenderDrafter(Drafter):
         Placeholders such as NA become missing values. Numbers such as 0 cannot, so a column of guests or sessions then
         replaces the user, if there is one and the options name neither role.
         """
-        markers = {*find_placeholders(pa.array(user.values), user.counts, is_owner=False)}
+        markers = {*find_placeholders(pa.array(user.values), user.counts, suspects_dominant=False)}
         if not markers or len(markers) == len(user.values):
             return user
 

@@ -42,6 +42,8 @@ _LABEL = rf"^(?:(?P<label>{_NUMBER})(?:\s+|$))?"
 _WEIGHTED_LABEL = rf"^(?:(?P<label>{_NUMBER})(?::(?P<weight>{_NUMBER}))?(?:\s+|$))?"
 _QID = r"(?:qid:(?P<qid>[!-~]+)(?:\s+|$))?"
 _COMMENT = re.compile(rb"(?m)^[^\S\n]*(?:#.*)?\n")
+# Unlike Python, Arrow does not count a vertical tab as a space.
+_SPACE = re.compile(rb"[ \t\f\r]")
 _SAMPLED_LINES = 1_000
 # Fewer lines that begin with a pair of numbers have more likely lost their label than gained a weight.
 _WEIGHTED_SHARE = 0.01
@@ -279,7 +281,7 @@ def _first_invalid_parts(lines: Any, grammar: str) -> list[str]:
     """Return the first malformed label or entry of each line, which users could not find in a long line."""
     valid_start = grammar.removesuffix("$")
     remainders: Any = pc.replace_substring_regex(lines, valid_start, "", max_replacements=1)
-    return [printable_text(rest.split(maxsplit=1)[0]) for rest in remainders.tolist()]
+    return [printable_text(_SPACE.split(rest, maxsplit=1)[0]) for rest in remainders.tolist()]
 
 
 def _split_parts(lines: Any, *, has_weights: bool) -> dict[str, Any]:
