@@ -81,7 +81,7 @@ _MOST_VARIANTS = 5
 # A column with no more values than this more likely holds categories or sizes than users.
 _FEWEST_USERS = 50
 # These codes differ between the rows of an item, as users would, but identify its variants.
-_VARIANT_CODES = word_set("sku barcode ean upc gtin isbn")
+_ARTICLE_CODES = word_set("sku barcode ean upc gtin isbn")
 
 # The first values of a column, and the start of each, suffice to recognize links and objects.
 _PROBED_VALUES = 200
@@ -237,7 +237,7 @@ class CatalogDrafter(RecommenderDrafter):
                 may_be_id(column) and len(column.values) > _FEWEST_USERS and not is_distinct(column)
             )
             is_measure = column.numbers is not None and column.name_has_any_word(MEASURES)
-            describes_item = is_measure or column.name_has_any_word(_VARIANT_CODES)
+            describes_item = is_measure or column.name_has_any_word(_ARTICLE_CODES)
             if has_recurring_ids and not describes_item and varies_within_items(column, item):
                 text = f"if the rows with the same {item.name} are events, give --user {quote(column.name)}"
                 self._notes.append(Note(NoteKind.GUESS, text, column.name))

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
@@ -214,60 +214,80 @@ def without_catalog(draft: Draft) -> Draft:
 
 def _combine(log: Draft, catalog: Draft) -> Draft:
     """Return the log's draft with the attributes and the rules of the catalog."""
-    item = log.sections["model"]["item"]
-    # The log's other features are the IDs of the user, the guest and the item. `taken` has the names that the log
-    # uses, which no attribute may have.
+    # The log's other features are the IDs of the user, the guest and the item.
     ids = [feature for feature in log.features if "attribute_of" not in feature.entry]
-    taken = {*(feature.entry["name"] for feature in ids), log.sections["event_time"].get("column")}
-    # A column such as `rating` or `quantity` describes the event in a log, and would overwrite the item's.
-    taken |= {entry.column for entry in log.left_out if entry.kind is Exclusion.NOT_OF_ITEM}
-
-    # If both tables have an attribute, the catalog's entry wins.
-    catalog_features = [_with_separator(feature, log, catalog) for feature in catalog.features]
-    attributes = {
-        feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
-        for feature in (*log.features, *catalog_features)
-        if "attribute_of" in feature.entry
-    }
-    left_out = [
-        entry for entry in (*log.left_out, *catalog.left_out) if entry.column not in attributes
-    ]
-    reason = "the log uses this name for something else; rename the column to use it"
-    left_out += [
-        ExcludedColumn(name, Exclusion.RESERVED_NAME, reason)
-        for name in attributes
-        if name in taken
-    ]
-
-    stages = catalog.sections["stages"]
-    if catalog.item != log.item:
-        stages["catalog_rows"]["id"] = catalog.item
-    items_source = {"path": catalog.data} | catalog.sections["source"]
-    sections = log.sections | {"stages": {"items": items_source} | stages}
-    recommend = catalog.sections.get("serve", {}).get("recommend")
-    if recommend and recommend["available"] not in taken:
-        sections["serve"] = {"recommend": recommend | {"item": item}}
-    sections["model"] |= {"catalog_only": True}
-    if "missing" in catalog.sections:
-        sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
+    reserved = _reserved_names(log, ids)
+    attributes = _merge_attributes(log, catalog)
+    used = {name: feature for name, feature in attributes.items() if name not in reserved}
 
     # A --kind that the log ignores still applies to the catalog's column of the same name.
-    used_attributes = attributes.keys() - taken
     log_notes = [
         note
         for note in log.notes
-        if not (note.kind is NoteKind.IGNORED_KIND and note.column in used_attributes)
+        if not (note.kind is NoteKind.IGNORED_KIND and note.column in used)
     ]
 
     model_reason = f"{log.data} has the events, and {catalog.data} the items"
     return replace(
         log,
-        sections=sections,
+        sections=_merge_sections(log, catalog, reserved),
         reasons=catalog.reasons | log.reasons | {"model": model_reason},
-        features=[*ids, *(feature for name, feature in attributes.items() if name not in taken)],
-        left_out=left_out,
+        features=[*ids, *used.values()],
+        left_out=_merge_exclusions(log, catalog, attributes, reserved),
         notes=[*log_notes, *catalog.notes],
     )
+
+
+def _reserved_names(log: Draft, ids: list[Feature]) -> set[str]:
+    """Return the names that the log uses for its IDs, its time and its events, which no attribute may have."""
+    names = {feature.entry["name"] for feature in ids}
+    names.add(log.sections["event_time"].get("column"))
+    # A column such as `rating` or `quantity` describes the event in a log, and would overwrite the item's.
+    names |= {entry.column for entry in log.left_out if entry.kind is Exclusion.NOT_OF_ITEM}
+    return names
+
+
+def _merge_attributes(log: Draft, catalog: Draft) -> dict[str, Feature]:
+    """Return the item's attributes by name. If both tables have an attribute, the catalog's entry wins."""
+    item = log.sections["model"]["item"]
+    catalog_features = [_with_separator(feature, log, catalog) for feature in catalog.features]
+    return {
+        feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
+        for feature in (*log.features, *catalog_features)
+        if "attribute_of" in feature.entry
+    }
+
+
+def _merge_exclusions(
+    log: Draft, catalog: Draft, attributes: Mapping[str, Feature], reserved: set[str]
+) -> list[ExcludedColumn]:
+    """Return the columns that neither table uses, and the attributes whose names are reserved."""
+    left_out = [
+        entry for entry in (*log.left_out, *catalog.left_out) if entry.column not in attributes
+    ]
+
+    reason = "the log uses this name for something else; rename the column to use it"
+    conflicts = [name for name in attributes if name in reserved]
+    left_out += [ExcludedColumn(name, Exclusion.RESERVED_NAME, reason) for name in conflicts]
+    return left_out
+
+
+def _merge_sections(log: Draft, catalog: Draft, reserved: set[str]) -> dict[str, Any]:
+    """Return the log's sections of the job file, with those that load the catalog and withdraw its items."""
+    stages = catalog.sections["stages"]
+    if catalog.item != log.item:
+        stages["catalog_rows"]["id"] = catalog.item
+    items_source = {"path": catalog.data} | catalog.sections["source"]
+    sections = log.sections | {"stages": {"items": items_source} | stages}
+
+    recommend = catalog.sections.get("serve", {}).get("recommend")
+    if recommend and recommend["available"] not in reserved:
+        sections["serve"] = {"recommend": recommend | {"item": log.sections["model"]["item"]}}
+
+    sections["model"] |= {"catalog_only": True}
+    if "missing" in catalog.sections:
+        sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
+    return sections
 
 
 def _with_separator(feature: Feature, log: Draft, catalog: Draft) -> Feature:
