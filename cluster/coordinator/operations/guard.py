@@ -15,9 +15,8 @@ Training and checkpoints continue during a hold. The key `on_alarm` decides how 
 The guard checks both the predictions that were served and those made at training time. During a hold, it ignores
 the served predictions, because they come from an older model.
 
-If another job trains the live model, that job's guard judges the model, and an alarm in its verdict starts a hold too.
-The predictions of this job's own model then raise no alarm, unless that model still has a share of the traffic.
-Only the job that trains a model can roll it back, so `roll_back` then causes a warning.
+If another job trains the live model, its alarms start a hold too (cluster.coordinator.operations.live_model). The
+predictions of this job's own model then raise no alarm, unless that model still has a share of the traffic.
 
 The store records a hold, its end, and whether its rollback is due, so the next coordinator continues from them.
 """
@@ -35,6 +34,7 @@ from trilith.base.errors import NoCheckpointError, PsError
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
+from trilith.cluster.coordinator.operations.live_model import LiveModelWatch, is_live_model_reason
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import (
     PAUSE_WORKERS_S,
@@ -55,7 +55,6 @@ from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.block.block import Cursor
-    from trilith.ps.store.records.verdict import GuardVerdict
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
 
@@ -66,8 +65,6 @@ _ROLLBACK = "automatic rollback"
 _LOCK_TIMEOUT_S = 600.0
 # The guard protects up to this many recent checkpoints from pruning, until it knows whether their data was normal.
 _MOST_LATER_CHECKPOINTS = 4
-# This starts each reason that comes from the verdict of the job that trains the live model.
-_LIVE_MODEL = "live model "
 # These metrics describe only the model that this job trains.
 _OF_OWN_MODEL = OF_MODEL.difference(OF_SERVED)
 
@@ -86,6 +83,7 @@ class PublishingGuard(StreamWatch):
         """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
         super().__init__(coordinator, plan)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
+        self._live_model = LiveModelWatch(coordinator, plan, self._guard)
 
         # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
         # latest normal guard window.
@@ -100,12 +98,6 @@ class PublishingGuard(StreamWatch):
         self._awaits_evaluation = False
         # Whether this job's own data or model has raised an alarm during the current hold.
         self._has_own_alarm = False
-        # The latest verdict on a live model that another job trains.
-        self._live_verdict: GuardVerdict | None = None
-        # The warning about `on_alarm` at the previous step(), which is logged only if it changes.
-        self._logged_rollback_warning: Problem | None = None
-        # The live models that were reported as unchecked.
-        self._unchecked_models: set[str] = set()
         # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
         self._unchecked = range(0)
         # The checkpoint of the latest rollback that _record_checkpoint() has handled.
@@ -120,7 +112,7 @@ class PublishingGuard(StreamWatch):
         return GuardStatus("watching" if self._guard.is_ready(self._latest_window) else "learning")
 
     def problems(self) -> list[Problem]:
-        warning = self._rollback_warning()
+        warning = self._live_model.rollback_warning()
         return [] if warning is None else [warning]
 
     def run(self) -> None:
@@ -131,14 +123,12 @@ class PublishingGuard(StreamWatch):
 
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies. Raises rollback and store errors."""
-        self._read_live_verdict()
-        self._log_rollback_warning()
+        self._live_model.refresh(is_watching=self._guard.is_ready(self._latest_window))
         if self._acceptance_requested.is_set():
             self._acceptance_requested.clear()
             if self._job.publishing.hold is not None:
                 self._accept_as_normal()
-                if self._live_verdict is not None:
-                    self._guard.overruled_us = self._live_verdict.since_us
+                self._live_model.overrule_alarm()
                 self._release_hold("an operator resumed it")
 
         live = self._collect_worker_statistics()
@@ -163,62 +153,15 @@ class PublishingGuard(StreamWatch):
             self._pin_last_good()  # retry, in case the store was down at the time of the alarm
         self._save_verdict()
 
-    def _rollback_warning(self) -> Problem | None:
-        """Return a warning if the job should roll back after an alarm, but another job trains the live model."""
-        models = self._coordinator.models
-        name = models.live_model
-        if self._plan.on_alarm != "roll_back" or models.is_trained_here(name):
-            return None
-        return Problem(
-            "warning",
-            f"guard.on_alarm: roll_back does not roll back the live model {name}, which another job trains",
-            "remove bad data with ps-admin rollback on that job, or let that job serve its own model",
-        )
-
-    def _log_rollback_warning(self) -> None:
-        warning = self._rollback_warning()
-        if warning is not None and warning != self._logged_rollback_warning:
-            self._job.notify(f"{phrases.WARNING_PREFIX} {warning.text}; {warning.advice}")
-        self._logged_rollback_warning = warning
-
-    def _read_live_verdict(self) -> None:
-        """Fetch the verdict on a live model that another job trains, and warn once if that job gives none."""
-        models = self._coordinator.models
-        name = models.live_model
-        report = models.trainers.verdict_of(name)
-        self._live_verdict = None if report is None else report.verdict
-
-        is_unchecked = report is not None and report.verdict is None
-        is_watching = self._guard.is_ready(self._latest_window)
-        if is_unchecked and is_watching and name not in self._unchecked_models:
-            self._unchecked_models.add(name)
-            self._job.notify(
-                f"{phrases.GUARD_PREFIX} the job that trains the live model {name} does not check it yet; "
-                "let that job follow its stream with the guard on, for at least guard.warm_up"
-            )
-
     def _alarm_reasons(self) -> tuple[str, ...]:
-        return (*self._own_reasons(), *self._live_model_reasons())
+        return (*self._own_reasons(), *self._live_model.alarm_reasons())
 
     def _own_reasons(self) -> tuple[str, ...]:
         """Return this job's alarms, except those about its model if another model has replaced it and is checked."""
         alarms = self._guard.alarms
-        if self._live_verdict is not None and not self._coordinator.models.has_own_traffic:
+        if self._live_model.replaces_own_model():
             alarms = tuple(alarm for alarm in alarms if alarm.figure not in _OF_OWN_MODEL)
         return tuple(map(str, alarms))
-
-    def _live_model_reasons(self) -> tuple[str, ...]:
-        """Return the alarms of the job that trains the live model, unless an operator has overruled them."""
-        verdict = self._live_verdict
-        if verdict is None or verdict.since_us == self._guard.overruled_us:
-            return ()
-        name = self._coordinator.models.live_model
-        return tuple(f"{_LIVE_MODEL}{name}: {reason}" for reason in verdict.reasons)
-
-    def _live_good_until_us(self) -> int:
-        """Return the event time to which the alarm about the live model reverts that model, or 0."""
-        verdict = self._live_verdict
-        return verdict.good_until_us if verdict is not None and self._live_model_reasons() else 0
 
     def _extend_hold(self) -> None:
         """Let the current hold cover an alarm that came after it began."""
@@ -235,7 +178,7 @@ class PublishingGuard(StreamWatch):
             hold = replace(hold, reasons=(*own_reasons, *hold.reasons))
             self._coordinator.holds.set_hold(hold)
 
-        good_until_us = self._live_good_until_us()
+        good_until_us = self._live_model.good_until_us()
         if good_until_us and not hold.live_good_until_us:
             self._coordinator.holds.set_hold(replace(hold, live_good_until_us=good_until_us))
 
@@ -388,7 +331,9 @@ class PublishingGuard(StreamWatch):
     def _hold_publishing(self) -> None:
         job = self._job
         reasons = self._alarm_reasons()
-        hold = Hold(reasons, job.clock.now_us(), live_good_until_us=self._live_good_until_us())
+        hold = Hold(
+            reasons, job.clock.now_us(), live_good_until_us=self._live_model.good_until_us()
+        )
         self._coordinator.holds.set_hold(hold)
         self._has_own_alarm = bool(self._own_reasons())
         self._awaits_evaluation = False
@@ -491,7 +436,7 @@ class PublishingGuard(StreamWatch):
     def _report_event(self, event: str, message: str) -> None:
         job = self._job
         hold = self._job.publishing.hold
-        if warning := self._rollback_warning():
+        if warning := self._live_model.rollback_warning():
             message += f"; {warning.text}"
         job.notify(f"{phrases.GUARD_PREFIX} {message}")
         if self._webhook is not None:
@@ -543,4 +488,4 @@ class PublishingGuard(StreamWatch):
 
 def _has_own_reason(hold: Hold) -> bool:
     """Return whether this job raised one of the hold's alarms, and not only the job that trains the live model."""
-    return not all(reason.startswith(_LIVE_MODEL) for reason in hold.reasons)
+    return not all(map(is_live_model_reason, hold.reasons))

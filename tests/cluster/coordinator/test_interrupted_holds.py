@@ -11,6 +11,7 @@ from tests.simulation.guard import ScriptedGuard
 from trilith.base.errors import OperationCancelledError, StoreUnavailableError
 from trilith.cluster.coordinator.operations import guard, stream_watch
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
+from trilith.cluster.coordinator.operations.live_model import LiveModelWatch
 from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 from trilith.model.batch import Batch, FidColumn
 from trilith.worker.guard.observation import Observation, ObservedColumns
@@ -190,7 +191,7 @@ def test_a_failed_save_does_not_lose_a_rollback_after_a_stall(make_job, good_win
 def test_an_own_alarm_during_the_live_models_hold_survives_a_restart(make_job):
     job = make_job()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(PublishingGuard, "_live_model_reasons", lambda _: ("live model b: bad",))
+        patch.setattr(LiveModelWatch, "alarm_reasons", lambda _: ("live model b: bad",))
         assert job.close_windows("good", 1) == ["holding"]
         job.train_on_bad_data()
     job.restart()
