@@ -362,3 +362,9 @@ def test_a_bestseller_with_attributes_is_not_taken_for_a_placeholder():
 def test_an_unpaired_surrogate_is_rejected_with_its_column():
     with pytest.raises(trilith.RecordsError, match="user has a string with an unpaired surrogate"):
         trilith.Model("recommender").fit([{"user": "a\ud83d", "item": "b"}])
+
+
+def test_a_column_name_with_an_unpaired_surrogate_is_rejected():
+    records = [{"tag\ud83d": index % 5, "click": index % 2} for index in range(20)]
+    with pytest.raises(trilith.RecordsError, match=r"column name 'tag\\ud83d' has an unpaired"):
+        trilith.Model(label="click").fit(records)

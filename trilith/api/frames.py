@@ -110,6 +110,7 @@ class Frame:
                 f"the data has {self._counts[name]} columns named {name}; rename them"
             )
         if name not in self._converted:
+            _require_encodable_name(name)
             self._converted[name] = _as_arrow(name, self._columns[name])
         return self._converted[name]
 
@@ -132,6 +133,15 @@ def _named_columns(data: Any) -> Iterable[tuple[Any, Any]]:
         raise RecordsError(f"found {type(data).__name__}, which has no named columns; {_ACCEPTED}")
     names = dict.fromkeys(name for record in records for name in record)
     return [(name, [record.get(name) for record in records]) for name in names]
+
+
+def _require_encodable_name(name: str) -> None:
+    try:
+        name.encode()
+    except UnicodeEncodeError as error:
+        raise RecordsError(
+            f"the column name {name!r} has an unpaired surrogate, such as half of an emoji; rename the column"
+        ) from error
 
 
 def _column_length(name: str, column: Any) -> int:
