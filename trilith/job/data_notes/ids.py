@@ -93,16 +93,7 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
     for (column, ids), odd_ids in zip(counted.items(), _odd_ids(counted.values()), strict=True):
         feature = features_by_column[column]
         is_item = feature.name == spec.features.recommended
-        basket = find_basket(ids.values.to_pylist()) if is_item else None
-        if basket:
-            yield _basket_note(column, basket)
-        else:  # a basket such as "443,117,845" looks like a formatted number
-            yield from _check_formatted_numbers(column, odd_ids)
-
-        yield from _check_lookalike_ids(feature, odd_ids, ids)
-        yield from _check_merging_ids(column, ids, rows)
-        if is_item:
-            yield from _check_id_lengths(column, ids)
+        yield from _check_spellings(feature, odd_ids, ids, rows, is_item=is_item)
 
         # In any other feature, a placeholder gets one embedding, as a missing value does, so it does no harm.
         is_owner = column in owner_columns
@@ -115,6 +106,23 @@ def check_ids(spec: ExampleSpec, examples: pa.RecordBatch) -> Iterator[Note]:
                 ids.values, ids.counts, suspects_dominant=suspects_dominant
             )
             yield from _report_placeholders(placeholders, feature, ids, spec, rows)
+
+
+def _check_spellings(
+    feature: ValueFeature, odd_ids: list[str], ids: _CountedIds, rows: InputRows, *, is_item: bool
+) -> Iterator[Note]:
+    """Yield warnings about IDs whose spelling splits one ID in two, or merges several into one."""
+    column = feature.column
+    basket = find_basket(ids.values.to_pylist()) if is_item else None
+    if basket:
+        yield _basket_note(column, basket)
+    else:  # a basket such as "443,117,845" looks like a formatted number
+        yield from _check_formatted_numbers(column, odd_ids)
+
+    yield from _check_lookalike_ids(feature, odd_ids, ids)
+    yield from _check_merging_ids(column, ids, rows)
+    if is_item:
+        yield from _check_id_lengths(column, ids)
 
 
 def _is_truncated_text(feature: ValueFeature) -> bool:

@@ -332,23 +332,8 @@ class CatalogDrafter(RecommenderDrafter):
             return super()._stock_column(used)
 
         keys = self._sections["stages"]["catalog_rows"]
-        columns = availability_columns(self._unused_columns(used))
-        if stock := self._export_column(self._export.stock):
-            read_by_rules = self._export.column_names()
-            columns = [
-                self._computed_stock(stock.name),
-                *(c for c in columns if is_status(c) and c.name not in read_by_rules),
-            ]
-
-        self._notes += [
-            Note(
-                NoteKind.GUESS,
-                f"{column.name} withdraws no items; if it should, give --sold-out COLUMN=VALUE",
-                column.name,
-            )
-            for column in filter(is_negated_flag, self._unused_columns(used))
-            if column.name not in keys.get("hidden", {}) | keys.get("sold_out", {})
-        ]
+        columns = self._availability_columns(used)
+        self._note_unused_flags(used)
 
         # The first column serves as the stock, and the others go under `published`. Only `published`
         # knows words such as unlisted, so it also lists a first column that has them.
@@ -364,10 +349,33 @@ class CatalogDrafter(RecommenderDrafter):
         if columns:
             return columns[0]
         if self._export.hidden or "hidden" in keys or "sold_out" in keys:
-            return self._computed_stock(
-                LISTED
-            )  # the rules fill in this column, which the file lacks
+            # The rules fill in this column, which the file lacks.
+            return self._computed_stock(LISTED)
         return None
+
+    def _availability_columns(self, used: Sequence[ColumnProfile]) -> list[ColumnProfile]:
+        """Return the columns that say whether an item is available. The stock of a shop's export comes first."""
+        columns = availability_columns(self._unused_columns(used))
+        stock = self._export_column(self._export.stock)
+        if stock is None:
+            return columns
+
+        read_by_rules = self._export.column_names()
+        statuses = [
+            column for column in columns if is_status(column) and column.name not in read_by_rules
+        ]
+        return [self._computed_stock(stock.name), *statuses]
+
+    def _note_unused_flags(self, used: Sequence[ColumnProfile]) -> None:
+        """Add a note for each flag, such as `discontinued`, that no rule uses to withdraw items."""
+        keys = self._sections["stages"]["catalog_rows"]
+        read_by_rules = keys.get("hidden", {}) | keys.get("sold_out", {})
+        for column in self._unused_columns(used):
+            if is_negated_flag(column) and column.name not in read_by_rules:
+                text = (
+                    f"{column.name} withdraws no items; if it should, give --sold-out COLUMN=VALUE"
+                )
+                self._notes.append(Note(NoteKind.GUESS, text, column.name))
 
     def _computed_stock(self, name: str) -> ColumnProfile:
         """Profile a column as numeric, because the rules will replace words such as Unlimited."""

@@ -128,18 +128,7 @@ def _draft_from_log(sample: Sample, options: Options, *, may_list_items: bool) -
     except NoLabelError as error:
         if options.wants_label:
             raise
-        try:
-            return RecommenderDrafter(sample, options).build_draft(are_named=are_named)
-        except NoIdsError:
-            if options.online:
-                raise NoLabelError(
-                    "no column identifies an item; for a list of items, give --item with the column of their IDs. "
-                    f"For a log of positive events, such as purchases, give --user and --item. Also, {error}"
-                ) from None
-            raise NoLabelError(
-                f"{error}. For a log of positive events, such as purchases, give --user and --item. "
-                "For a list of items, give --online and --item"
-            ) from None
+        return _draft_without_label(sample, options, error, are_named=are_named)
     draft = LabelDrafter(sample, label, options).build_draft()
 
     notes = list(draft.notes)
@@ -151,6 +140,7 @@ def _draft_from_log(sample: Sample, options: Options, *, may_list_items: bool) -
         )
         notes.insert(0, Note(NoteKind.GUESS, text, chosen.name))
 
+    # The label could instead be an attribute of a listed item, or the amount of an event.
     has_doubtful_name = options.may_be_feed and not has_outcome_name(chosen, LABELS | ACTIONS)
     # A log of events typically has a user, an item, an amount and a time.
     may_list_events = not (are_named or options.wants_label) and len(sample.columns) <= 4
@@ -164,6 +154,24 @@ def _draft_from_log(sample: Sample, options: Options, *, may_list_items: bool) -
     elif may_list_events and not label.explode:
         reasons["model"] += "; to recommend items instead, give --model recommender"
     return replace(draft, reasons=reasons, notes=notes)
+
+
+def _draft_without_label(
+    sample: Sample, options: Options, label_error: NoLabelError, *, are_named: bool
+) -> Draft:
+    """Draft a recommender for a sample without a label. Raises NoLabelError if it has no users and items either."""
+    with suppress(NoIdsError):
+        return RecommenderDrafter(sample, options).build_draft(are_named=are_named)
+
+    log_advice = "For a log of positive events, such as purchases, give --user and --item"
+    if options.online:
+        message = (
+            "no column identifies an item; for a list of items, give --item with the column of their IDs. "
+            f"{log_advice}. Also, {label_error}"
+        )
+    else:
+        message = f"{label_error}. {log_advice}. For a list of items, give --online and --item"
+    raise NoLabelError(message) from None
 
 
 def add_pair_counts(draft: Draft) -> Draft:

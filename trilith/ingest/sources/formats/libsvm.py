@@ -42,7 +42,7 @@ _LABEL = rf"^(?:(?P<label>{_NUMBER})(?:\s+|$))?"
 _WEIGHTED_LABEL = rf"^(?:(?P<label>{_NUMBER})(?::(?P<weight>{_NUMBER}))?(?:\s+|$))?"
 _QID = r"(?:qid:(?P<qid>[!-~]+)(?:\s+|$))?"
 _COMMENT = re.compile(rb"(?m)^[^\S\n]*(?:#.*)?\n")
-# Unlike Python, Arrow does not count a vertical tab as a space.
+# These are the spaces that the grammar accepts. Arrow's `\s`, unlike Python's, does not match a vertical tab.
 _SPACE = re.compile(rb"[ \t\f\r]")
 _SAMPLED_LINES = 1_000
 # Fewer lines that begin with a pair of numbers have more likely lost their label than gained a weight.
