@@ -1,11 +1,13 @@
 """`trilith init` tries its job, and says what is wrong with it."""
 
 import json
+import operator
 import re
 from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.csv
 import pyarrow.parquet as pq
 import pytest
 import yaml
@@ -252,7 +254,7 @@ def test_a_kind_that_applies_to_the_catalog_is_not_reported_as_ignored_by_the_lo
     assert yaml.safe_load(Path("job.yaml").read_text())["features"][-1]["kind"] == "multi_valued"
 
 
-@pytest.mark.parametrize("tag", ["red, dark", "red|dark"])
+@pytest.mark.parametrize("tag", ["red, dark", "red|dark", "red|dark;\tmatte"])
 @pytest.mark.parametrize("logged", ["other", "tags"])
 def test_the_lists_of_a_parquet_catalog_are_not_split_beside_a_csv_log(tag, logged):
     events = (f"u{n % 17},{n % 400},t{n % 400 % 3},{1_700_000_000 + n}" for n in range(1200))
@@ -266,15 +268,57 @@ def test_the_lists_of_a_parquet_catalog_are_not_split_beside_a_csv_log(tag, logg
     assert feature.fids_and_values(rows)[1].to_pylist() == tags[0]
 
 
-def test_a_list_in_both_a_csv_log_and_a_parquet_catalog_keeps_the_separator_of_the_log():
+def init_with_tags_in_both_tables(tags, to_text, log_format, *options):
+    """Draft a job from a catalog with lists of tags, and a log with their text. Return the output."""
+    pq.write_table(pa.table({"item_id": range(len(tags)), "tags": tags}), "items.parquet")
+    items = [n % len(tags) for n in range(600)]
+    events = {
+        "user_id": [f"u{n % 17}" for n in range(600)],
+        "item_id": items,
+        "tags": [to_text(tags[item]) for item in items],
+        "ts": range(1_700_000_000, 1_700_000_600),
+    }
+    write = {"csv": pyarrow.csv.write_csv, "parquet": pq.write_table}[log_format]
+    write(pa.table(events), f"log.{log_format}")
+    return run("init", f"log.{log_format}", "--online", "--catalog=items.parquet", *options).output
+
+
+@pytest.mark.parametrize("log_format", ["csv", "parquet"])
+@pytest.mark.parametrize("joiner", ["|", ";", ", "])
+def test_a_list_in_both_a_log_and_its_catalog_keeps_the_separator_of_the_log(joiner, log_format):
+    tags = [[f"genre {n % 3}", f"shade {n % 4}"] for n in range(60)]
+    output = init_with_tags_in_both_tables(tags, joiner.join, log_format)
+
+    feature = yaml.safe_load(Path("job.yaml").read_text())["features"][-1]
+    assert feature["separator"] == joiner.strip()
+    assert "also splits" not in output
+
+
+@pytest.mark.parametrize("log_format", ["csv", "parquet"])
+@pytest.mark.parametrize(
+    ("tag", "to_text"), [("AC|DC", json.dumps), ("Action, Adventure", operator.itemgetter(0))]
+)
+def test_a_character_within_an_element_is_not_the_separator_of_the_log(tag, to_text, log_format):
+    tags = [[tag if n % 3 == 0 else f"t{n % 3}", f"shade{n % 4}"] for n in range(60)]
+    output = init_with_tags_in_both_tables(tags, to_text, log_format)
+
+    feature = resolve_plan(load_job("job.yaml"), follow=True).examples.features.features[-1]
+    for value, expected in ((tags[0], tags[0]), (json.dumps(tags[0]), tags[0]), (tag, [tag])):
+        rows = InputRows(pa.record_batch({"tags": [value]}), np.zeros(1, np.int64))
+        assert feature.fids_and_values(rows)[1].to_pylist() == expected
+    assert "also splits" not in output
+
+
+def test_a_column_that_both_tables_drop_is_listed_once():
     tags = [[f"t{n % 3}", f"shade{n % 4}"] for n in range(60)]
-    pq.write_table(pa.table({"item_id": range(60), "tags": tags}), "items.parquet")
-    events = (
-        f"u{n % 17},{n % 60},{'|'.join(tags[n % 60])},{1_700_000_000 + n}" for n in range(600)
-    )
-    Path("log.csv").write_text("\n".join(["user_id,item_id,tags,ts", *events]))
-    run("init", "log.csv", "--online", "--catalog=items.parquet")
-    assert yaml.safe_load(Path("job.yaml").read_text())["features"][-1]["separator"] == "|"
+    output = init_with_tags_in_both_tables(tags, "|".join, "csv", "--drop=tags")
+    assert re.search(r"left out +tags: as given", output)
+
+
+def test_a_separator_of_the_log_that_splits_an_element_of_the_catalog_gets_a_note():
+    tags = [[f"t{n % 3}", f"shade{n % 4}", "red|blue"] for n in range(60)]
+    output = init_with_tags_in_both_tables(tags, "|".join, "csv")
+    assert "also splits elements of the catalog's lists, such as 'red|blue'" in output
 
 
 def test_training_does_not_repeat_a_warning_about_baskets(caplog):

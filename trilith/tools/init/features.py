@@ -80,6 +80,9 @@ _TAIL_RANGES = 8
 # Small numbers need no compression even with such a tail.
 _SMALL_NUMBER = 20
 
+# ASCII's unit separator suits any list, because ordinary text does not contain it.
+UNIT_SEPARATOR = "\x1f"
+
 
 @dataclass(frozen=True, slots=True)
 class Feature:
@@ -300,8 +303,8 @@ def _list_settings(column: ColumnProfile, kind: str) -> dict[str, str]:
     settings = {}
     # A CSV file needs a separator for every list feature, even if its values need no splitting.
     if column.has_objects and not column.is_nested:
-        # For maps such as '{"a": 1}', the separator must not occur in a key. \x1f is ASCII's unit separator.
-        settings["separator"] = "\x1f" if "|" in "".join(column.values) else "|"
+        # For maps such as '{"a": 1}', the separator must not occur in a key.
+        settings["separator"] = UNIT_SEPARATOR if "|" in "".join(column.values) else "|"
     elif not (column.is_typed_list or column.is_nested):
         # Strings such as "a;b" have their own separator. "['a', 'b']" gets a bar, because a comma could split its
         # quoted values, and a text such as "red shoes" gets a space.

@@ -17,10 +17,8 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
 from trilith.ingest.sources.formats.sparse.companions import COMPANION_SUFFIXES
 from trilith.job.data_notes.note import Note, NoteKind
-from trilith.job.recipe.examples import FORMATS_WITHOUT_LISTS
-from trilith.model.columns.arrow import as_lists
-from trilith.model.columns.values import as_strings
 from trilith.tools.init.catalog import CatalogDrafter
+from trilith.tools.init.catalog_lists import note_split_elements, with_separator
 from trilith.tools.init.columns import find_column
 from trilith.tools.init.drafter import Options
 from trilith.tools.init.errors import InitError, NoIdsError
@@ -45,8 +43,6 @@ _MOST_FILES = 100
 _SHARED_COLUMNS = 0.7
 # A catalog matches a log if they share more than this part of the smaller set of IDs.
 _SHARED_IDS = 0.2
-# The separators for a list feature whose data has none, in order of preference.
-_SEPARATORS = "|;\t"
 
 
 def find_tables(path: str, options: Options) -> list[str]:
@@ -234,7 +230,7 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         reasons=catalog.reasons | log.reasons | {"model": model_reason},
         features=[*ids, *used.values()],
         left_out=_merge_exclusions(log, catalog, attributes, reserved),
-        notes=[*log_notes, *catalog.notes],
+        notes=[*log_notes, *catalog.notes, *note_split_elements(used.values(), catalog)],
     )
 
 
@@ -250,7 +246,7 @@ def _reserved_names(log: Draft, ids: list[Feature]) -> set[str]:
 def _merge_attributes(log: Draft, catalog: Draft) -> dict[str, Feature]:
     """Return the item's attributes by name. If both tables have an attribute, the catalog's entry wins."""
     item = log.sections["model"]["item"]
-    catalog_features = [_with_separator(feature, log, catalog) for feature in catalog.features]
+    catalog_features = [with_separator(feature, log, catalog) for feature in catalog.features]
     return {
         feature.entry["name"]: replace(feature, entry=feature.entry | {"attribute_of": item})
         for feature in (*log.features, *catalog_features)
@@ -262,9 +258,9 @@ def _merge_exclusions(
     log: Draft, catalog: Draft, attributes: Mapping[str, Feature], reserved: set[str]
 ) -> list[ExcludedColumn]:
     """Return the columns that neither table uses, and the attributes whose names are reserved."""
-    left_out = [
-        entry for entry in (*log.left_out, *catalog.left_out) if entry.column not in attributes
-    ]
+    # Both tables may leave out a column for the same reason.
+    distinct = dict.fromkeys([*log.left_out, *catalog.left_out])
+    left_out = [entry for entry in distinct if entry.column not in attributes]
 
     reason = "the log uses this name for something else; rename the column to use it"
     conflicts = [name for name in attributes if name in reserved]
@@ -288,28 +284,3 @@ def _merge_sections(log: Draft, catalog: Draft, reserved: set[str]) -> dict[str,
     if "missing" in catalog.sections:
         sections["missing"] = sorted({*sections.get("missing", ()), *catalog.sections["missing"]})
     return sections
-
-
-def _with_separator(feature: Feature, log: Draft, catalog: Draft) -> Feature:
-    """Give a catalog's list feature the separator that the job needs if the log's format has no lists."""
-    entry = feature.entry
-    needs_lists = entry["kind"] == "multi_valued" and "separator" not in entry
-    if not needs_lists or log.sections["source"].get("format") not in FORMATS_WITHOUT_LISTS:
-        return feature
-
-    name = entry.get("column", entry["name"])
-    logged = log.sample.columns.get(name)
-    separator = None if logged is None else logged.separator
-    if separator is None:
-        separator = _unused_separator(catalog.sample.columns.get(name))
-    return replace(feature, entry=entry | {"separator": separator})
-
-
-def _unused_separator(column: ColumnProfile | None) -> str:
-    """Return a separator that no element of a column's lists contains, because it would split those too."""
-    if column is None or not column.is_typed_list:
-        return _SEPARATORS[0]
-
-    elements, _ = as_strings(as_lists(column.column).values)
-    text = "".join(filter(None, elements.unique().to_pylist()))
-    return next((option for option in _SEPARATORS if option not in text), _SEPARATORS[-1])
