@@ -133,6 +133,21 @@ def test_records_far_ahead_in_time_are_reported(tmp_path, count, subject):
     assert not any("far ahead" in str(warning.message) for warning in caught)
 
 
+@pytest.mark.parametrize(("shift_days", "problem"), [(365, "far ahead"), (-2, "older than")])
+def test_wrong_times_in_several_calls_get_one_warning(tmp_path, shift_days, problem):
+    model = model_of()
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for call in range(3):
+            times = BEGIN_S + 6_000 * call + np.arange(6_000)
+            # Each call has another count, so the texts of the warnings would differ.
+            times[3_000 : 3_002 + call] += shift_days * 86_400
+            path = tmp_path / f"{call}.parquet"
+            pq.write_table(clicks(seed=call).set_column(5, "ts", [times]), path)
+            model.partial_fit(path)
+    assert sum(problem in str(warning.message) for warning in caught) == 1
+
+
 def test_repeated_table_is_trained_on_but_excluded_from_the_log_loss():
     table = clicks(600).drop_columns("ts")
     model = model_of(time=None).fit(table)

@@ -380,9 +380,11 @@ class Fitted:
                 self._warn_once(warning)
             self._checked_uses.add(uses)
 
-    def _warn_once(self, warning: str) -> None:
-        if warning not in self._warned:
-            self._warned.add(warning)
+    def _warn_once(self, warning: str, *, topic: str | None = None) -> None:
+        """Warn, unless this model has already given the same warning, or one with the same `topic`."""
+        key = topic or warning
+        if key not in self._warned:
+            self._warned.add(key)
             warn(warning)
 
     def check_metrics(self, *, ignores_delay: bool = False) -> None:
@@ -518,8 +520,11 @@ class Fitted:
             self._check_repeated_passes()
         self.check_memory()
         self.check_gaps()
-        _warn_of_retimed(ledger.counters.retimed - retimed_before)
-        _warn_of_late(ledger.counters.late - late_before, is_file=rows is None)
+        # These records were trained on, and a later call would only repeat the advice with another count.
+        if retimed := ledger.counters.retimed - retimed_before:
+            self._warn_once(_describe_retimed(retimed), topic="retimed")
+        if late := ledger.counters.late - late_before:
+            self._warn_once(_describe_late(late, is_file=rows is None), topic="late")
         if engine.shards[0].trained.records == records_before and not is_resumed:
             warn(
                 "nothing was trained: the model has already read these records, or has reached "
@@ -562,19 +567,15 @@ def _warn_of_skipped(skipped: Counter[str]) -> None:
         warn(f"{subject} skipped: {reason}")
 
 
-def _warn_of_retimed(count: int) -> None:
-    if count == 0:
-        return
-
+def _describe_retimed(count: int) -> str:
     if count == 1:
         problem = "1 record is far ahead in time, and was given its neighbors' time"
     else:
         problem = f"{count:,} records are far ahead in time, and were given their neighbors' time"
-    warn(f"{problem}; if the times are right, pass train={{'max_jump': None}}")
+    return f"{problem}; if the times are right, pass train={{'max_jump': None}}"
 
 
-def _warn_of_late(count: int, *, is_file: bool) -> None:
-    if count:
-        how = "; to sort a file, pass source={'order_by': COLUMN}" if is_file else ""
-        subject = "1 example is" if count == 1 else f"{count:,} examples are"
-        warn(f"{subject} older than examples that were trained on before{how}")
+def _describe_late(count: int, *, is_file: bool) -> str:
+    how = "; to sort a file, pass source={'order_by': COLUMN}" if is_file else ""
+    subject = "1 example is" if count == 1 else f"{count:,} examples are"
+    return f"{subject} older than examples that were trained on before{how}"
