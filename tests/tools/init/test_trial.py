@@ -309,6 +309,14 @@ def test_a_character_within_an_element_is_not_the_separator_of_the_log(tag, to_t
     assert "also splits" not in output
 
 
+def test_a_stray_comma_in_the_catalog_does_not_hide_the_separator_of_the_log():
+    tags = [[f"t{n % 3}", f"shade{n % 4}"] for n in range(60)]
+    tags[0].append(",")
+    output = init_with_tags_in_both_tables(tags, lambda names: ",".join(names[:2]), "csv")
+    assert yaml.safe_load(Path("job.yaml").read_text())["features"][-1]["separator"] == ","
+    assert "also splits" in output
+
+
 def test_a_column_that_both_tables_drop_is_listed_once():
     tags = [[f"t{n % 3}", f"shade{n % 4}"] for n in range(60)]
     output = init_with_tags_in_both_tables(tags, "|".join, "csv", "--drop=tags")

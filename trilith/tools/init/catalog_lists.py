@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 
 # The separators for a list feature whose data has none, in order of preference.
 _READABLE_SEPARATORS = "|;"
-# Each probed value of the log is compared with many elements of the catalog, so their number is limited.
-_PROBED_VALUES = 200
 
 
 def with_separator(feature: Feature, log: Draft, catalog: Draft) -> Feature:
@@ -61,7 +59,7 @@ def note_split_elements(features: Iterable[Feature], catalog: Draft) -> Iterator
 
 
 def _separator_in_use(log: Draft, name: str, elements: list[str]) -> str | None:
-    """Return the separator of a log's column, if it occurs in the values outside the catalog's `elements`.
+    """Return the separator of a log's column, if a value has it and is not one of the catalog's `elements`.
 
     The comma of a single tag such as "Action, Adventure" separates nothing if the catalog has that element.
     """
@@ -70,16 +68,12 @@ def _separator_in_use(log: Draft, name: str, elements: list[str]) -> str | None:
     if separator is None:
         return None
 
-    values = [value for value in log.sample.columns[name].values if separator in value]
-    whole_elements = [element for element in elements if separator in element]
-    whole_elements.sort(key=len, reverse=True)  # a short element may be part of a long one
-    for value in values[:_PROBED_VALUES]:
-        remainder = value
-        for element in whole_elements:
-            remainder = remainder.replace(element, "")
-        if separator in remainder:
-            return separator
-    return None
+    column = log.sample.columns[name]
+    if column.is_stringified_list:
+        return None  # a list such as "['a', 'b']" is parsed without the separator
+
+    other_values = set(column.values).difference(elements)
+    return separator if any(separator in value for value in other_values) else None
 
 
 def _unused_separator(elements: list[str]) -> str:
