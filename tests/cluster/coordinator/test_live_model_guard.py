@@ -135,6 +135,13 @@ def test_without_a_verdict_the_job_warns_once_and_judges_its_own_model(world, wa
     assert window(BAD) is not None
 
 
+def test_a_missing_verdict_is_not_reported_while_the_guard_warms_up(world):
+    guard = PublishingGuard(world.coordinator, SETTINGS)
+    promote(world, None)
+    guard.step()
+    assert not any("does not check it yet" in message for message in world.messages)
+
+
 @pytest.mark.parametrize("is_held", [False, True])
 def test_a_trainer_keeps_its_alarm_only_while_a_job_holds_its_model(make_world, warmed_up, is_held):
     world = make_world(lengths={"p": 80})
