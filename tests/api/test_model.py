@@ -119,6 +119,14 @@ def test_an_unsorted_file_and_older_data_are_reported(tmp_path):
     assert caught[0].filename == __file__
 
 
+def test_an_unsorted_file_gets_its_advice_after_a_warning_about_a_table(tmp_path):
+    pq.write_table(clicks(seed=2).sort_by("user"), tmp_path / "a.parquet")
+    with pytest.warns(trilith.DataWarning, match="examples are older"):
+        model = model_of().fit(clicks(seed=1)).partial_fit(clicks())
+    with pytest.warns(trilith.DataWarning, match="order_by"):
+        model.partial_fit(tmp_path / "a.parquet")
+
+
 @pytest.mark.parametrize(("count", "subject"), [(1, "1 record is"), (2, "2 records are")])
 def test_records_far_ahead_in_time_are_reported(tmp_path, count, subject):
     times = BEGIN_S + np.arange(6_000)

@@ -524,7 +524,9 @@ class Fitted:
         if retimed := ledger.counters.retimed - retimed_before:
             self._warn_once(_describe_retimed(retimed), topic="retimed")
         if late := ledger.counters.late - late_before:
-            self._warn_once(_describe_late(late, is_file=rows is None), topic="late")
+            is_file = rows is None  # only a file gets advice on sorting
+            topic = "late file" if is_file else "late table"
+            self._warn_once(_describe_late(late, is_file=is_file), topic=topic)
         if engine.shards[0].trained.records == records_before and not is_resumed:
             warn(
                 "nothing was trained: the model has already read these records, or has reached "
