@@ -6,6 +6,7 @@ MINUTES ?= 20
 SEED ?= 1
 MUTANTS ?= 60
 SINCE ?= HEAD
+CHANGED_MINUTES ?= 4
 VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
@@ -35,7 +36,7 @@ help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
 	@echo "make demo-cluster Run the demo on a private Ray cluster, and kill a shard's process"
 	@echo "make test         Test the main job, from a stream to a served prediction, in about three minutes"
-	@echo "make test-changed Run make check and the tests that the changes since SINCE=$(SINCE) can affect, in under five minutes"
+	@echo "make test-changed Run make check and the tests that the changes since SINCE=$(SINCE) can affect, for CHANGED_MINUTES=$(CHANGED_MINUTES)"
 	@echo "make test-map     Record which functions each test runs, for make test-changed, in about 30 minutes"
 	@echo "make test-system  Run all tests that make test leaves out, in about 25 minutes: unit tests, Ray, browser, Kafka, S3, kills, other languages"
 	@echo "make faults       Run new simulation seeds and the long fault tests for MINUTES=$(MINUTES), and report coverage"
@@ -131,7 +132,7 @@ test-changed: $(ALL_TEST_LIBRARIES)
 	@$(MAKE) --no-print-directory --jobs 2 --keep-going --output-sync=target check changed-tests
 
 changed-tests: $(ALL_TEST_LIBRARIES)
-	+$(BIN)/python -m tests.changed --since $(SINCE)
+	+$(BIN)/python -m tests.changed --since $(SINCE) --minutes $(CHANGED_MINUTES)
 
 test-map: $(ALL_TEST_LIBRARIES) kernels
 	$(BIN)/python -m tests.changed.record
