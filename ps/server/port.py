@@ -222,8 +222,8 @@ class ShardPort(Protocol):
         """Return rows of a state table, with zeros for those that this shard lacks."""
         ...
 
-    def list_fids(self, tables: Collection[str]) -> U64:
-        """Return the keys in those of the tables that exist."""
+    def list_fids(self, tables: Collection[str], slot: int | None = None) -> U64:
+        """Return the keys in those of the tables that exist. With `slot`, return only that slot's keys."""
         ...
 
     def digest(self) -> str:

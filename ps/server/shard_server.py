@@ -361,8 +361,9 @@ class ShardServer(ShardAccess):
     def read_rows(self, table: str, fids: U64) -> F32:
         return self._get_shard("rows").call_under_lock(lambda shard: shard.table(table).pull(fids))
 
-    def list_fids(self, tables: Collection[str]) -> U64:
-        return self._get_shard("its keys").call_under_lock(lambda shard: shard.list_fids(tables))
+    def list_fids(self, tables: Collection[str], slot: int | None = None) -> U64:
+        held = self._get_shard("its keys")
+        return held.call_under_lock(lambda shard: shard.list_fids(tables, slot))
 
     def digest(self) -> str:
         """Return a hash of the shard's state. Pulls and pushes wait meanwhile."""

@@ -49,7 +49,7 @@ def load(
     )
     engine = restore_engine(stored, SystemClock())
     if "://" not in saved.store:
-        engine.ids.values.update(saved_folder.read_ids(Path(saved.store).parent))
+        engine.ids.restore(saved_folder.read_ids(Path(saved.store).parent))
 
     # Create an untrained Model as unpickling does, and then give it the restored engine.
     keys = _keys_without_source(saved.keys)

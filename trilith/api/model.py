@@ -132,7 +132,7 @@ class Model:
 
     @_with_lock
     def fit(self, data: Any, y: Any = None, *, shuffle: bool = True) -> Self:
-        """Train a new model in one pass over the data, and return it.
+        """Train a new model in one pass over the data, and return it. Deleted users and withdrawn items stay so.
 
         Args:
             data: The records. Invalid ones are skipped with a DataWarning.
@@ -149,6 +149,8 @@ class Model:
         fitted = Fitted.create_untrained(
             opened, self._given, self._folder, self._varies, is_stream_start=is_stream_start
         )
+        if self._fitted is not None:
+            fitted.engine.inherit_removals(self._fitted.engine)
         fitted.train(opened, is_first=True)
         self._fitted = fitted
         self._untrained = None
@@ -380,7 +382,7 @@ class Model:
 
     @_with_lock
     def withdraw_items(self, items: FeatureValue) -> None:
-        """Remove one item or several from all recommendations, until they are restored or fit() starts a new model."""
+        """Remove one item or several from all recommendations, until they are restored."""
         self._require_fitted("withdraw_items").items.withdraw(items)
 
     @_with_lock
@@ -579,7 +581,10 @@ class Model:
             engine = saving.engine_from_copy(build_spec(job), copy, SystemClock())
             engine.withdrawals.current = Withdrawals(*state.get("withdrawals", ()))
             engine.stored_withdrawals = engine.withdrawals.current
-            engine.adopt_deletions(engine.deletions.with_ids(state.get("deletions", {})))
+            # copy_state() has purged these IDs.
+            engine.adopt_deletions(
+                engine.deletions.with_ids(state.get("deletions", {}), purged_at=1)
+            )
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property

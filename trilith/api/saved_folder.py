@@ -19,21 +19,23 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote, unquote
+from urllib.parse import unquote
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 import xxhash
 
 from trilith.api.errors import warn
-from trilith.api.saved_job import EMPTY, HEADER, MARK, render_job_file, source_folder
+from trilith.api.saved_job import EMPTY, HEADER, render_job_file, source_folder
 from trilith.base.errors import SpecError, StoreError
 from trilith.base.interrupts import deferred_interrupts
+from trilith.engine.saved_ids import IDS, JOB, MANIFEST, MARK, STORE, ids_file_name
 from trilith.engine.storing import save_engine_to_store
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.definition import DATA_FOLDER, imported_names, model_definition
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.definition import Definition, read_definition
+from trilith.ps.store.records.deletions import read_deletions
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -41,11 +43,6 @@ if TYPE_CHECKING:
     from trilith.api.model_keys import Keys
     from trilith.engine.engine import Engine
     from trilith.job.schema.job_file import LoadedJob
-
-JOB = "job.yaml"
-STORE = "store"
-IDS = "ids"
-_MANIFEST = "saved.json"
 
 
 def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwrite: bool) -> None:
@@ -64,6 +61,10 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
     text = render_job_file(_saved_job_keys(engine, job, source), previous_job, services)
     is_job_changed = text != existing_text
 
+    # The folder may have deletions that the model lacks. They must apply before the model's IDs are staged.
+    if (folder / STORE).is_dir():
+        engine.add_deletions(read_deletions(open_location(str(folder / STORE))).ids)
+
     folder.mkdir(parents=True, exist_ok=True)
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:
         stage = Path(temporary)
@@ -71,7 +72,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
         _write_files(engine, job, stage, folder, source)
         staged = _files_to_install(stage, folder, unmodified)
         # Without a manifest, a user's file may only look like saved IDs, so none is deleted.
-        has_manifest = (folder / _MANIFEST).exists()
+        has_manifest = (folder / MANIFEST).exists()
 
         if not existing_text:
             job_file.write_text(HEADER)  # claims the folder, so that a failed save can be repeated
@@ -114,7 +115,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
 
 def _check_no_foreign_model(folder: Path) -> None:
     """Raise SpecError if a folder that save() has not claimed has one of its main files."""
-    for name in (JOB, STORE, _MANIFEST):
+    for name in (JOB, STORE, MANIFEST):
         if (folder / name).exists():
             raise _foreign_file_error(folder / name)
 
@@ -167,7 +168,7 @@ def read_ids(folder: Path) -> dict[str, Any]:
 def _unmodified_files(folder: Path) -> dict[str, str]:
     """Return the hashes of the files that save() wrote and nobody has changed, by relative path."""
     with suppress(OSError, ValueError, TypeError):
-        listed = json.loads((folder / _MANIFEST).read_text())
+        listed = json.loads((folder / MANIFEST).read_text())
         digests = _hash_files(folder, (name for name, _ in listed if ".." not in Path(name).parts))
         return {name: digest for name, digest in digests.items() if [name, digest] in listed}
 
@@ -181,7 +182,7 @@ def _unmodified_files(folder: Path) -> dict[str, str]:
 def _files_of_stored_definition(folder: Path) -> list[str]:
     """Return the names of the files that a save of the stored model has: its IDs, modules and empty source."""
     keys = json.loads(read_definition(open_location(str(folder / STORE))).text)
-    existing = _hash_files(folder, (_ids_file(feature["name"]) for feature in keys["features"]))
+    existing = _hash_files(folder, (ids_file_name(feature["name"]) for feature in keys["features"]))
     ids = [name for name in existing if pq.read_schema(folder / name).names == ["id"]]
     modules = [str(path) for name in imported_names(keys) for path in _module_files(name, folder)]
     return [*ids, *modules, f"{DATA_FOLDER}/{EMPTY}"]
@@ -195,8 +196,8 @@ def _hash_files(folder: Path, names: Iterable[str]) -> dict[str, str]:
 
 def _write_file_manifest(folder: Path, stage: Path, files: Iterable[tuple[str, str]]) -> None:
     """Atomically replace the manifest with these pairs of a name and a hash. A name may occur twice."""
-    (stage / _MANIFEST).write_text(json.dumps(sorted(files)))
-    (stage / _MANIFEST).replace(folder / _MANIFEST)
+    (stage / MANIFEST).write_text(json.dumps(sorted(files)))
+    (stage / MANIFEST).replace(folder / MANIFEST)
 
 
 def _foreign_file_error(path: Path) -> SpecError:
@@ -232,7 +233,7 @@ def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, sour
 
     engine.ids.flush()
     for name, values in engine.ids.values.items():
-        pq.write_table(pa.table({"id": values}), staging_path(_ids_file(name)))
+        pq.write_table(pa.table({"id": values}), staging_path(ids_file_name(name)))
 
     for name in imported_names(job.document.root):
         if name.startswith("__main__:"):
@@ -244,10 +245,6 @@ def _write_files(engine: Engine, job: LoadedJob, stage: Path, folder: Path, sour
             # A package that contains the target folder must not be copied into itself.
             if (job.code_folder / path.parts[0]).resolve() not in folder.resolve().parents:
                 shutil.copy(job.code_folder / path, staging_path(path))
-
-
-def _ids_file(feature: str) -> str:
-    return f"{IDS}/{quote(feature, safe=' ')}.parquet"
 
 
 def _module_files(name: str, folder: Path) -> list[Path]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from trilith.base.errors import SpecError
+from trilith.engine.saved_ids import MARK
 from trilith.job.recipe.definition import DATA_FOLDER, runtime_keys
 from trilith.job.schema.document import escape_variables
 
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
 
     from trilith.api.model_keys import Keys
 
-MARK = "# Written by Model.save()"
 HEADER = f"""\
 {MARK}, which updates the model's settings and keeps the other keys.
 #   trilith serve job.yaml    serves the model

@@ -8,9 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.api.saved_folder import IDS, JOB
 from trilith.api.saved_job import read_service_sections
 from trilith.base.errors import FileMissingError, NoStoreError, SpecError, TrilithError
+from trilith.engine.saved_ids import IDS, JOB
 from trilith.job import load_job
 from trilith.job.recipe.definition import imported_names, model_definition
 from trilith.job.schema.document import read_document, url_or_path

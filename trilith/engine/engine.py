@@ -9,13 +9,16 @@ from __future__ import annotations
 import shutil
 from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import chain
 from typing import TYPE_CHECKING, Self
 
+import numpy as np
 import xxhash
 
 from trilith.base.metrics import sum_records
 from trilith.engine.original_ids import OriginalIds
 from trilith.engine.past_tables import PastTables
+from trilith.engine.saved_ids import deleted_identities
 from trilith.ingest.sources.ordering.passes import pass_number, positions_in_all_passes
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
@@ -27,24 +30,26 @@ from trilith.ps.deletions import NO_DELETIONS, Deletions
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import GAP_ADVICE, TableCounter, TableStats
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.reading.deleted_rows import stored_deleted_fids
 from trilith.ps.stream import min_positions, parse_stage_partition
-from trilith.ps.withdrawals import ServedWithdrawals
+from trilith.ps.withdrawals import ServedWithdrawals, WithdrawalChange
 from trilith.worker.accounting.quarantine import Quarantine
+from trilith.worker.accounting.state import WorkerState
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.metrics.stages import StageTimer
 from trilith.worker.reporting.heartbeat import Assignment
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from typing import Any
 
+    from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.ingest.stream.source import Source
     from trilith.ps.block.block import Block
     from trilith.serving.predict.predictor import Predictor
     from trilith.worker.accounting.ledger import Ledger
-    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.batch_loop import Passes
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.stream.preparation import PreparedBatch
@@ -243,15 +248,43 @@ class Engine:
         from trilith.model import deleted_ids
 
         self.deletions = deletions
-        keys = deleted_ids.own_row_keys(self.spec.examples.features, deletions.ids)
+        features = self.spec.examples.features
+        described = self.spec.shards[0].features  # this includes removed features
+        keys = np.union1d(
+            deleted_ids.own_row_keys(features, deletions.ids),
+            stored_deleted_fids(described, deletions.ids),
+        )
         for shard in self.shards:
             shard.forget(keys, deleted_ids.USER_TABLES)
 
+        self.ids.forget(deleted_identities(described, deletions.ids))
+        if deletions.ids.keys() & self.spec.train.metrics.group_by:
+            from trilith.engine.checkpoint_store import without_deleted_groups
+
+            encoded = without_deleted_groups(self.ledger.state().encode(), deletions.ids)
+            self.ledger.restore(WorkerState.decode(encoded))
+        if "predictor" in vars(self):
+            self.predictor.replica.forget(features, deletions)
+
+    def add_deletions(self, ids: Mapping[str, U64]) -> None:
+        """Adopt further deleted IDs, given by column."""
+        self.adopt_deletions(self.deletions.with_ids(ids))
+
+    def inherit_removals(self, replaced: Engine) -> None:
+        """Keep the deletions and withdrawals of the model that this new one replaces."""
+        self.add_deletions(replaced.deletions.ids)
+
+        earlier = replaced.withdrawals.current
+        change = WithdrawalChange(earlier.keys, earlier.is_withdrawn, earlier.times_us)
+        self.withdrawals.update(self.withdrawals.current.apply([change]))
+        self.stored_withdrawals = replaced.stored_withdrawals
+
     def purge_deleted_ids(self) -> None:
-        """Remove the deleted users' histories and user-item rows. This is needed only before the model is saved."""
+        """Remove the deleted users' histories, pairs and crosses. This is needed only before the model is saved."""
         pending = self.deletions.pending
         if not pending:
             return
+        from trilith.model.combined_keys import combined_steps
         from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
 
         counters: dict[str, TableCounter] = {}
@@ -260,15 +293,24 @@ class Engine:
             counters[name] = sum_records(TableCounter, parts)
 
         # Each step gives the names of some tables, and the keys to remove from them, in chunks.
-        for table_names, chunks in purge_steps(
-            deleted_fids(self.spec.examples.features, pending),
+        features = self.spec.examples.features
+        combinations = combined_steps(
+            features,
+            pending,
+            lambda tables, slot: [shard.list_fids(tables, slot) for shard in self.shards],
+        )
+        histories = purge_steps(
+            deleted_fids(features, pending),
             [shard.list_fids(ITEM_TABLES) for shard in self.shards],
             counters,
             lambda table, fids: [shard.table(table).pull(fids) for shard in self.shards],
-        ):
+        )
+        for table_names, chunks in chain(combinations, histories):
             for keys in chunks:
                 for shard in self.shards:
                     shard.remove(table_names, keys)
+        # An engine has no model versions, so any epoch marks the IDs as purged.
+        self.deletions = self.deletions.with_ids(pending, purged_at=1)
 
     def export(self, shard: Shard, now_us: int) -> Block:
         """Return the whole state of one shard. Its example count is 0, because that count is saved with the metrics."""

@@ -15,6 +15,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
+from trilith.engine.saved_ids import without_identities
 from trilith.ingest.arrow import arrow_array
 from trilith.model.columns.arrow import is_list, to_simplest_type
 from trilith.model.columns.canonical import as_string
@@ -31,6 +32,8 @@ from trilith.model.fids import (
 from trilith.ps.state.names import decode_names, filter_name_tables
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.base.arrays import F32, U64
     from trilith.model.features import FeatureSpec, FidFeature
     from trilith.ps.client import RoutingClient
@@ -59,6 +62,8 @@ class OriginalIds:
         ]
         self._buffered: list[pa.RecordBatch] = []
         self._rows = 0
+        # The sorted identities of each feature's deleted IDs, whose values are never kept.
+        self._deleted: Mapping[str, U64] = {}
         self._new: dict[str, list[Any]] = {feature.name: [] for feature in self._value_features}
 
     def add(self, records: pa.RecordBatch) -> None:
@@ -71,6 +76,16 @@ class OriginalIds:
     def add_values(self, name: str, parts: list[Any]) -> None:
         """Remember the original IDs of a feature's imported embeddings."""
         self._new[name] = [part.drop_null() for part in parts if part.null_count < len(part)]
+
+    def restore(self, values: Mapping[str, Any]) -> None:
+        """Adopt the `values` of a saved model."""
+        for name, saved in values.items():
+            self._set_values(name, saved)
+
+    def forget(self, identities: Mapping[str, U64]) -> None:
+        """Drop the values of deleted IDs, now and whenever they occur again. `identities` has them all, by feature."""
+        self._deleted = identities
+        self.restore(self.values)
 
     def flush(self) -> None:
         """Bring `values` up to date."""
@@ -203,7 +218,12 @@ class OriginalIds:
         )
         if feature.attribute_of is not None and feature.attribute_of == self._features.recommended:
             is_held = np.ones(len(fids), np.bool_)  # items hold these values without an embedding
-        self.values[feature.name] = values.filter(pa.array(is_held))
+        self._set_values(feature.name, values.filter(pa.array(is_held)))
+
+    def _set_values(self, name: str, values: Any) -> None:
+        if name in self._deleted:
+            values = without_identities(values, self._deleted[name])
+        self.values[name] = values
 
     def _fids_and_values(self, feature: ValueFeature, column: Any) -> tuple[U64, Any]:
         records = pa.RecordBatch.from_arrays([column], names=[feature.column])

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
 from trilith.base.units import RoutineMessage
-from trilith.engine.checkpoint_store import CheckpointStore, without_deleted_groups
+from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.engine.engine import Engine
 from trilith.engine.warm_start import StoreStart, plan_warm_start, write_warm_start
 from trilith.model.recent_examples import read_intact_examples
@@ -60,9 +60,6 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
         shard.finish_restore(replace(shard.current_header(), positions=positions))
 
     deletions = read_deletions(location)
-    if deletions.ids and manifest.worker:
-        manifest = replace(manifest, worker=without_deleted_groups(manifest.worker, deletions.ids))
-
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
     engine.adopt_deletions(deletions.as_of(manifest.at.epoch))
     engine.adopt_recent_examples(read_intact_examples(location))
@@ -136,7 +133,8 @@ def save_engine_to_store(
         store.start_writer(spec.shards, empty_chains, manifest=None)
         deletions = store.read_deletions().with_ids(engine.deletions.ids)
         if deletions.ids:
-            store.save_deletions(deletions.as_of(0))  # this model may have their rows
+            deletions = store.save_deletions(deletions.as_of(0))  # this model may have their rows
+        engine.add_deletions(deletions.ids)
         engine.purge_deleted_ids()
 
         headers = {}
@@ -159,6 +157,8 @@ def save_engine_to_store(
         _save_withdrawals(engine, store)
         store.save_recent_examples(engine.recent_examples())
         written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
+        if deletions.ids:
+            store.save_deletions(deletions.with_ids(deletions.ids, purged_at=at.epoch))
         store.save_definition(definition)
         engine.stored[os.path.realpath(url)] = _record_count(written)
 

@@ -109,7 +109,7 @@ def purge_steps(
     fids: U64,
     items: Iterable[U64],
     tables: Mapping[str, TableCounter],
-    read: Callable[[str, U64], list[F32]],
+    read: Callable[[str, U64], Iterable[F32]],
 ) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
     """Yield tables, and chunks of the users' keys in them. Histories come last, because they list the pairs.
 
@@ -130,7 +130,7 @@ def _pair_row_keys(
     fids: U64,
     items: Iterable[U64],
     tables: Mapping[str, TableCounter],
-    read: Callable[[str, U64], list[F32]],
+    read: Callable[[str, U64], Iterable[F32]],
 ) -> Iterator[U64]:
     """Yield the keys that some users may have in PAIR_TABLES. These keys are hashes, so they must be recomputed."""
     has_trails = TRAILS in tables

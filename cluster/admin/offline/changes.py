@@ -26,6 +26,7 @@ from trilith.ps.store.names import (
     RETIRED,
     WITHDRAWALS,
     manifest_name,
+    retired_offset_files,
 )
 from trilith.ps.store.records.deletions import read_deletions, write_deletions
 from trilith.ps.store.records.lease import acquire_lease, current_holder
@@ -173,7 +174,8 @@ def export(
     """Copy a checkpoint to a new store, and return the number of files and bytes.
 
     1. Take the destination's lease.
-    2. Copy the checkpoint's files, and the current withdrawals, deletions and recent examples.
+    2. Copy the checkpoint's files, and the current withdrawals, deletions and recent examples. If the store has deleted
+       IDs, write each shard as a new base snapshot without them.
     3. Write the manifest.
 
     A copy interrupted before step 3 has no checkpoint and can be repeated. Raises SpecError if the
@@ -183,7 +185,11 @@ def export(
     from trilith.model.recent_examples import read_intact_examples, write_recent_examples
 
     _check_destination(source, destination)
-    names = manifest_file_names(manifest)
+    # as_of() marks the IDs whose rows this checkpoint may still hold, so that a job purges them again.
+    deletions = read_deletions(source).as_of(manifest.at.epoch)
+    names = (
+        retired_offset_files(manifest.positions) if deletions.ids else manifest_file_names(manifest)
+    )
     sizes = source.sizes(names)
     total = sum(sizes.values())
     done = 0
@@ -203,9 +209,10 @@ def export(
                     lease.renew()
                     on_progress(done, total)
 
-        # as_of() marks the IDs whose rows this checkpoint may still hold, so that a job purges them again.
-        deletions = read_deletions(source).as_of(manifest.at.epoch)
         if deletions.ids:
+            from trilith.cluster.admin.offline.erasure import copy_without_deleted
+
+            manifest = copy_without_deleted(source, manifest, destination, deletions, lease.renew)
             write_deletions(destination, replace(deletions, version=0), lease.fencing_token)
         examples = read_intact_examples(source).named_as(manifest.description)
         write_recent_examples(destination, examples)
@@ -213,7 +220,9 @@ def export(
         lease.check()
         encoded = encode_manifest(manifest)
         destination.write(manifest_name(manifest.at), [encoded])  # 3
-    return len(names) + 1, done + len(encoded)  # the manifest counts too
+
+    copied = destination.sizes(manifest_file_names(manifest))
+    return len(copied) + 1, sum(copied.values()) + len(encoded)  # the manifest counts too
 
 
 def _check_destination(source: Location, destination: Location) -> None:

@@ -5,7 +5,7 @@
     statistics.parquet    windowed counts per ID, if the job has statistics
     dense.parquet         the dense variables: name, shape, values
 
-Expired rows and optimizer state are not exported.
+Expired rows, the rows of deleted IDs and optimizer state are not exported.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from trilith.base.units import format_duration
 from trilith.ps.state.counters import decode_counters
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
-from trilith.ps.store.formats.rows import select_rows
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
+from trilith.ps.store.reading.deleted_rows import NO_KEYS, stored_deleted_fids
 from trilith.ps.store.reading.inspection import (
     counter_tables,
     embedding_tables,
@@ -109,17 +109,18 @@ def export_parquet(
             f"{destination.url} is not empty: it has {existing[0].name}; give a new folder"
         )
 
-    reader = CheckpointReader(source, manifest)
+    deleted_fids = stored_deleted_fids(manifest.description.features, read_deletions(source).ids)
+    omitted = NO_KEYS
+    if len(deleted_fids):
+        # Imported lazily, because loading its kernels is too slow for other exports.
+        from trilith.cluster.admin.offline.deleted_keys import keys_to_omit
+
+        omitted = keys_to_omit(source, manifest, on_progress=lambda: None)
+
+    reader = CheckpointReader(source, manifest, omitted)
     files = table_file_names(manifest)
     tables_to_read = [*files, *inspectable_state_tables(manifest)]
     row_counts = dict.fromkeys(files, 0)
-    # The export omits the rows of deleted IDs and their label counts. model.json lists only the IDs themselves.
-    deleted_fids = _deleted_fids(source, manifest)
-    omitted_keys = deleted_fids
-    if len(deleted_fids):
-        from trilith.model.deleted_ids import label_count_keys
-
-        omitted_keys = np.append(deleted_fids, label_count_keys(deleted_fids))
 
     with ExitStack() as stack:
         writers = {}
@@ -134,11 +135,6 @@ def export_parquet(
         bucket_ranges = list(split_bucket_ranges(3 * reader.size_bytes(), memory_bytes))
         for done, buckets in enumerate(bucket_ranges, start=1):
             tables = reader.read_rows(*buckets, tables_to_read)
-            for table, stored in tables.items():
-                is_omitted = np.isin(stored.fids, omitted_keys)
-                if is_omitted.any():
-                    kept = np.flatnonzero(~is_omitted)
-                    tables[table] = select_rows(stored, kept, removed=np.arange(0))
 
             # Take out the tables of names and of statistics. Each remaining table has its own file.
             names = {name: tables.pop(name) for name in filter_name_tables(tables)}
@@ -161,19 +157,6 @@ def export_parquet(
     destination.write(DESCRIPTION, [json.dumps(description, indent=2).encode()])
     written = destination.list()
     return len(written), sum(info.size for info in written)
-
-
-def _deleted_fids(source: Location, manifest: Manifest) -> U64:
-    """Return the feature IDs of the store's deleted IDs."""
-    # The store lists identities by column. Each feature that reads such a column gives them its own slot.
-    identities = read_deletions(source).ids
-    fids = [np.empty(0, np.uint64)]
-    for feature in manifest.description.features or ():
-        column = dict(feature.settings).get("column", "")
-        has_ids = feature.kind in ("categorical", "multi_valued", "sequence")
-        if has_ids and column in identities and feature.slot is not None:
-            fids.append(identities[column] | np.uint64(feature.slot << _IDENTITY_BITS))
-    return np.concatenate(fids)
 
 
 class _StatisticsFile:

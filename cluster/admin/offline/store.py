@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+import os
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Self
 
 from trilith.base.clock import SystemClock
@@ -17,7 +18,7 @@ from trilith.cluster.coordinator.reports import ForgetReport, summarize_checkpoi
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
 from trilith.ps.store.location import DEADLINE_S, Location
-from trilith.ps.store.names import LAST_GOOD, is_snapshot_name
+from trilith.ps.store.names import IDENTITY, LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.lease_record import active_lease, newest_lease, read_leases
 
@@ -60,9 +61,12 @@ class OfflineStore:
 
     @classmethod
     def open(cls, url: str, *, deadline_s: float | None = None) -> Self:
-        """Open the store at a URL or path. `deadline_s` limits each request, except to a local folder."""
+        """Open the store at a URL or path, which may also be the folder of Model.save().
+
+        deadline_s: The limit for each request, except to a local folder.
+        """
         wanted_s = DEADLINE_S if deadline_s is None else deadline_s
-        return cls(open_location(url, deadline_s=wanted_s), SystemClock(), wanted_s)
+        return cls(open_location(_store_url(url), deadline_s=wanted_s), SystemClock(), wanted_s)
 
     def admin_address(self) -> str | None:
         """Return the admin address of the job that has locked the store, or None if no job is reachable."""
@@ -267,13 +271,13 @@ class OfflineStore:
         return SnapshotDeletion(dry_run, name, None if pinned is None else pinned.epoch)
 
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
-        """Add IDs to the store's deletions, which readers of its model and the job's next run obey."""
+        """Add IDs to the store's deletions, and erase them from all its checkpoints and snapshots."""
         from trilith.cluster.admin.offline.changes import hold_lease
+        from trilith.cluster.admin.offline.erasure import FIRST_EPOCH, erase_deleted_ids
         from trilith.cluster.coordinator.deletion.deletion_requests import (
             remaining_data,
             resolve_ids,
         )
-        from trilith.model.recent_examples import read_intact_examples, write_recent_examples
         from trilith.ps.store.records.definition import read_definition
         from trilith.ps.store.records.deletions import read_deletions, write_deletions
         from trilith.ps.store.records.serving_record import read_serving_record
@@ -287,20 +291,25 @@ class OfflineStore:
 
         ids_by_column = resolve_ids(newest.description, feature, ids, definition)
         other_models = [source.name for source in read_serving_record(location).sources]
-        remaining = tuple(
-            remaining_data(newest.description, feature, self.checkpoints(), other_models, plan=None)
-        )
 
+        is_erased = True
         if not dry_run:
             with hold_lease(location, "forget", above=newest.at.generation) as lease:
                 deletions = read_deletions(location).with_ids(ids_by_column)
-                write_deletions(location, deletions, lease.fencing_token)
-                # Reading the sample applies the new deletions.
-                write_recent_examples(location, read_intact_examples(location))
+                deletions = write_deletions(location, deletions, lease.fencing_token)
+                is_erased = erase_deleted_ids(location, deletions, lease.renew)
+                if is_erased:
+                    erased = deletions.as_of(0).with_ids(deletions.ids, purged_at=FIRST_EPOCH)
+                    write_deletions(location, erased, lease.fencing_token)
                 lease.check()
 
+        checkpoints = [] if is_erased else self.checkpoints()
+        remaining = remaining_data(
+            newest.description, feature, checkpoints, other_models, plan=None
+        )
         count = sum(map(len, ids_by_column.values()))
-        return ForgetReport(dry_run, feature, count, is_complete=False, remaining=remaining)
+        is_complete = is_erased and not dry_run
+        return ForgetReport(dry_run, feature, count, is_complete, tuple(remaining))
 
     def change_withdrawals(self, change: WithdrawalChange) -> None:
         """Change the store's withdrawals, which frozen servers and the job's next run obey."""
@@ -333,7 +342,7 @@ class OfflineStore:
         from trilith.cluster.admin.offline.changes import export
 
         manifest = self.manifest(which)
-        copy = type(self).open(destination, deadline_s=self.deadline_s)
+        copy = replace(self, location=open_location(destination, deadline_s=self.deadline_s))
         files, n_bytes = export(
             self.location,
             manifest,
@@ -383,6 +392,16 @@ class OfflineStore:
             files=files,
             bytes=n_bytes,
         )
+
+
+def _store_url(target: str) -> str:
+    """Return the subfolder in which Model.save() puts the store if the target has that, or else the target."""
+
+    def is_store(folder: str) -> bool:
+        return os.path.isfile(f"{folder}/{IDENTITY}")  # noqa: PTH113  # Path.is_file() can raise PermissionError
+
+    inner = f"{target.rstrip('/')}/store"
+    return inner if is_store(inner) and not is_store(target) else target
 
 
 def _percent_reporter(what: str, on_progress: OnProgress) -> Callable[[int, int], None]:

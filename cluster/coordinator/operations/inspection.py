@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import asdict, replace
+from itertools import compress
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -14,10 +15,12 @@ from trilith.cluster.coordinator.shards.leader_calls import call_all_leaders
 from trilith.ps.block.row_order import row_sort_key
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.status import TableStats
+from trilith.ps.store.reading.deleted_rows import as_never_seen, stored_deleted_fids
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.arrays import U64
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.block.row_order import RowOrder
@@ -43,7 +46,8 @@ def inspect_fid(job: CoordinatorContext, fid: int, table: str | None) -> list[In
         raise ShardUnavailableError(
             f"shard {shard}", "the shard's leader is being replaced; try again shortly"
         )
-    return leader.instance.port.inspect_fid(fid, table)
+    rows = leader.instance.port.inspect_fid(fid, table)
+    return [*map(as_never_seen, rows)] if fid in _deleted_fids(job) else rows
 
 
 def inspect_slot(
@@ -53,8 +57,9 @@ def inspect_slot(
     by_shard = call_all_leaders(
         job, "inspect", lambda port: port.inspect_slot(slot, table, rows, order)
     )
+    deleted = _deleted_fids(job)
     return [
-        _merge_slots([of_shard[number] for of_shard in by_shard], rows, order)
+        _merge_slots([of_shard[number] for of_shard in by_shard], rows, order, deleted)
         for number in range(len(by_shard[0]))
     ]
 
@@ -82,8 +87,17 @@ def _merge_tables(parts: Sequence[TableStatus]) -> TableStatus:
     )
 
 
-def _merge_slots(parts: Sequence[InspectedSlot], rows: int, order: RowOrder) -> InspectedSlot:
+def _deleted_fids(job: CoordinatorContext) -> U64:
+    """Return the deleted IDs, whose rows the leaders may still have while a deletion is pending."""
+    return stored_deleted_fids(job.layout.specs[0].features, job.deletions.current.ids)
+
+
+def _merge_slots(
+    parts: Sequence[InspectedSlot], rows: int, order: RowOrder, deleted: U64
+) -> InspectedSlot:
     examples = [row for part in parts for row in part.examples]
+    is_deleted = np.isin(np.array([row.fid for row in examples], np.uint64), deleted)
+    examples = [*compress(examples, ~is_deleted)]
     first = sorted(examples, key=lambda row: row_sort_key(row, order))[:rows]
     return replace(
         parts[0],

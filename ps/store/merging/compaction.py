@@ -57,7 +57,7 @@ def compact(
         [RebaseSource(source)],
         chain.shard,
         chain.cursor,
-        _single_source_header,
+        single_source_header,
         memory_bytes=memory_bytes,
         on_section=on_section,
     )
@@ -126,7 +126,7 @@ def _write_merged_block(location: Location, shard: int, run: Sequence[Cursor], a
         return True
 
 
-def _single_source_header(sources: Sequence[RebaseSource]) -> Block:
+def single_source_header(sources: Sequence[RebaseSource]) -> Block:
     header = sources[0].header
     if header is None:  # compact() has ruled this out
         raise SpecError("the shard has no checkpoint files to compact")

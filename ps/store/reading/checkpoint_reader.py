@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.block import TableDelta
@@ -20,10 +20,13 @@ from trilith.ps.store.formats.rows import (
     rows_in_buckets,
 )
 from trilith.ps.store.names import block_end_version, block_name
+from trilith.ps.store.reading.deleted_rows import NO_KEYS, stored_deleted_fids, without_keys
+from trilith.ps.store.records.deletions import read_deletions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
+    from trilith.base.arrays import U64
     from trilith.ps.block.block import Block, Cursor, DenseDelta
     from trilith.ps.block.codec import Pieces
     from trilith.ps.store.location import Location
@@ -122,9 +125,12 @@ class CheckpointReader:
 
     Expired rows that were not yet freed are included. Reads raise the errors of BaseReader and read_block,
     and ShapeError if a table's shape differs between one shard's files.
+
+    omitted: The sorted keys of the rows to leave out, in any table.
     """
 
-    def __init__(self, location: Location, manifest: Manifest) -> None:
+    def __init__(self, location: Location, manifest: Manifest, omitted: U64 = NO_KEYS) -> None:
+        self.omitted = omitted
         ranges = bucket_ranges(len(manifest.shards))
         chains = sorted(manifest.shards, key=lambda chain: chain.shard)
         models = {manifest.at.generation: manifest.model}
@@ -134,6 +140,12 @@ class CheckpointReader:
             for chain, buckets in zip(chains, ranges, strict=True)
         ]
         self._headers: dict[int, Block | None] = {}
+
+    @classmethod
+    def without_deleted(cls, location: Location, manifest: Manifest) -> Self:
+        """Return a reader that leaves out the embeddings, names and statistics of the store's deleted IDs."""
+        ids = read_deletions(location).ids
+        return cls(location, manifest, stored_deleted_fids(manifest.description.features, ids))
 
     def shard_of(self, bucket: int) -> int:
         """Return the shard that owns a hash bucket of feature IDs."""
@@ -186,7 +198,10 @@ class CheckpointReader:
                         )
             self._headers.setdefault(shard, header)
 
-        return {name: _concat_rows(name, parts[name]) for name in sorted(parts)}
+        return {
+            name: without_keys(_concat_rows(name, parts[name]), self.omitted)
+            for name in sorted(parts)
+        }
 
 
 def split_bucket_ranges(size_bytes: int, memory_bytes: int) -> Iterator[BucketRange]:

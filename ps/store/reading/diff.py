@@ -79,12 +79,12 @@ def diff_checkpoints(
     memory_bytes: int = _DEFAULT_MEMORY_BYTES,
     on_progress: Callable[[int, int], None] | None = None,
 ) -> CheckpointDiff:
-    """Compare two checkpoints, which may have different numbers of shards.
+    """Compare two checkpoints, which may have different numbers of shards. Deleted IDs are left out of both.
 
     memory_bytes: The approximate budget for the rows compared in one pass. Each pass reads all blocks.
     on_progress: Called with the buckets compared so far and the total. Raises the errors of CheckpointReader.
     """
-    readers = CheckpointReader(location, before), CheckpointReader(location, after)
+    readers = [CheckpointReader.without_deleted(location, manifest) for manifest in (before, after)]
     tables: dict[str, TableDiff] = {}
     state_tables = {*before.description.state_tables, *after.description.state_tables}
 

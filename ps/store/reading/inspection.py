@@ -20,6 +20,7 @@ from trilith.ps.status import InspectedRow, InspectedSlot
 from trilith.ps.store.description import parse_slot_ttl
 from trilith.ps.store.formats.rows import mix64, row_buckets
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
+from trilith.ps.store.reading.deleted_rows import as_never_seen
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -92,11 +93,11 @@ def inspect_fid(
 ) -> list[InspectedRow]:
     """Look up a feature ID in a checkpoint, in the named table or else in all tables that hold its feature.
 
-    Only the relevant part of the base snapshot and the later changes are read. An expired row counts as
+    Only the relevant part of the base snapshot and the later changes are read. An expired or deleted row counts as
     absent. An absent row is reported with zero weights, or with none if they would be initialized randomly.
     Raises UnknownTableError, and the errors of CheckpointReader.
     """
-    reader = CheckpointReader(location, manifest)
+    reader = CheckpointReader.without_deleted(location, manifest)
     bucket = int(row_buckets(np.array([fid], dtype=np.uint64))[0])
     names = _matching_tables(manifest, fid >> _SLOT_BITS, table)
     rows = reader.read_rows(bucket, bucket + 1, (*names, *inspectable_state_tables(manifest)))
@@ -105,6 +106,8 @@ def inspect_fid(
         places = np.flatnonzero(rows[name].fids == fid).tolist() if name in rows else []
         place = places[0] if places else None
         inspected.append(_inspect_row(reader, manifest, name, fid, rows.get(name), place))
+    if fid in reader.omitted:  # the admission filter still counts it
+        return [*map(as_never_seen, inspected)]
     return _add_names_and_counters(manifest, inspected, rows)
 
 
@@ -124,7 +127,7 @@ def inspect_slot(
 
     rows, order: The number of rows to list for each table, and the order that decides which are first.
     """
-    reader = CheckpointReader(location, manifest)
+    reader = CheckpointReader.without_deleted(location, manifest)
     names = _matching_tables(manifest, slot, table)
     state_tables = inspectable_state_tables(manifest)
 

@@ -26,6 +26,7 @@ from tests.e2e.shop import (
     train,
 )
 from trilith.base.clock import SystemClock
+from trilith.cluster.admin.offline import OfflineStore
 from trilith.job import load_job
 from trilith.job.planner import resolve_job_config
 from trilith.model.features import ENRICHERS, KINDS
@@ -172,7 +173,7 @@ def test_a_deleted_user_is_a_stranger(tmp_path, name):
     has_sample = name not in ("next item", "feed")
     users = [value_identity(record["user"]) for record in LOG] if has_sample else []
     assert sampled_users(job) == users
-    assert ps_admin("forget", "user", ADA, "--yes", "-t", str(tmp_path / "store")).exit_code == 0
+    assert OfflineStore.open(str(tmp_path / "store")).forget("user", [ADA]).is_complete
     assert sampled_users(job) == [user for user in users if user != value_identity(ADA)]
     np.testing.assert_equal(responses(job, ADA, BOB), [stranger, bob])
     shown = repr(trilith.load(tmp_path / "store").metrics)

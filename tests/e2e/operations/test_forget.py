@@ -16,16 +16,19 @@ from tests.conditions import until
 from tests.e2e.retrieval.test_feed_operations import serving, shop_of
 from trilith.base.clock import SystemClock
 from trilith.cluster.admin.client import AdminClient
+from trilith.cluster.admin.offline.changes import hold_lease
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.engine.storing import restore_engine
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_plan
-from trilith.model.fids import STRANGER_SALT, make_fid
+from trilith.model.fids import STRANGER_SALT, make_fid, value_identity
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.formats.rows import ALL_BUCKETS
+from trilith.ps.store.opening import open_location
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
 from trilith.ps.store.reading.restore import restore_shards
+from trilith.ps.store.records.deletions import read_deletions, write_deletions
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.table.eviction import Evictor
 from trilith.serving.client import PredictClient
@@ -88,6 +91,14 @@ def user_keys(checkpoint):
     }
 
 
+def list_as_deleted(store, column, value):
+    """Add an ID to a store's list without erasing it, as a job does that stops before its purge."""
+    location = open_location(str(store))
+    added = {column: np.array([value_identity(value)], np.uint64)}
+    with hold_lease(location, "test") as lease:
+        write_deletions(location, read_deletions(location).with_ids(added), lease.fencing_token)
+
+
 def is_served(replica, table, key):
     return not replica.read({table: np.array([key], np.uint64)}).unknown[table]
 
@@ -109,16 +120,21 @@ def test_a_store_keeps_the_rows_of_a_model_that_never_saw_the_user(tmp_path, kin
     for arguments, code in (("user bob", 4), ("user bob --dry-run", 0), ("usr bob --yes", 2)):
         assert ps_admin("forget", *arguments.split(), "-t", store).exit_code == code
     report = json.loads(ps_admin("forget", "user", ADA, "--yes", "--json", "-t", store).stdout)
-    assert (report["ids"], report["is_complete"]) == (1, False)
-    assert {"checkpoints", "streams", "aggregates"} < {e["kind"] for e in report["remaining"]}
+    assert (report["ids"], report["is_complete"]) == (1, True)
+    assert {e["kind"] for e in report["remaining"]} == {
+        "streams",
+        "crosses",
+        "aggregates",
+        "models",
+    }
+    assert user_keys(old) == expected
     [listing] = (tmp_path / "store" / "deletions").iterdir()
     assert b"ada" not in listing.read_bytes()
 
     epoch, copy, exported = old.manifest.at.epoch, str(tmp_path / "copy"), tmp_path / "exported"
     assert ps_admin("export", str(epoch), copy, "-t", store).exit_code == 0
     replica = open_checkpoint(old.spec, copy, None, print).read_replica(SystemClock())
-    pairs = {row for row in before if row[0] == "@seen"}  # no request reaches those of the user
-    assert {row for row in before if is_served(replica, *row)} == expected | pairs
+    assert {row for row in before if is_served(replica, *row)} == expected
     engine = restore_engine(old, SystemClock())
     engine.purge_deleted_ids()
     shards = engine.shards
@@ -188,15 +204,6 @@ def test_copies_of_a_model_never_train_on_the_user(tmp_path, kind):
     assert restore_engine(saved, SystemClock()).ledger.counters.passed_over == 5
 
 
-def test_the_error_for_a_saved_models_folder_names_its_store(tmp_path):
-    train(write_job(tmp_path, "ranker", [ADA, "bob"]))
-    trilith.load(tmp_path / "store").save(saved := tmp_path / "saved")
-    result = ps_admin("forget", "user", ADA, "--yes", "-t", saved)
-    assert result.exit_code == 2
-    assert f"the store is in its subfolder, so use {saved / 'store'} instead" in result.stderr
-    assert ps_admin("forget", "user", ADA, "--yes", "-t", saved / "store").exit_code == 0
-
-
 def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monkeypatch):
     kind = {"kind": "recommender", "user": "user", "item": "item", "guest": "guest"}
     model = trilith.Model(kind, features=dict.fromkeys(("user", "item", "guest"), "categorical"))
@@ -209,7 +216,7 @@ def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monk
     monkeypatch.setattr(Shard, "remove", lambda *call: (tried.append(len(call[2])), remove(*call)))
 
     def pairs_without(guest):
-        ps_admin("forget", "guest", guest, "--yes", "-t", str(tmp_path / "store"))
+        list_as_deleted(tmp_path / "store", "guest", guest)
         [shard] = deepcopy(trilith.load(tmp_path))._fitted.engine.shards
         return len(shard.table("@seen")), len(shard.table("@trails"))
 
@@ -218,8 +225,9 @@ def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monk
     assert pairs_without("b") == (300, 0)  # the login has emptied this history
 
 
+@pytest.mark.parametrize("is_erased", [False, True])
 @pytest.mark.parametrize("loss", ["evicted", "refused"])
-def test_a_purge_finds_the_items_of_a_user_whose_history_is_lost(tmp_path, loss):
+def test_a_purge_finds_the_items_of_a_user_whose_history_is_lost(tmp_path, loss, is_erased):
     model = trilith.Model("recommender", user="user", item="item")
     model.partial_fit([{"user": "ada", "item": 0}])
     [shard] = model._fitted.engine.shards
@@ -231,7 +239,10 @@ def test_a_purge_finds_the_items_of_a_user_whose_history_is_lost(tmp_path, loss)
     assert (len(histories), len(shard.table("@seen"))) == (int(loss == "refused"), 6)
     model.save(tmp_path)
 
-    ps_admin("forget", "user", "bob", "--yes", "-t", str(tmp_path / "store"))
+    if is_erased:
+        ps_admin("forget", "user", "bob", "--yes", "-t", str(tmp_path))
+    else:
+        list_as_deleted(tmp_path / "store", "user", "bob")
 
     [shard] = deepcopy(trilith.load(tmp_path))._fitted.engine.shards
     assert len(shard.table("@seen")) == 1

@@ -6,11 +6,12 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, cast
 
 from trilith.base.errors import FileMissingError
+from trilith.ps.store.location import FileInfo
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from trilith.ps.store.location import Location
+    from trilith.ps.store.location import Listing, Location
 
 
 class _Open:
@@ -50,6 +51,10 @@ class Folder:
 
     def sizes(self, names: Iterable[str]) -> dict[str, int]:
         return {name: self.size(name) for name in names}
+
+    def list(self, folder: str) -> Listing:
+        names = (name for name in sorted(self.files) if name.startswith(f"{folder}/"))
+        return [FileInfo(name, self.size(name)) for name in names]
 
     def write(self, name: str, parts: Iterable[bytes | memoryview]) -> None:
         self.files[name] = b"".join(parts)

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
-from trilith.engine.checkpoint_store import without_deleted_groups
 from trilith.engine.engine import Engine
 from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
@@ -40,7 +39,7 @@ def copy_state(engine: Engine) -> EngineCopy:
     engine.ids.flush()
     engine.purge_deleted_ids()
     shards = [encode_block(engine.export(shard, now_us=0)) for shard in engine.shards]
-    worker = without_deleted_groups(engine.ledger.state().encode(), engine.deletions.ids)
+    worker = engine.ledger.state().encode()
     return EngineCopy(describe_model(engine.spec.shards), shards, worker, dict(engine.ids.values))
 
 
@@ -70,7 +69,7 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
             shard.load(name, rows, fresh=True)
         shard.finish_restore(block)
     engine = Engine.from_restored_shards(spec, clock, shards, WorkerState.decode(copy.worker))
-    engine.ids.values.update(copy.ids)
+    engine.ids.restore(copy.ids)
     return engine
 
 

@@ -28,7 +28,8 @@ def forget(
     """Delete users for good, and list the data that remains.
 
     This removes their embeddings, histories, views, statistics and names. The job never trains on these IDs
-    again, and no rollback brings them back. If no job is running, its next run completes the deletion.
+    again, and no rollback brings them back. If no job is running, the command also erases them from all
+    earlier checkpoints and snapshots. The target may be the folder of Model.save().
 
     \b
     Examples:
