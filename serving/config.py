@@ -221,15 +221,15 @@ class ServeSection:
     )
     metrics: Address | None = key(
         "Address (HOST:PORT) of the Prometheus metrics endpoint. Further replicas use the following "
-        "ports. If null, no metrics are served.",
+        "ports. Tokens and TLS are shared with gRPC. If null, no metrics are served.",
         "127.0.0.1:9100",
         default=None,
     )
     tls: ServiceTls = tls_config_field()
     tokens: ServiceTokens = tokens_config_field()
     anonymous: bool = key(
-        "Whether to accept requests from other machines without a token or client certificate, for "
-        "example behind an authenticating proxy.",
+        "Whether to accept requests without a token or client certificate, even from other machines or in a job "
+        "whose other services have tokens. Use it behind an authenticating proxy.",
         True,
         default=False,
     )
@@ -380,7 +380,11 @@ class ServingConfig(ServeSection):
         if self.tokens or needs_certificate or self.anonymous:
             return
 
-        hosts = [self.host] if self.http_port is None else [self.host, self.http_host]
+        hosts = [self.host]
+        if self.http_port is not None:
+            hosts.append(self.http_host)
+        if self.metrics_port is not None:
+            hosts.append(self.metrics_host)
         public_host = next((host for host in hosts if not is_loopback(host)), None)
         if public_host is not None:
             raise ConfigError(

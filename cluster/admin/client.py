@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import grpc
@@ -12,7 +13,7 @@ from trilith.base.contexts import CloseOnExit
 from trilith.base.rpc.addresses import explain_connection_failure, host_of, is_loopback
 from trilith.base.rpc.grpc_tls import open_channel
 from trilith.base.rpc.tls import Tls
-from trilith.base.rpc.tokens import ClientToken
+from trilith.base.rpc.tokens import ClientToken, Token
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.errors import (
@@ -23,6 +24,7 @@ from trilith.cluster.admin.errors import (
     AdminUnreachableError,
 )
 from trilith.cluster.admin.messages import encode_pause_target, encode_ranges, report_from_proto
+from trilith.cluster.admin.secret import secret_of_own_job
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
     FailoverReport,
@@ -71,6 +73,11 @@ _NOBODY_THERE = (
     "settings frame",
 )
 
+_REFUSED_ADVICE = (
+    "give the job's token with --token-file. If the job has no admin.tokens, give no token, and give "
+    "--target the job's store"
+)
+
 # Fits the service's maximum number of rows from the widest tables.
 _LONGEST_RESPONSE_BYTES = 256 << 20
 
@@ -87,10 +94,11 @@ class AdminClient(CloseOnExit):
         self,
         target: str,
         *,
-        token: str | Path | None = None,
+        token: Token | None = None,
         tls: Tls | None = None,
         timeout_s: float | None = None,
         via: str | None = None,
+        find_secret: Callable[[], str | None] | None = None,
     ) -> None:
         """Create a client for the admin service at `target` (host:port).
 
@@ -99,10 +107,14 @@ class AdminClient(CloseOnExit):
         timeout_s: The deadline of every call. Default: 20 s for status calls, 10 minutes for changes.
             By default, a rollback, resharding or failover is awaited while the job and its store respond.
         via: The gRPC address of a tunnel that leads to `target`. Tokens and TLS work as without it.
+        find_secret: Returns the job's generated secret (cluster.admin.secret), which is sent if there is no
+            `token`. Default: the secret of the job that this account runs at `target`.
         """
         self.target = target
         self._timeout_s = timeout_s
         self._token = ClientToken(token)
+        self._has_own_token = token is not None
+        self._find_secret = find_secret or partial(secret_of_own_job, target)
 
         options: list[tuple[str, Any]] = [
             ("grpc.max_receive_message_length", _LONGEST_RESPONSE_BYTES),
@@ -310,13 +322,14 @@ class AdminClient(CloseOnExit):
             client has its own. `default_timeout_s` is then the interval between checks that the job still works.
         """
         timeout_s = default_timeout_s if self._timeout_s is None else self._timeout_s
-        try:
-            has_deadline = not grows_with_model or self._timeout_s is not None
+        has_deadline = not grows_with_model or self._timeout_s is not None
+
+        def send(token: ClientToken) -> _Response:
             if has_deadline:
-                return call(request, timeout=timeout_s, metadata=self._token.metadata)
+                return call(request, timeout=timeout_s, metadata=token.metadata)
 
             # Wait without a deadline, but check after each timeout that the job and its store work.
-            pending = call.future(request, metadata=self._token.metadata)
+            pending = call.future(request, metadata=token.metadata)
             while True:
                 with suppress(grpc.FutureTimeoutError):
                     return pending.result(timeout_s)
@@ -327,9 +340,36 @@ class AdminClient(CloseOnExit):
                 if store is not None and store.state == "failing":
                     why = f"the operation still waits in the job: {store.last_error}"
                     raise AdminTimeoutError(self.target, why)
+
+        try:
+            return self._send_with_secret(send)
         except grpc.RpcError as error:
             failure = self._translate_error(error, timeout_s, changes_job=changes_job)
         raise failure
+
+    def _send_with_secret(self, send: Callable[[ClientToken], _Response]) -> _Response:
+        """Make a call, and repeat it with the job's current secret if it is rejected for its token.
+
+        The secret is looked up this late because it changes with the coordinator. A rejected call has no effect.
+        """
+        try:
+            return send(self._token)
+        except grpc.RpcError as error:
+            if self._has_own_token or not _is_unauthenticated(error):
+                raise
+            rejection = error
+
+        secret = self._find_secret()
+        if secret is None:
+            raise rejection
+        token = ClientToken(secret)
+        try:
+            response = send(token)
+        except grpc.RpcError as error:
+            # A job with admin.tokens rejects the secret too. The user sent no token, as the first error reports.
+            raise (rejection if _is_unauthenticated(error) else error) from None
+        self._token = token
+        return response
 
     def _translate_error(
         self, error: grpc.RpcError, timeout_s: float, *, changes_job: bool
@@ -354,7 +394,7 @@ class AdminClient(CloseOnExit):
                 f"cannot reach the job ({explain_connection_failure(details) or details}){self._tls_hint(details)}",
             )
         if code is grpc.StatusCode.UNAUTHENTICATED:
-            return AdminRefusedError(target, f"{details}; give the job's token with --token-file")
+            return AdminRefusedError(target, f"{details}; {_REFUSED_ADVICE}")
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             advice = "nothing was changed: check that the job is not stuck, or raise --timeout"
             if changes_job:
@@ -385,6 +425,11 @@ class AdminClient(CloseOnExit):
             "; the client used TLS with the system's certificate authorities: if a private CA signed "
             "the job's certificate, give --tls-ca"
         )
+
+
+def _is_unauthenticated(error: grpc.RpcError) -> bool:
+    call: Any = error
+    return call.code() is grpc.StatusCode.UNAUTHENTICATED
 
 
 def replicas_from_admin(

@@ -1,7 +1,9 @@
-"""The gRPC server of a job's admin service. Non-loopback addresses require a token and TLS."""
+"""The gRPC server of a job's admin service. Every call needs a token, and non-loopback addresses also need TLS."""
 
 from __future__ import annotations
 
+import secrets
+from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from trilith.base.contexts import StartStopContext
@@ -9,9 +11,11 @@ from trilith.base.errors import SpecError
 from trilith.base.rpc.addresses import is_loopback
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.listening import PortUnavailableError
+from trilith.base.rpc.tokens import TokenSource
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.errors import AdminStartError
+from trilith.cluster.admin.secret import share_with_own_account
 from trilith.cluster.admin.service import MOST_OPERATIONS, AdminService
 from trilith.job.schema.operator_sections import AdminSection
 
@@ -34,10 +38,19 @@ _GRACE_S = 1.0
 class AdminServer(StartStopContext):
     """The server of a job's admin service. Start and stop it from the same thread."""
 
-    def __init__(self, target: JobTarget, settings: AdminSection | None = None) -> None:
-        """Create the server. Raises SpecError if the settings would expose the job without protection."""
+    def __init__(
+        self, target: JobTarget, settings: AdminSection | None = None, secret: str | None = None
+    ) -> None:
+        """Create the server. Raises SpecError if the settings would expose the job without protection.
+
+        secret: The token to require if the settings list none (cluster.admin.secret). Default: a new one.
+        """
         self.settings = settings or AdminSection()
         check_admin_settings(self.settings)
+        # The token that the service requires, or None if it requires those of the settings.
+        self.secret = None if self.settings.tokens else secret or secrets.token_hex(16)
+        self._secret_file = ExitStack()
+
         service = AdminService(target)
         self._server = GrpcServer(
             SERVICE,
@@ -48,7 +61,7 @@ class AdminServer(StartStopContext):
                 max_calls=_MOST_CALLS,
                 max_message_bytes=_LONGEST_REQUEST_BYTES,
                 tls=self.settings.tls,
-                tokens=self.settings.tokens,
+                tokens=self.settings.tokens or (TokenSource(self.secret),),
             ),
             lambda server: pb_grpc.add_AdminServicer_to_server(service, server),
         )
@@ -75,11 +88,14 @@ class AdminServer(StartStopContext):
             raise AdminStartError(
                 f"the admin service's address {error}; give it another port, or 0 for any free one"
             ) from error
+        if self.secret is not None:
+            self._secret_file.enter_context(share_with_own_account(self.address, self.secret))
         self._server.health.set_serving(serving=True)
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
         """Reject new calls and wait up to grace_s for calls in flight. Safe to call at any time."""
         self._server.stop(grace_s)
+        self._secret_file.close()
 
 
 def check_admin_settings(settings: AdminSection) -> None:

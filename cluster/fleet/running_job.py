@@ -137,6 +137,11 @@ class RunningJob:
         return None if self._admin is None else self._admin.address
 
     @property
+    def admin_secret(self) -> str | None:
+        """The admin service's generated token, or None if it has `admin.tokens` or is not listening."""
+        return None if self._admin is None else self._admin.secret
+
+    @property
     def page_url(self) -> str | None:
         """The status page's URL, or None if it is not listening."""
         return None if self._page is None else self._page.url
@@ -151,10 +156,11 @@ class RunningJob:
             self._page = StatusPage(plan.status_page, self.snapshot, self._incidents, clock)
         if plan.admin is None or self._admin is not None:
             return
-        admin = AdminServer(self.target, plan.admin)
+        job = self.coordinator.job
+        admin = AdminServer(self.target, plan.admin, job.store.admin_secret)
         admin.start()
         self._admin = admin
-        self.coordinator.job.store.publish_admin_address(admin.address)
+        job.store.publish_admin_address(admin.address)
 
     def close(self) -> None:
         """Stop the status page, the admin service and the handover, completing work in flight. Idempotent."""

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import base64
 from http import HTTPStatus
 from importlib.resources import files
 from typing import TYPE_CHECKING
 
 from trilith.base.rpc import web
 from trilith.base.rpc.addresses import host_of, is_loopback
-from trilith.base.rpc.web_server import metrics_response
+from trilith.base.rpc.web_server import metrics_response, text_response, token_rejection
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -73,7 +72,7 @@ class StatusApp:
     def _respond(self, request: web.BaseRequest) -> web.Response:
         path = request.path
         if request.method not in ("GET", "HEAD"):
-            return _text_response(
+            return text_response(
                 HTTPStatus.METHOD_NOT_ALLOWED,
                 "the status page is read-only; use ps-admin to change the job",
             )
@@ -83,7 +82,7 @@ class StatusApp:
             try:
                 after_s = float(request.query.get("after") or 0)
             except ValueError:
-                return _text_response(
+                return text_response(
                     HTTPStatus.BAD_REQUEST, "the parameter `after` must be a Unix time in seconds"
                 )
             return web.Response(
@@ -93,7 +92,7 @@ class StatusApp:
         if path in _ASSETS:
             package, name, kind = _ASSETS[path]
             return web.Response(body=read_asset(package, name), headers={"Content-Type": kind})
-        return _text_response(
+        return text_response(
             HTTPStatus.NOT_FOUND,
             "not found; the paths are /, /status.json, /metrics, /grafana.json and /alerts.yml",
         )
@@ -107,41 +106,12 @@ class StatusApp:
             host = host_of(host) if has_port else host
             if is_loopback(host):
                 return None
-            return _text_response(
+            return text_response(
                 HTTPStatus.FORBIDDEN,
                 "open the status page as localhost, or set status_page.tokens to allow other host names",
             )
-        rejection = self._tokens.rejection_reason(
-            _parse_token(request.headers.get("Authorization", ""))
-        )
-        if rejection is None:
-            return None
-        if rejection.retry_after_s is not None:
-            return _text_response(HTTPStatus.TOO_MANY_REQUESTS, rejection.why)
-        # This header makes browsers prompt for a user name and a password.
-        challenge = (
-            "WWW-Authenticate",
-            'Basic realm="Enter any user name, and the token as the password"',
-        )
-        return _text_response(HTTPStatus.UNAUTHORIZED, rejection.why, challenge)
-
-
-def _parse_token(authorization: str) -> bytes:
-    """Return the token of a Bearer header, or the password of a Basic header."""
-    scheme, _, token = authorization.partition(" ")
-    if scheme.lower() == "bearer":
-        return token.strip().encode(errors="replace")
-    if scheme.lower() == "basic":
-        try:
-            return base64.b64decode(token, validate=True).partition(b":")[2]
-        except ValueError:
-            return b""
-    return b""
+        return token_rejection(self._tokens, request)
 
 
 def read_asset(package: str, name: str) -> bytes:
     return files(package).joinpath("assets", name).read_bytes()
-
-
-def _text_response(status: HTTPStatus, text: str, *headers: tuple[str, str]) -> web.Response:
-    return web.Response(status=status, text=f"{text}\n", headers=headers)

@@ -42,7 +42,7 @@ class StatusPage:
     ) -> None:
         """Start the server. `take` returns the job's current state.
 
-        Raises AdminStartError for a bad address, and SpecError for bad TLS settings or tokens.
+        Raises AdminStartError for a bad address, and SpecError for bad TLS settings.
         """
         self._take = take
         self._incidents = incidents
@@ -51,7 +51,8 @@ class StatusPage:
         self._latest = take()
         registry = CollectorRegistry()
         registry.register(JobMetrics(lambda: self._latest))
-        tokens = TokenChecker(plan.tokens, clock) if plan.tokens else None
+        # The page may share the tokens of a service that this run does not start, whose files need not exist here.
+        tokens = TokenChecker(plan.tokens, clock, needs_token=False) if plan.tokens else None
         try:
             self._server = WebServer(
                 plan.host, plan.port, StatusApp(registry, self._status_json, tokens), plan.tls

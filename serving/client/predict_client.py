@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.rpc.tokens import ClientToken
+from trilith.base.rpc.tokens import ClientToken, Token
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
@@ -22,7 +22,6 @@ from trilith.serving.requests import compact_request, row_wise_request, serializ
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable, Iterator, Mapping, Sequence
-    from pathlib import Path
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
@@ -45,7 +44,7 @@ class PredictClient(ServiceClient):
         retry: RetrySettings | None = None,
         hedge_after_s: float | None = None,
         refresh_s: float = 2.0,
-        token: str | Path | None = None,
+        token: Token | None = None,
         tls: Tls | None = None,
         clock: Clock | None = None,
         rng: random.Random | None = None,

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
+from trilith.base.clock import SystemClock
 from trilith.base.rpc.listening import PortUnavailableError
+from trilith.base.rpc.tokens import TokenChecker
 from trilith.serving.errors import ServerStartError
 from trilith.serving.server.rejections import CauseNames
 from trilith.serving.server.request_counts import (
@@ -25,11 +27,14 @@ from trilith.serving.server.request_counts import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
     from grpc import StatusCode
     from prometheus_client.samples import Sample
 
+    from trilith.base.rpc import web
+    from trilith.base.rpc.tls import Tls
+    from trilith.base.rpc.tokens import TokenSource
     from trilith.base.rpc.web_server import WebServer
     from trilith.serving.errors import BadRequestError, WrongModelError
     from trilith.serving.replica.replica import Replica
@@ -240,12 +245,27 @@ def _none_to_nan(value: float | None) -> float:
 
 
 def serve_metrics(
-    host: str, port: int, registry: CollectorRegistry, *, shares_port: bool = False
+    host: str,
+    port: int,
+    registry: CollectorRegistry,
+    *,
+    shares_port: bool = False,
+    tokens: Sequence[TokenSource] = (),
+    tls: Tls | None = None,
 ) -> WebServer:
-    """Serve the metrics of a registry at every path. Raises ServerStartError if the port is unavailable."""
-    from trilith.base.rpc.web_server import WebServer, metrics_response
+    """Serve the metrics of a registry at every path. Raises ServerStartError if the port is unavailable.
+
+    The labels repeat names that callers have sent, so pass the `tokens` and `tls` of the prediction server.
+    """
+    from trilith.base.rpc.web_server import WebServer, metrics_response, token_rejection
+
+    checker = TokenChecker(tokens, SystemClock()) if tokens else None
+
+    def respond(request: web.BaseRequest) -> web.Response:
+        rejection = None if checker is None else token_rejection(checker, request)
+        return metrics_response(registry, request) if rejection is None else rejection
 
     try:
-        return WebServer(host, port, partial(metrics_response, registry), shares_port=shares_port)
+        return WebServer(host, port, respond, tls, shares_port=shares_port)
     except PortUnavailableError as error:
         raise ServerStartError(f"the metrics address {error}") from error

@@ -109,6 +109,8 @@ class PredictServer(ModelServer):
                 config.metrics_port,
                 self.metrics.registry,
                 shares_port=shares_port,
+                tokens=config.tokens,
+                tls=config.tls,
             )
 
         if self._is_prepared and not self._stopping:

@@ -30,6 +30,8 @@ from trilith.ingest.events_service.server import EventsServer
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import ReshardReport
 
+ADMIN_SECRET = "the-admin-secret"  # noqa: S105
+
 
 class _Planning(JobTarget):
     """A job that plans to have another number of shards, and does not begin to: hundreds are legal, and take gigabytes."""
@@ -65,7 +67,7 @@ def main() -> None:
         job = start_job(folder / "store", stack) if "--job" in sys.argv else RecordingJob()
         predict = stack.enter_context(make_world().server())
         events = stack.enter_context(EventsServer(folder / "streams"))
-        admin = stack.enter_context(AdminServer(job))
+        admin = stack.enter_context(AdminServer(job, secret=ADMIN_SECRET))
         data = stack.enter_context(served.serve(served.ConcurrentShard(make_shard())))
         ports = {
             "predict": predict.target,

@@ -46,6 +46,7 @@ FINE = {
     grpc.StatusCode.FAILED_PRECONDITION,
     grpc.StatusCode.ABORTED,
 }
+METADATA = {"data": bearer_metadata(TOKEN), "admin": bearer_metadata(fuzzed_ports.ADMIN_SECRET)}
 
 
 @pytest.fixture
@@ -91,7 +92,7 @@ class Caller:
                 call(
                     iter([request.body]),
                     timeout=DEADLINE_S,
-                    metadata=bearer_metadata(TOKEN) if request.port == "data" else None,
+                    metadata=METADATA.get(request.port),
                     compression=grpc.Compression.Gzip if request.is_gzipped else None,
                 )
             )

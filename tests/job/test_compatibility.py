@@ -63,7 +63,11 @@ serve.impressions: {item: item}
 serve.random_share: 0.1
 serve.recommend: {item: item}
 serve.recommend.selection: {}
-serve.tokens: [{file: shop.token}]
+serve.origins: ["https://shop.example"]
+serve.tokens: &tokens [{file: shop.token}]
+admin.tokens: *tokens
+events.tokens: *tokens
+status_page.tokens: *tokens
 serve.uncertainty: true
 slates: {column: user}
 source.follow: true

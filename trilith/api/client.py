@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
+    from trilith.base.rpc.tokens import Token
     from trilith.ingest.events_service.client import Record
     from trilith.ingest.events_service.connection import EventsAddress
     from trilith.serving.exploration.policies import Explore
@@ -43,7 +44,7 @@ class Client:
         targets: str | Sequence[str],
         events: str | EventsAddress | None = None,
         *,
-        token: str | Path | None = None,
+        token: Token | None = None,
         events_token: str | Path | None = None,
         tls: Tls | None = None,
         actions: str = "actions",

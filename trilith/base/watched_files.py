@@ -45,5 +45,6 @@ class WatchedFiles:
     def _file_stamps(self) -> tuple[_Stamp, ...]:
         stats = (path.stat() for path in self._paths)
         return tuple(
-            (stat.st_dev, stat.st_ino, stat.st_size, stat.st_mtime_ns, _requested) for stat in stats
+            (stat.st_dev, stat.st_ino, stat.st_mode, stat.st_size, stat.st_mtime_ns, _requested)
+            for stat in stats
         )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path  # noqa: TC003  # typer reads it
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -240,6 +241,7 @@ class _ServedJob:
         from trilith.base.rpc.tokens import pick_internal_token
         from trilith.cluster.admin.client import AdminClient
         from trilith.cluster.admin.offline import OfflineStore
+        from trilith.cluster.admin.secret import secret_in_store
         from trilith.ps.withdrawals import WithdrawalChange
 
         admin = self._config.admin
@@ -262,7 +264,10 @@ class _ServedJob:
             raise SpecError("the job is not running; start it with trilith serve")
         token = pick_internal_token(admin.tokens)
         tls = internal_client_tls(admin.tls)
-        with AdminClient(address, token=token, tls=tls) as coordinator:
+        find_secret = None
+        if store is not None:
+            find_secret = partial(secret_in_store, OfflineStore.open(store).location, address)
+        with AdminClient(address, token=token, tls=tls, find_secret=find_secret) as coordinator:
             coordinator.withdraw(items, restore=restore)
 
     def _is_stopped(self, store: str) -> bool:

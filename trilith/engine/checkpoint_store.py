@@ -119,9 +119,12 @@ class CheckpointStore:
         # When the lease was last renewed, and when part of a checkpoint was last written.
         self._renewed_s = self._written_s = float("-inf")
 
+        holder = LeaseHolder.for_this_process(job, is_replaced=is_replaced)
+        # Readers of the store find this secret in the lease.
+        self.admin_secret = holder.nonce
         self._lease = StoreLease(
             self.location,
-            LeaseHolder.for_this_process(job, is_replaced=is_replaced),
+            holder,
             clock,
             above=self._catalog.newest_cursor().generation,
             successor=successor,

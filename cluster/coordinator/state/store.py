@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -32,6 +33,7 @@ class NoStore:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self.generation = 1
+        self.admin_secret = secrets.token_hex(16)
 
     def next_generation(self) -> int:
         with self._lock:

@@ -35,6 +35,7 @@ class RayJobFinder:
         self._job = job
         # Where the last call of find() saw the admin service, if it did.
         self._destination: Destination | None = None
+        self._secret: str | None = None
 
     def find(self) -> Presence:
         self._destination = None
@@ -53,6 +54,12 @@ class RayJobFinder:
         """Return a tunnel to the admin service that find() has just found. Raises AdminUnreachableError."""
         assert self._destination is not None  # noqa: S101  # the caller's precondition
         return Tunnel(self._destination, self._locate)
+
+    def find_secret(self) -> str | None:
+        """Return the secret of the job's current admin service, if it has one. Thread-safe."""
+        finder = RayJobFinder(self._job)
+        finder.find()
+        return finder._secret
 
     def _find_run_in_charge(self) -> Presence:
         coordinator = find_coordinator(self._job)
@@ -98,6 +105,7 @@ class RayJobFinder:
                 reason=f"{job} has no admin service; remove admin: off from its job file"
             )
         self._destination = Destination(poll.admin, process.node_id)
+        self._secret = getattr(poll, "admin_secret", None)  # a job of an earlier release sends none
         return Presence(admin=poll.admin)
 
     def _without_coordinator(self) -> Presence:

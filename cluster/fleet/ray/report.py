@@ -20,6 +20,7 @@ class JobPoll:
     step: The current startup step, or None once training runs. progress: None during startup.
     ended: Whether the stream has ended. result: The final result, after a graceful stop.
     serving, http, admin, events, page: The addresses of the replicas and services.
+    admin_secret: The admin service's token, unless the job file lists its tokens.
     stages: The seconds that workers spent in each stage of the training loop.
     """
 
@@ -36,6 +37,7 @@ class JobPoll:
     events: str | None = None
     stages: Mapping[str, float] = field(default_factory=dict)
     result: JobResult | None = None
+    admin_secret: str | None = field(default=None, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

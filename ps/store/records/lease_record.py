@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 import socket
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
 from trilith.base.errors import CorruptFileError, FileMissingError
@@ -37,7 +37,8 @@ class LeaseHolder:
     who: The job's name.
     boot, namespace: The boot ID and PID namespace, or "" if unavailable.
     started: The start time in clock ticks since boot, which makes the PID unique.
-    nonce: A random ID by which a process recognizes its own lease.
+    nonce: A random ID by which a process recognizes its own lease. Only readers of the store know it, so it is also
+        the secret of the process's admin service (cluster.admin.secret). Never print it.
     admin: Its admin service's address, if any.
     """
 
@@ -47,7 +48,7 @@ class LeaseHolder:
     boot: str
     namespace: str
     started: int
-    nonce: str
+    nonce: str = field(repr=False)
     admin: str | None = None
 
     @staticmethod
@@ -63,7 +64,7 @@ class LeaseHolder:
             boot=boot,
             namespace=namespace,
             started=process_start_ticks(os.getpid()) or 0,
-            nonce=secrets.token_hex(8) + (_REPLACED if is_replaced else ""),
+            nonce=secrets.token_hex(16) + (_REPLACED if is_replaced else ""),
             admin=admin,
         )
 

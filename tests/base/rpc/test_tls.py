@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+import ssl
+from contextlib import closing, contextmanager
+from http.client import HTTPSConnection
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -12,14 +15,15 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from tests.certificates import Authority
 from trilith.base.clock import SystemClock
 from trilith.base.errors import SpecError
+from trilith.base.rpc import web
 from trilith.base.rpc.certificates import internal_client_tls, make_job_certificate
 from trilith.base.rpc.grpc_server import GrpcServer, GrpcSettings
 from trilith.base.rpc.grpc_tls import open_channel, server_credentials
-from trilith.base.rpc.tls import Tls
+from trilith.base.rpc.tls import Tls, ssl_context
+from trilith.base.rpc.web_server import WebServer
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-    from pathlib import Path
 
 pytestmark = pytest.mark.system
 
@@ -76,6 +80,51 @@ def test_rotated_certificate_and_key_are_used_once_they_match(tmp_path: Path) ->
         assert not is_responding(address, Tls(ca=old.cert))
         cert.unlink()
         assert is_responding(address, Tls(ca=new.cert))
+
+
+@contextmanager
+def serving_http(tls: Tls) -> Iterator[str]:
+    server = WebServer("127.0.0.1", 0, lambda _: web.Response(), tls)
+    try:
+        yield f"127.0.0.1:{server.port}"
+    finally:
+        server.close()
+
+
+def is_responding_over_http(address: str, tls: Tls) -> bool:
+    context = ssl_context(tls, is_server=False)
+    with closing(HTTPSConnection(address, timeout=DEADLINE_S, context=context)) as connection:
+        try:
+            connection.request("GET", "/")
+            return connection.getresponse().status == 200
+        except (ssl.SSLError, ConnectionError):
+            return False
+
+
+@pytest.mark.parametrize("spoil", [Path.unlink, lambda file: file.write_text("")])
+@pytest.mark.parametrize(
+    ("serve", "responds"), [(serving, is_responding), (serving_http, is_responding_over_http)]
+)
+def test_client_cas_reload_on_their_own_and_an_unusable_file_admits_nobody(
+    tmp_path: Path, serve, responds, spoil
+) -> None:
+    old, new = Authority(tmp_path, "old"), Authority(tmp_path, "new")
+    cert, key = old.sign("server")
+    old_client = Tls(*old.sign("old-client"), ca=old.cert)
+    new_client = Tls(*new.sign("new-client"), ca=old.cert)
+    clients = tmp_path / "clients.crt"
+    clients.write_bytes(old.cert.read_bytes())
+
+    with serve(Tls(cert, key, clients)) as address:
+        assert responds(address, old_client)
+        spoil(key)  # the server keeps its certificate
+        spoil(clients)
+        assert not responds(address, old_client)
+        assert not responds(address, Tls(ca=old.cert))
+
+        clients.write_bytes(new.cert.read_bytes())
+        assert responds(address, new_client)
+        assert not responds(address, old_client)
 
 
 def test_job_reaches_its_own_servers_regardless_of_host_name(tmp_path: Path) -> None:

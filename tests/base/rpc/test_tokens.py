@@ -70,14 +70,56 @@ def test_replaced_token_file_is_reloaded(tmp_path: Path) -> None:
     assert own.metadata == (("authorization", f"Bearer {TWO}"),)
     replace(TWO)
     assert tokens.rejection_reason(ONE.encode()) is not None
-    # What cannot be right changes nothing.
-    for text in ("", "short", "has a space in it"):
-        replace(text)
-        assert tokens.rejection_reason(TWO.encode()) is None
-        assert own.metadata == (("authorization", f"Bearer {TWO}"),)
-    file.unlink()
-    clock.advance_s(10.0)
-    assert tokens.rejection_reason(TWO.encode()) is None
+    # A client keeps its token while the file is being rewritten.
+    replace("")
+    assert own.metadata == (("authorization", f"Bearer {TWO}"),)
+
+
+SPOILERS = {
+    "deleted": lambda file: file.unlink(),
+    "empty": lambda file: file.write_text("\n"),
+    "invalid": lambda file: file.write_text(f"{ONE}\nhas a space in it"),
+    "a folder": lambda file: (file.unlink(), file.mkdir()),
+    "writable by all": lambda file: file.chmod(0o666),
+}
+
+
+@pytest.mark.parametrize("spoil", SPOILERS.values(), ids=SPOILERS)
+def test_unusable_file_grants_nothing_and_other_files_still_reload(tmp_path, caplog, spoil) -> None:
+    clock, partner, shop = ManualClock(), tmp_path / "partner", tmp_path / "shop"
+    partner.write_text(ONE)
+    shop.write_text(TWO)
+    sources = [TokenSource(file=partner), TokenSource(file=shop)]
+    running = TokenChecker(sources, clock)
+
+    spoil(partner)
+    shop.write_text("the-shops-next-token")
+    restarted = TokenChecker(sources, clock)
+    for _ in range(3):
+        clock.advance_s(1.0)
+        for tokens in (running, restarted):
+            assert not tokens.is_accepted(ONE.encode())
+            assert not tokens.is_accepted(TWO.encode())
+            assert not tokens.is_accepted(b"")
+            assert tokens.is_accepted(b"the-shops-next-token")
+    assert sum(str(partner) in message for message in caplog.messages) == 2  # once for each
+    assert ONE not in caplog.text
+
+    with pytest.raises(SpecError, match="partner"):
+        TokenChecker(sources[:1], clock)
+    assert not TokenChecker(sources[:1], clock, needs_token=False).is_accepted(b"")
+
+
+def test_token_works_again_soon_after_its_file_is_rewritten(tmp_path: Path) -> None:
+    clock, file = ManualClock(), tmp_path / "tokens"
+    file.write_text(ONE)
+    tokens = TokenChecker([TokenSource(file=file)], clock)
+    file.write_text("")
+    clock.advance_s(1.0)
+    assert not tokens.is_accepted(ONE.encode())
+    file.write_text(ONE)
+    clock.advance_s(0.05)
+    assert tokens.is_accepted(ONE.encode())
 
 
 def test_invalid_token_is_rejected_without_being_printed(tmp_path: Path) -> None:
@@ -92,12 +134,19 @@ def test_invalid_token_is_rejected_without_being_printed(tmp_path: Path) -> None
     assert ONE not in repr(TokenSource(ONE))
 
 
-def test_internal_processes_use_a_token_without_a_rate_limit(tmp_path: Path) -> None:
+def test_job_calls_itself_with_the_least_limited_token_that_is_usable(tmp_path: Path) -> None:
     assert pick_internal_token([]) is None
-    assert (
-        pick_internal_token([TokenSource(ONE, calls_per_s=1.0), TokenSource(file=tmp_path)])
-        == tmp_path
-    )
+    file = tmp_path / "token"
+    file.write_text(TWO)
+    sources = [
+        TokenSource("the-public-token", feedback_only=True),
+        TokenSource(ONE, calls_per_s=1.0),
+        TokenSource(file=file),
+    ]
+    own = ClientToken(pick_internal_token(sources))
+    assert bearer_token(own.metadata) == TWO.encode()
+    file.unlink()
+    assert bearer_token(own.metadata) == ONE.encode()
 
 
 @pytest.mark.parametrize(

@@ -41,6 +41,7 @@ from trilith.base.errors import (
     StoreUnavailableError,
     UnknownTableError,
 )
+from trilith.base.rpc.metadata import bearer_metadata
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
 from trilith.cluster.admin.client import AdminClient
@@ -181,7 +182,9 @@ def test_other_clients_see_a_status_code(
         grpc.insecure_channel(server.address) as channel,
         pytest.raises(grpc.RpcError) as rejected,
     ):
-        pb_grpc.AdminStub(channel).GetStatus(pb.GetStatusRequest(), timeout=DEADLINE_S)
+        pb_grpc.AdminStub(channel).GetStatus(
+            pb.GetStatusRequest(), timeout=DEADLINE_S, metadata=bearer_metadata(server.secret)
+        )
     assert rejected.value.code() is code
     assert rejected.value.details() == str(error)
 
@@ -226,7 +229,9 @@ def test_invalid_request_is_rejected_before_reaching_the_job(
             pb.RollbackRequest: stub.Rollback,
         }
         with pytest.raises(grpc.RpcError, match=message) as rejected:
-            calls[type(request_)](request_, timeout=DEADLINE_S)
+            calls[type(request_)](
+                request_, metadata=bearer_metadata(server.secret), timeout=DEADLINE_S
+            )
     assert rejected.value.code() is grpc.StatusCode.INVALID_ARGUMENT
     assert job.calls == []
 

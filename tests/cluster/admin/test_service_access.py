@@ -66,6 +66,48 @@ def test_a_call_without_the_token_is_rejected(job: RecordingJob) -> None:
 
 
 @pytest.mark.system
+def test_by_default_only_the_jobs_account_can_call_by_address(
+    job: RecordingJob, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "owner"))
+    with AdminServer(job) as server:
+        [file] = (path for path in tmp_path.rglob("*") if path.is_file())
+        assert file.stat().st_mode & 0o077 == 0
+        with monkeypatch.context() as other_account:
+            other_account.setenv("HOME", str(tmp_path / "other"))
+            with (
+                AdminClient(server.address, timeout_s=DEADLINE_S) as client,
+                pytest.raises(AdminRefusedError, match="give --target the job's store"),
+            ):
+                client.status()
+        assert job.calls == []
+        with AdminClient(server.address, timeout_s=DEADLINE_S) as client:
+            assert client.status() == STATUS
+    assert not file.exists()
+
+
+@pytest.mark.system
+def test_client_follows_the_secret_of_a_restarted_service(job: RecordingJob) -> None:
+    with AdminServer(job) as first:
+        client = AdminClient(first.address, timeout_s=DEADLINE_S)
+        assert client.status() == STATUS
+    with client, AdminServer(job, AdminSection(port=first.port)) as second:
+        assert second.secret != first.secret
+        grpc.channel_ready_future(client._channel).result(DEADLINE_S)
+        assert client.status() == STATUS
+
+
+@pytest.mark.system
+def test_configured_tokens_replace_the_generated_secret(job: RecordingJob) -> None:
+    with (
+        AdminServer(job, AdminSection(tokens=TOKENS), "the-stores-secret") as server,
+        AdminClient(server.address, find_secret=lambda: "the-stores-secret") as client,
+        pytest.raises(AdminRefusedError, match="none was sent"),
+    ):
+        client.status()
+
+
+@pytest.mark.system
 def test_non_loopback_address_requires_a_token_and_tls(job: RecordingJob, tmp_path: Path) -> None:
     cert, key = make_certificate(tmp_path)
     settings = AdminSection(EVERYWHERE, tls=Tls(cert, key), tokens=TOKENS)

@@ -90,7 +90,9 @@ def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) 
         page = find_page()
         assert page is not None
         for path in ("status.json", "metrics"):
-            with urllib.request.urlopen(f"{page[1]}/{path}", timeout=DEADLINE_S) as response:
+            headers = {"Authorization": f"Bearer {job.tokens['admin']}"}
+            request = urllib.request.Request(f"{page[1]}/{path}", headers=headers)
+            with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:
                 outputs.append(response.read().decode())
         process.terminate()
         process.join(DEADLINE_S)

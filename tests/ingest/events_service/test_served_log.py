@@ -12,10 +12,12 @@ import grpc
 import pytest
 
 from tests.certificates import make_certificate
+from tests.conditions import until
 from tests.ingest.log.chunks import numbers, read_until_idle
 from tests.ingest.log.logs import numbered
 from tests.ports import free_port
 from tests.stopping_server import stopping_server
+from trilith.base.rpc.metadata import bearer_metadata
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 from trilith.ingest import events_pb2 as pb
@@ -164,6 +166,28 @@ def test_missing_service_and_missing_token_give_clear_errors(tmp_path: Path) -> 
         pytest.raises(SourceError, match="a token is required, but none was sent"),
     ):
         open_served_log(server)
+
+
+def test_open_stream_ends_when_its_token_is_revoked(tmp_path: Path) -> None:
+    file = tmp_path / "reader.token"
+    file.write_text(TOKEN)
+    with (
+        EventsServer(tmp_path / "events", tokens=[TokenSource(file=file)]) as server,
+        grpc.insecure_channel(server.address) as channel,
+    ):
+        stream = server.streams.stream("clicks")
+        stream.append(numbered(0, 3))
+        request = pb.ReadRequest(stream="clicks", identity=stream.identity)
+        responses = pb_grpc.EventsStub(channel).Read(
+            request, timeout=60, metadata=bearer_metadata(TOKEN)
+        )
+        next(responses)
+
+        file.unlink()
+        until(lambda: not server._server.tokens.is_accepted(TOKEN.encode()), "it is revoked")
+        stream.append(numbered(3, 6))
+        with pytest.raises(grpc.RpcError, match="was revoked"):
+            list(responses)
 
 
 def test_a_stream_is_read_under_tls_with_a_token(tmp_path: Path) -> None:

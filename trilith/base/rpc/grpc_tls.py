@@ -1,7 +1,7 @@
 """Apply TLS settings to gRPC servers and channels.
 
-A server reloads changed files at the next connection, and keeps the old ones while the new ones do not
-match, such as midway through a copy. A client reads its files once, when it connects.
+A server reloads changed files at the next connection (base.rpc.tls_files). A client reads its files once, when it
+connects.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from trilith.base.errors import SpecError
+from trilith.base.rpc.tls_files import ServerTlsFiles
 from trilith.base.rpc.tracing import add_channel_tracing
-from trilith.base.watched_files import WatchedFiles
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,27 +24,20 @@ if TYPE_CHECKING:
 
 def server_credentials(tls: Tls) -> grpc.ServerCredentials:
     """Return gRPC server credentials. Raises SpecError if the certificate is missing or unreadable."""
-    if tls.cert is None or tls.key is None:
-        raise SpecError("a TLS server needs a certificate and its key; provide both")
-    sources = [tls.cert, tls.key] if tls.ca is None else [tls.cert, tls.key, tls.ca]
-    files = WatchedFiles([pem for pem in sources if isinstance(pem, Path)])
+    files = ServerTlsFiles(tls)
     reload_lock = threading.Lock()
 
-    def load_certificate() -> Any:
-        contents = iter(files.read())  # those of the sources that are paths, in order
-        cert, key, *authorities = [
-            next(contents) if isinstance(pem, Path) else pem for pem in sources
-        ]
-        ca = authorities[0] if authorities else None
-        return grpc.ssl_server_certificate_configuration([(key, cert)], ca)
+    def configuration() -> Any:
+        current: Any = files.current
+        return grpc.ssl_server_certificate_configuration([(current.key, current.cert)], current.ca)
 
     def reload_if_changed() -> Any:
-        """Return the reloaded certificate if its files have changed, or None to keep the current one."""
+        """Return the reloaded certificates if their files have changed, or None to keep the current ones."""
         with reload_lock:
-            return load_certificate() if files.have_changed() else None
+            return configuration() if files.reload() else None
 
     return grpc.dynamic_ssl_server_credentials(
-        _read_or_raise(load_certificate),
+        configuration(),
         reload_if_changed,
         require_client_authentication=tls.ca is not None,
     )

@@ -9,18 +9,18 @@ import asyncio
 import logging
 import math
 import socket
-import ssl
 import threading
 from contextlib import suppress
 from enum import Enum, auto
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
 from trilith.base.rpc.slow_clients import BODY_S
-from trilith.base.watched_files import WatchedFiles
+from trilith.base.rpc.tls import ssl_context
+from trilith.base.rpc.tls_files import ServerTlsFiles
 
 if TYPE_CHECKING:
+    import ssl
     from collections.abc import Callable
 
     from trilith.base.clock import Clock
@@ -43,41 +43,19 @@ class ReloadingTlsContext:
     """The TLS context of an HTTP server, reloaded at the next connection after its files change."""
 
     def __init__(self, tls: Tls) -> None:
-        if not isinstance(tls.cert, Path) or not isinstance(tls.key, Path):
-            raise SpecError("TLS needs a certificate file and a key file; set both")
-        self._cert = tls.cert
-        self._key = tls.key
-        self._ca = tls.ca
-        self._files = WatchedFiles(
-            [file for file in (*self._cert_and_key, tls.ca) if isinstance(file, Path)]
-        )
+        self._files = ServerTlsFiles(tls)
         self._reload_lock = threading.Lock()
         try:
-            self._context = self._load_context()
-        except (OSError, ValueError) as error:
-            raise SpecError(f"the certificate {tls.cert} cannot be used: {error}") from error
-
-    @property
-    def _cert_and_key(self) -> tuple[Path, Path]:
-        return self._cert, self._key
+            self._context = ssl_context(self._files.current, is_server=True)
+        except OSError as error:
+            raise SpecError(f"the certificate {tls.cert!s} cannot be used: {error}") from error
 
     def current_context(self) -> ssl.SSLContext:
-        """Return the TLS context for a new connection, reloading the certificate if its files changed."""
-        # Keep the old context if a file is half written.
-        with self._reload_lock, suppress(OSError, ValueError):
-            if self._files.have_changed():
-                self._context = self._load_context()
-        return self._context
-
-    def _load_context(self) -> ssl.SSLContext:
-        # Reading records the state of the files for have_changed(). The ssl module loads them by path.
-        self._files.read()
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(*self._cert_and_key)
-        if isinstance(self._ca, Path):
-            context.load_verify_locations(self._ca)
-            context.verify_mode = ssl.CERT_REQUIRED
-        return context
+        """Return the TLS context for a new connection, reloading the certificates if their files changed."""
+        with self._reload_lock:
+            if self._files.reload():
+                self._context = ssl_context(self._files.current, is_server=True)
+            return self._context
 
 
 class _State(Enum):

@@ -206,7 +206,9 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
         ) -> Iterator[Any]:
             request = receive_request(requests, context)
             self._threads.detach(self._threads.current_call)
-            yield from handler.unary_stream(request, context)
+            responses = handler.unary_stream(request, context)
+            is_guarded = path.startswith(self._prefix)
+            yield from self._until_revoked(responses, context) if is_guarded else responses
 
         def start_nonblocking_stream(
             requests: Iterator[bytes], context: grpc.ServicerContext, send: Callable[[Any], None]
@@ -238,6 +240,17 @@ class AdmissionInterceptor(grpc.ServerInterceptor):
             start_nonblocking_stream.experimental_non_blocking = True  # type: ignore[attr-defined]
             return grpc.stream_stream_rpc_method_handler(start_nonblocking_stream, None, serialize)
         return grpc.stream_stream_rpc_method_handler(respond_streaming, None, serialize)
+
+    def _until_revoked(
+        self, responses: Iterator[Any], context: grpc.ServicerContext
+    ) -> Iterator[Any]:
+        """Yield a stream's responses for as long as its token stays valid."""
+        token = bearer_token(context.invocation_metadata())
+        for response in responses:
+            if self._tokens is not None and not self._tokens.is_accepted(token):
+                # Clients retry after this status, so one whose token was rotated resumes with the new token.
+                context.abort(grpc.StatusCode.UNAVAILABLE, "the token of this stream was revoked")
+            yield response
 
     def _rejection_handler(
         self, method: str, rejection: TokenRejection

@@ -38,7 +38,7 @@ class TokenSection:
 
     file: Text | None = key(
         "File with one token of at least 8 characters per line, relative to the job file. It is "
-        "reloaded when it changes.",
+        "reloaded when it changes, and grants nothing while it is missing or empty.",
         "secrets/shop.token",
         default=None,
     )
@@ -93,7 +93,7 @@ def tls_config_field() -> Any:
 def tokens_config_field() -> Any:
     """Declare the `tokens` key of a service, whose type is ServiceTokens."""
     return key(
-        "Accepted bearer tokens. Every request must carry one. If empty, no token is required.",
+        "Accepted bearer tokens. Every request must carry one. A job that has any token protects all its services.",
         [{"env": "TRILITH_SHOP_TOKEN"}],
         default_factory=tuple,
     )

@@ -1,13 +1,15 @@
 """Bearer token authentication and rate limits for servers, and token loading for clients.
 
 A token file has one token per line, so that an old token can stay valid until all clients have the new one.
-Servers reload a changed file within seconds, and clients at their next call.
+Servers reload a changed file within a second, and clients at their next call. A file that is missing, empty or
+invalid grants nothing, and does not affect the other files.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
+import stat
 import threading
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -26,13 +28,19 @@ logger = logging.getLogger(__name__)
 
 # Shorter tokens are too easy to guess.
 LEAST_CHARACTERS = 8
-# The interval between checks of the token files, and the longer interval after a failed check.
+# The interval between checks of the token files. An unknown token causes an earlier check, because its file may
+# have just been written.
 _POLL_S = 1.0
-_POLL_AGAIN_S = 10.0
+_EARLY_POLL_S = 0.02
 # A token may spend this many seconds of its rate limit in one burst.
 _BURST_S = 1.0
 # The tolerance for rounding errors in summed times.
 _ROUNDING_S = 1e-6
+
+_GRANTS_NOTHING = "a token file grants no access until it is corrected: %s"
+
+# A client's token, the path of its file, or several of these, of which the first usable one is sent.
+Token = str | Path | tuple[str | Path, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,40 +76,93 @@ class _RateLimitState:
     feedback_only: bool = False
 
 
+class _TokenFile:
+    """The current tokens of a file. Not thread-safe.
+
+    tokens: The tokens in the file, or none while it is unusable.
+    fault: Why the file is unusable, or None.
+    """
+
+    def __init__(self, path: Path, *, grants_access: bool) -> None:
+        self._path = path
+        self._grants_access = grants_access
+        self._watched = WatchedFiles([path])
+        self.tokens: list[str] = []
+        self.fault: str | None = None
+        self.refresh()
+
+    def refresh(self) -> bool:
+        """Read the file again if it has changed. Return whether its tokens or its fault have changed."""
+        before = self.tokens, self.fault
+        try:
+            if self.fault is not None or self._watched.have_changed():
+                self.tokens = self._read()
+                self.fault = None
+        except OSError as error:
+            self.tokens = []
+            self.fault = f"cannot read the token file {self._path} ({error.strerror})"
+        except SpecError as error:
+            self.tokens = []
+            self.fault = str(error)
+        return (self.tokens, self.fault) != before
+
+    def _read(self) -> list[str]:
+        [content] = self._watched.read()
+        tokens = read_tokens(content, self._path)
+        if self._grants_access and self._path.stat().st_mode & stat.S_IWOTH:
+            raise SpecError(
+                f"every account may add a token to the token file {self._path}; run chmod o-w on it"
+            )
+        return tokens
+
+
 class TokenChecker:
     """A thread-safe checker of a service's tokens and their rate limits.
 
     Tokens are looked up by their hash, so the lookup time reveals nothing about them.
     """
 
-    def __init__(self, sources: Sequence[TokenSource], clock: Clock) -> None:
-        """Load one or more token sources. Raises SpecError if a file is unreadable or empty."""
+    def __init__(
+        self, sources: Sequence[TokenSource], clock: Clock, *, needs_token: bool = True
+    ) -> None:
+        """Load one or more token sources.
+
+        An unusable file only causes a warning, so that a process can restart after a client's file was deleted.
+
+        needs_token: Whether to raise SpecError if no source is usable, so that nobody could call the service.
+        """
         self._clock = clock
         self._lock = threading.Lock()
         # If a token occurs twice, the last source wins, which is the one with less access.
         self._sources = sorted(sources, key=lambda source: source.feedback_only)
-        self._files = WatchedFiles(
-            [source.file for source in self._sources if source.file is not None]
-        )
+        self._files = {
+            source.file: _TokenFile(source.file, grants_access=True)
+            for source in sources
+            if source.file is not None
+        }
+        self._polled_s = clock.monotonic_s()
 
         # Every accepted token has an entry under its hash, even without a rate limit. A reload replaces the whole
         # dict, so is_feedback_only() can read it without the lock.
         self._rate_limits: dict[bytes, _RateLimitState] = {}
-        self._next_poll_s = clock.monotonic_s() + _POLL_S
-        try:
-            self._load_tokens()
-        except OSError as error:
-            raise SpecError(
-                f"cannot read the token file {error.filename} ({error.strerror})"
-            ) from error
+        self._collect_tokens()
+
+        faults = [file.fault for file in self._files.values() if file.fault is not None]
+        if needs_token and faults and not self._rate_limits:
+            raise SpecError(faults[0])
+        for fault in faults:
+            logger.warning(_GRANTS_NOTHING, fault)
+
+    def is_accepted(self, token: bytes) -> bool:
+        """Return whether a token is valid, without counting a call toward its rate limit."""
+        with self._lock:
+            return self._look_up(token, self._clock.monotonic_s()) is not None
 
     def rejection_reason(self, token: bytes) -> TokenRejection | None:
         """Return the reason to reject a call with this token (b"" for none), or None to admit it."""
         now_s = self._clock.monotonic_s()
         with self._lock:
-            if now_s >= self._next_poll_s:
-                self._reload_if_changed(now_s)
-            limit = self._rate_limits.get(_digest(token))
+            limit = self._look_up(token, now_s)
             if limit is None:
                 return TokenRejection(
                     "the token is wrong" if token else "a token is required, but none was sent"
@@ -127,27 +188,30 @@ class TokenChecker:
         most_restricted = self._sources[-1]
         return (self._rate_limits.get(_digest(token)) or most_restricted).feedback_only
 
-    def _reload_if_changed(self, now_s: float) -> None:
-        self._next_poll_s = now_s + _POLL_S
-        try:
-            if self._files.have_changed():
-                self._load_tokens()
-        except (OSError, SpecError) as error:
-            self._next_poll_s = now_s + _POLL_AGAIN_S
-            logger.warning(
-                "cannot reload the token files, so the previous tokens stay in use: %s", error
-            )
+    def _look_up(self, token: bytes, now_s: float) -> _RateLimitState | None:
+        """Return the state of a valid token, or None. The files are checked first, if that is due."""
+        digest = _digest(token)
+        interval_s = _POLL_S if digest in self._rate_limits else _EARLY_POLL_S
+        if now_s >= self._polled_s + interval_s:
+            self._polled_s = now_s
+            self._reload_changed_files()
+        return self._rate_limits.get(digest)
 
-    def _load_tokens(self) -> None:
-        """Read all tokens again. A token that stays keeps the allowance that it has used."""
-        contents = iter(self._files.read())  # those of the sources that have a file, in order
+    def _reload_changed_files(self) -> None:
+        changed = [file for file in self._files.values() if file.refresh()]
+        for file in changed:
+            if file.fault is not None:
+                logger.warning(_GRANTS_NOTHING, file.fault)
+        if changed:
+            self._collect_tokens()
+
+    def _collect_tokens(self) -> None:
+        """Accept the current tokens of all sources. A token that stays keeps the allowance that it has used."""
         limits: dict[bytes, _RateLimitState] = {}
         for source in self._sources:
-            texts = (
-                [source.text] if source.file is None else read_tokens(next(contents), source.file)
-            )
+            texts = [source.text or ""] if source.file is None else self._files[source.file].tokens
             for text in texts:
-                digest = _digest((text or "").encode())
+                digest = _digest(text.encode())
                 before = self._rate_limits.get(digest)
                 due_s = before.due_s if before else 0.0
                 limits[digest] = _RateLimitState(source.calls_per_s, due_s, source.feedback_only)
@@ -157,41 +221,39 @@ class TokenChecker:
 class ClientToken:
     """The token that a client sends, reloaded when its file changes. Thread-safe."""
 
-    def __init__(self, token: str | Path | None) -> None:
-        """Use a token string, or the first line of a token file. Raises SpecError if it is invalid."""
+    def __init__(self, token: Token | None) -> None:
+        """Use a token string, or the first line of a token file. Raises SpecError if no token is usable."""
         self._lock = threading.Lock()
-        self._file = token if isinstance(token, Path) else None
-        self._watched = WatchedFiles([] if self._file is None else [self._file])
         self._metadata: tuple[tuple[str, str], ...] = ()
-        if isinstance(token, str):
-            check_token(token, least=1)
-            self._metadata = bearer_metadata(token)
-        elif self._file is not None:
-            try:
-                self._load_token(self._file)
-            except OSError as error:
-                raise SpecError(
-                    f"cannot read the token file {self._file} ({error.strerror})"
-                ) from error
+        self._choices: list[str | _TokenFile] = []
+        for choice in token if isinstance(token, tuple) else [token]:
+            if isinstance(choice, Path):
+                self._choices.append(_TokenFile(choice, grants_access=False))
+            elif choice is not None:
+                check_token(choice, least=1)
+                self._choices.append(choice)
+
+        self._files = [choice for choice in self._choices if isinstance(choice, _TokenFile)]
+        self._choose()
+        if self._files and not self._metadata:
+            raise SpecError(self._files[0].fault)
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """The gRPC metadata with the current token, or the previous token while its file is unreadable."""
-        if self._file is not None:
+        """The gRPC metadata with the current token, or the previous token while no file is usable."""
+        if self._files:
             with self._lock:
-                try:
-                    if self._watched.have_changed():
-                        self._load_token(self._file)
-                except (OSError, SpecError) as error:
-                    logger.debug(
-                        "cannot reload the token file, so the previous token stays in use: %s",
-                        error,
-                    )
+                changed = [file for file in self._files if file.refresh()]
+                if changed:
+                    self._choose()
         return self._metadata
 
-    def _load_token(self, file: Path) -> None:
-        [content] = self._watched.read()
-        self._metadata = bearer_metadata(read_tokens(content, file)[0])
+    def _choose(self) -> None:
+        for choice in self._choices:
+            tokens = [choice] if isinstance(choice, str) else choice.tokens
+            if tokens:
+                self._metadata = bearer_metadata(tokens[0])
+                return
 
 
 def read_tokens(content: bytes, file: Path) -> list[str]:
@@ -226,9 +288,11 @@ def token_source(token: str | Path) -> TokenSource:
     return TokenSource(file=token) if isinstance(token, Path) else TokenSource(token)
 
 
-def pick_internal_token(sources: Sequence[TokenSource]) -> str | Path | None:
-    """Return the token with which a job calls its own services, preferring one without limits."""
-    chosen = min(
-        sources, key=lambda source: (source.feedback_only, bool(source.calls_per_s)), default=None
-    )
-    return None if chosen is None else chosen.file or chosen.text
+def pick_internal_token(sources: Sequence[TokenSource]) -> Token | None:
+    """Return the tokens with which a job calls its own services, those without a rate limit first.
+
+    The job uses the first usable one, so it keeps working if a client's file is deleted.
+    """
+    with_full_access = [source for source in sources if not source.feedback_only]
+    ranked = sorted(with_full_access, key=lambda source: bool(source.calls_per_s))
+    return tuple(source.file or source.text or "" for source in ranked) or None

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+from http import HTTPStatus
 from typing import TYPE_CHECKING
 
 from prometheus_client.exposition import choose_encoder
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
     from trilith.base.rpc.tls import Tls
+    from trilith.base.rpc.tokens import TokenChecker
 
 # Pages have few readers. Beyond this number, a new connection closes the oldest idle one.
 _MAX_CONNECTIONS = 32
@@ -69,3 +72,35 @@ def metrics_response(registry: CollectorRegistry, request: web.BaseRequest) -> w
     if "gzip" in request.headers.get("Accept-Encoding", ""):
         response.enable_compression(web.ContentCoding.gzip)
     return response
+
+
+def token_rejection(tokens: TokenChecker, request: web.BaseRequest) -> web.Response | None:
+    """Return the response that rejects a request for its token, or None if the token admits it."""
+    rejection = tokens.rejection_reason(_parse_token(request.headers.get("Authorization", "")))
+    if rejection is None:
+        return None
+    if rejection.retry_after_s is not None:
+        return text_response(HTTPStatus.TOO_MANY_REQUESTS, rejection.why)
+    # This header makes browsers prompt for a user name and a password.
+    challenge = (
+        "WWW-Authenticate",
+        'Basic realm="Enter any user name, and the token as the password"',
+    )
+    return text_response(HTTPStatus.UNAUTHORIZED, rejection.why, challenge)
+
+
+def _parse_token(authorization: str) -> bytes:
+    """Return the token of a Bearer header, or the password of a Basic header."""
+    scheme, _, token = authorization.partition(" ")
+    if scheme.lower() == "bearer":
+        return token.strip().encode(errors="replace")
+    if scheme.lower() == "basic":
+        try:
+            return base64.b64decode(token, validate=True).partition(b":")[2]
+        except ValueError:
+            return b""
+    return b""
+
+
+def text_response(status: HTTPStatus, text: str, *headers: tuple[str, str]) -> web.Response:
+    return web.Response(status=status, text=f"{text}\n", headers=headers)

@@ -7,6 +7,7 @@ import socket
 import threading
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, is_dataclass
+from functools import partial
 from math import isfinite
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
@@ -92,11 +93,13 @@ class Session:
         if self._client is None:
             from trilith.cluster.admin.client import AdminClient
 
-            token = self.access.token
-            tls = self.access.tls
-            via = None if self.cluster is None else self._open_tunnel(self.cluster)
             client = AdminClient(
-                presence.admin, token=token, tls=tls, timeout_s=self.timeout_s, via=via
+                presence.admin,
+                token=self.access.token,
+                tls=self.access.tls,
+                timeout_s=self.timeout_s,
+                via=None if self.cluster is None else self._open_tunnel(self.cluster),
+                find_secret=partial(self._find_secret, presence.admin),
             )
             self._client = self._stack.enter_context(client)
         return self._client
@@ -134,6 +137,16 @@ class Session:
                 return presence
             on_progress(presence.reason.partition(";")[0])
             threading.Event().wait(_POLL_S)
+
+    def _find_secret(self, address: str) -> str | None:
+        """Return the generated secret of the admin service, from the place where the job was found."""
+        from trilith.cluster.admin.secret import secret_in_store, secret_of_own_job
+
+        if self.cluster is not None:
+            return self._ray_finder(self.cluster).find_secret() or secret_of_own_job(address)
+        if is_host_port(self.target):
+            return secret_of_own_job(address)
+        return secret_in_store(self.store().location, address)
 
     def _ray_finder(self, cluster: str) -> RayJobFinder:
         if self._finder is None:

@@ -33,10 +33,10 @@ from trilith.ingest.log.streams import is_stream_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
+    from trilith.base.rpc.tokens import Token
 
     Record = Mapping[str, object]
 
@@ -58,7 +58,7 @@ class EventsClient(CloseOnExit):
         self,
         target: str | EventsAddress,
         *,
-        token: str | Path | None = None,
+        token: Token | None = None,
         tls: Tls | None = None,
         settings: SenderSettings | None = None,
         clock: Clock | None = None,

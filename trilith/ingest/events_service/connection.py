@@ -9,11 +9,10 @@ import grpc
 from trilith.base.rpc.addresses import explain_connection_failure
 from trilith.base.rpc.grpc_tls import open_channel
 from trilith.base.rpc.metadata import RETRY_KEY
-from trilith.base.rpc.tokens import ClientToken
+from trilith.base.rpc.tokens import ClientToken, Token
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from pathlib import Path
 
     from trilith.base.rpc.tls import Tls
 
@@ -50,9 +49,7 @@ FINAL = frozenset(
 class EventsAddress:
     """The address of an events service, with the credentials to call it."""
 
-    def __init__(
-        self, target: str, token: str | Path | None = None, tls: Tls | None = None
-    ) -> None:
+    def __init__(self, target: str, token: Token | None = None, tls: Tls | None = None) -> None:
         """`target` is host:port. `token` is a token or the path of a token file. Raises SpecError."""
         self.target = target
         self._token = ClientToken(token)

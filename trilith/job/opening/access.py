@@ -10,6 +10,8 @@ from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenSource
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from trilith.base.rpc.service_keys import TlsSection, TokenSection
     from trilith.job.schema.document import KeyPath
     from trilith.job.schema.job_file import LoadedJob
@@ -28,6 +30,39 @@ def resolve_tls_and_tokens(job: LoadedJob, service: str, section: Any) -> dict[s
             for number, token in enumerate(section.tokens)
         ),
     }
+
+
+def resolve_shared_access(job: LoadedJob, service: str, section: Any) -> dict[str, Any]:
+    """Return the TLS settings and tokens of `serve` or `status_page`. Raises JobFileError.
+
+    A job that has any token protects all its routes. So if the service identifies no callers itself, it accepts the
+    tokens of the job's other services, except those that web pages may publish.
+    """
+    access = resolve_tls_and_tokens(job, service, section)
+    needs_certificate = section.tls is not None and section.tls.ca is not None
+    if section.tokens or needs_certificate:
+        return access
+
+    shared = tuple(
+        replace(_resolve_token(job, place, token), calls_per_s=None)
+        for place, token in _token_sections(job.settings)
+        if not token.feedback_only
+    )
+    return access | {"tokens": shared}
+
+
+def _token_sections(settings: JobSettings) -> Iterator[tuple[KeyPath, TokenSection]]:
+    """Yield the key and the settings of every token in a job file."""
+    services: dict[str, Any] = {
+        "serve": settings.serve,
+        "events": settings.events,
+        "admin": settings.admin,
+        "status_page": settings.status_page,
+    }
+    for name, service in services.items():
+        if service is not None:
+            for number, token in enumerate(service.tokens):
+                yield (name, "tokens", number), token
 
 
 def _resolve_tls(job: LoadedJob, section: TlsSection) -> Tls:
@@ -56,9 +91,7 @@ def _resolve_token(job: LoadedJob, place: KeyPath, section: TokenSection) -> Tok
 
 def token_env_variables(settings: JobSettings) -> list[str]:
     """Return the names of the environment variables that hold the tokens of the job's services."""
-    services = (settings.serve, settings.events, settings.admin, settings.status_page)
-    tokens: list[Any] = [token for service in services if service for token in service.tokens]
-    return [token.env for token in tokens if token.env is not None]
+    return [token.env for _, token in _token_sections(settings) if token.env is not None]
 
 
 def _parse_listen_address(job: LoadedJob, section: str, listen: str) -> tuple[str, int]:
@@ -100,7 +133,7 @@ def resolve_status_page_section(job: LoadedJob) -> StatusPageSection | None:
             f"127.0.0.1:{port}",
         )
     return replace(
-        section, host=host, port=port, **resolve_tls_and_tokens(job, "status_page", section)
+        section, host=host, port=port, **resolve_shared_access(job, "status_page", section)
     )
 
 

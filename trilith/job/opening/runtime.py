@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.redaction import ALMOST_A_URL, is_malformed_credential_url, redact_url
 from trilith.base.section import extend_section, section_to_dict
 from trilith.base.units import format_duration
-from trilith.job.opening.access import LAST_PORT, host_and_port, resolve_tls_and_tokens
+from trilith.job.opening.access import (
+    LAST_PORT,
+    host_and_port,
+    resolve_shared_access,
+    resolve_tls_and_tokens,
+)
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import resolve_delay
 from trilith.job.recipe.examples import (
@@ -169,7 +174,8 @@ def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> Servin
             )
 
     _check_split_columns(job)
-    access = resolve_tls_and_tokens(job, "serve", serve)
+    resolve_access = resolve_tls_and_tokens if serve.anonymous else resolve_shared_access
+    access = resolve_access(job, "serve", serve)
     with job.located_at("serve"):
         config = replace(
             extend_section(serve, ServingConfig),

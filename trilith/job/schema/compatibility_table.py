@@ -313,6 +313,14 @@ REJECTED = {
     "no store": {
         "guard.on_alarm: roll_back": "roll_back goes back to a checkpoint; add store: {url: ...}, or set it to hold",
     },
+    "events and no events.tokens and no events.tls.client_ca": {
+        "serve.tokens, admin.tokens, status_page.tokens": "callers without a token could still send events, change "
+        "items and delete users; set events.tokens too",
+    },
+    "serve.origins and no serve.anonymous": {
+        "events.tokens, admin.tokens, status_page.tokens": "in a job with tokens, predictions need one too; replace "
+        "serve.origins with serve.tokens, or set serve.anonymous: true",
+    },
     "no events and no join.kafka": {
         "serve.impressions": "logging impressions needs a place to write the stream; add events: {path: events}, "
         "or join.kafka for a topic",
@@ -458,9 +466,6 @@ LIMITED = {
     "backtest": {
         "train.passes > 1": "the online model trains in one pass, and retraining does not stop early",
         "train.replay": "only the online model replays examples",
-    },
-    "events and no events.tokens": {
-        "serve.tokens": "local callers need no token to send events, change items or delete users; set events.tokens",
     },
     "host with Predict": {
         "recommender": "this challenger cannot answer Predict, so the job's own model gets its share",

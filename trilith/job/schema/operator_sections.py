@@ -23,7 +23,10 @@ from trilith.base.section import (
 
 @section
 class AdminSection:
-    """The admin service, which `ps-admin` calls. A non-loopback address requires `tokens` and `tls`."""
+    """The admin service, which `ps-admin` calls. A non-loopback address requires `tokens` and `tls`.
+
+    Without `tokens`, it requires a generated secret, which `ps-admin` finds in the job's store.
+    """
 
     # The host and port are parsed from `listen`. Port 0 picks a free port.
     host: str = "127.0.0.1"
