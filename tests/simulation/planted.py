@@ -102,8 +102,8 @@ BUGS = {
     "item-order": Bug(
         "a change that the store has failed to save later overwrites newer ones",
         JobCatalog.retry_unsaved,
-        "self._unsaved[index]",
-        "[change._replace(times_us=None) for change in self._unsaved[index]]",
+        "self._change(changes,",
+        "self._change([change._replace(times_us=None) for change in changes],",
     ),
     "deletion": Bug(
         "a leader publishes the deleted rows that a rollback has restored",

@@ -4,6 +4,7 @@ import json
 from contextlib import suppress
 from types import SimpleNamespace
 
+import numpy as np
 import pyarrow as pa
 import pytest
 
@@ -14,7 +15,7 @@ from trilith.ingest.events_service.catalog import JobCatalog
 from trilith.ingest.joiner.records import with_timestamps
 from trilith.job import parse_job
 from trilith.job.planner import resolve_job_config
-from trilith.ps.withdrawals import Withdrawals
+from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 
 JOB = """
 job: shop
@@ -104,6 +105,39 @@ def test_a_queued_change_does_not_undo_a_later_record_with_the_same_time():
     for stock, fault in (0, "store"), (5, None):
         shop.fault = fault
         shop.catalog.observe_append(shop.stream, record(stock, "2026-12-01"), NOW_US)
+    shop.catalog.retry_unsaved()
+    assert not shop.is_sold_out()
+
+
+def test_an_outage_of_any_length_loses_no_items_latest_stock():
+    shop = Shop("%Y-%m-%d")
+    shop.fault = "store"
+    queue = shop.catalog._unsaved
+    for call in range(12_000):
+        queue.add([WithdrawalChange(np.array([call % 3]), call % 2 == 0, times_us=call)])
+    queue.add([WithdrawalChange(np.array([0, 3]), is_withdrawn=True, times_us=0)])  # a late call
+    assert len(queue) == 4
+    with pytest.raises(SinkError):
+        shop.catalog.retry_unsaved()
+
+    shop.fault = None
+    shop.catalog.retry_unsaved()
+    assert (shop.withdrawals.items.tolist(), len(queue)) == ([1, 3], 0)
+
+
+def test_a_change_that_is_queued_during_a_retry_is_saved_too():
+    shop = Shop("%Y-%m-%d")
+    shop.fault = "store"
+    shop.update(0, FIRST_US)
+    save = shop.change_withdrawals
+
+    def restock_and_save(changes, **_):
+        del shop.change_withdrawals
+        shop.update(5, LATER_US)
+        shop.fault = None
+        save(changes)
+
+    shop.change_withdrawals = restock_and_save
     shop.catalog.retry_unsaved()
     assert not shop.is_sold_out()
 

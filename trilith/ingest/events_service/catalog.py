@@ -19,6 +19,7 @@ from trilith.ingest import events_pb2 as pb
 from trilith.ingest.errors import RecordsError, SinkError
 from trilith.ingest.events_service.item_records import MAX_SKEW_US, ItemRecords
 from trilith.ingest.events_service.payload import read_json_lines
+from trilith.ingest.events_service.unsaved_changes import UnsavedChanges
 from trilith.ingest.log.writer import SINGLE_USE
 from trilith.model.assembly.catalog_updates import MARK
 from trilith.ps.withdrawals import Cause, WithdrawalChange
@@ -31,10 +32,6 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
 
 _DAY_US = 86_400_000_000
-# The maximum number of requests whose withdrawal changes are queued while the coordinator cannot save them.
-_MAX_UNSAVED = 10_000
-# Queued requests are saved in groups, so that the queue empties faster than new requests join it.
-_RETRIED_TOGETHER = 100
 # How many recent update calls are remembered, so that a retry does not change the list of withdrawals again.
 _MAX_APPLIED = 10_000
 
@@ -65,8 +62,7 @@ class JobCatalog:
         # Updates go to the actions if the job joins, or else to its source. None means that it reads no stream here.
         self._stream = next(iter(rules.consumed_streams), None)
         self.coordinator = coordinator
-        # The changes of each request that must be sent to the coordinator again, oldest first.
-        self._unsaved: deque[Sequence[WithdrawalChange]] = deque()
+        self._unsaved = UnsavedChanges()
         # The producer names of the recent update calls whose changes the coordinator has saved.
         self._applied: deque[str] = deque(maxlen=_MAX_APPLIED)
 
@@ -151,12 +147,7 @@ class JobCatalog:
 
     def retry_unsaved(self) -> None:
         """Retry the withdrawal changes that the coordinator failed to save. Only one thread may call this."""
-        # Other threads only append to the deque, so its first `count` entries stay in place without a lock.
-        while count := min(len(self._unsaved), _RETRIED_TOGETHER):
-            changes = [change for index in range(count) for change in self._unsaved[index]]
-            self._change(changes, wait=False)
-            for _ in range(count):
-                self._unsaved.popleft()
+        self._unsaved.retry(lambda changes: self._change(changes, wait=False))
 
     def _apply_ahead_of_training(self, changes: Sequence[WithdrawalChange], *warnings: str) -> str:
         """Withdraw or restore items now, without waiting for training to read their catalog updates.
@@ -171,8 +162,8 @@ class JobCatalog:
         except SinkError as error:
             must_queue = True
             warnings += (f"the records are stored, but their availability is delayed: {error}",)
-        if must_queue and len(self._unsaved) < _MAX_UNSAVED:
-            self._unsaved.append(changes)
+        if must_queue:
+            self._unsaved.add(changes)
         return "; ".join(filter(None, warnings))
 
     def _change(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
