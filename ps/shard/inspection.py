@@ -14,7 +14,7 @@ from trilith.ps.block.row_order import row_sort_key, top_row_indexes
 from trilith.ps.features import prefix_feature_names
 from trilith.ps.kernels.layout import row_layout
 from trilith.ps.shard.buckets import fid_buckets
-from trilith.ps.state.counters import WindowedCounters, decode_counters
+from trilith.ps.state.counters import WindowedCounters, decode_counters, outcome_names
 from trilith.ps.state.names import decode_names, filter_name_tables
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
@@ -159,7 +159,8 @@ def _describe_counters(shard: Shard, fid: int) -> str | None:
         row = shard.table(spec.name).inspect(fid)
         if row is not None:
             now_s = shard.stats().event_ts_us // 1_000_000
-            counters = decode_counters(spec.rule, row.weights[None, :], shard.spec.features, now_s)
+            outcomes = outcome_names(spec.rule, shard.spec.labels, shard.spec.features)
+            counters = decode_counters(spec.rule, row.weights[None, :], outcomes, now_s)
             return counters.describe_row(0, now_s)
     return None
 

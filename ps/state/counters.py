@@ -243,9 +243,9 @@ def _window_cells(rule: WindowedCounters, words: U32 | I64) -> I64:
 
 
 def decode_counters(
-    rule: WindowedCounters, rows: F32, features: Features | None, now_s: int
+    rule: WindowedCounters, rows: F32, outcomes: tuple[str, ...], now_s: int
 ) -> CounterValues:
-    """Decode rows as of an event time. The stored `features` provide the label names."""
+    """Decode rows as of an event time. `outcomes` is the result of outcome_names()."""
     n_outcomes = rule.outcomes
     windows_s = rule.windows_s
     numbers = rule.numbers
@@ -260,7 +260,7 @@ def decode_counters(
     last_ticks = words[:, TIMES : TIMES + n_outcomes]
     return CounterValues(
         windows_s=windows_s,
-        outcomes=_outcome_names(features or (), n_outcomes),
+        outcomes=outcomes,
         numbers=numbers,
         first_s=_ticks_to_seconds(first_ticks),
         last_s=_ticks_to_seconds(last_ticks),
@@ -311,23 +311,24 @@ def _decode_means(cells: I64, shares: F64) -> F64:
     return np.where(n > 0, total * 2.0**-FRACTION_BITS / np.where(n > 0, n, 1.0), np.nan)
 
 
-def _outcome_names(features: Features, count: int) -> tuple[str, ...]:
-    """Recover the names of `count` outcomes from the names of statistics, and number those that remain unknown.
+def outcome_names(
+    rule: WindowedCounters, labels: Sequence[str] | None, features: Features | None
+) -> tuple[str, ...]:
+    """Return the name of each outcome. The first counts views, and the others count a model's first labels in order.
 
-    A checkpoint does not store these names with the counters, so this relies on job.recipe.statistics, which lists the
-    statistics of labels in the order of their outcomes. If `statistics.count` leaves out a label, the names of the later
-    labels move up to the wrong outcomes. Only inspection and export use these names, and the model does not.
+    labels: The model's labels, or None for a checkpoint of an early release. The names of its statistics then list the
+        labels in order, unless `statistics.count` has left some out. In that case, the labels are only numbered.
     """
-    names = ["views"]
-    for feature in features:
-        if feature.kind != "statistic":
-            continue
-        outcome = _counted_outcome(feature)
-        if outcome not in ("", "view", *names):
-            names.append(outcome)
+    counted = rule.outcomes - 1
+    if labels is not None and len(labels) >= counted:
+        return ("views", *labels[:counted])
 
-    placeholders = (f"label {number}" for number in range(len(names), count))
-    return tuple([*names, *placeholders][:count])
+    statistics = (each for each in features or () if each.kind == "statistic" and each.in_use)
+    named = dict.fromkeys(map(_counted_outcome, statistics))
+    labels = [name for name in named if name not in ("", "view")]
+    if len(labels) != counted:
+        labels = [f"label {number}" for number in range(1, rule.outcomes)]
+    return ("views", *labels)
 
 
 def _counted_outcome(statistic: FeatureDescription) -> str:

@@ -7,7 +7,12 @@ import numpy as np
 from trilith.ps.features import FeatureDescription
 from trilith.ps.kernels import counters
 from trilith.ps.state import counters as read
-from trilith.ps.state.counters import WindowedCounters, decode_counters, encode_count_and_sum
+from trilith.ps.state.counters import (
+    WindowedCounters,
+    decode_counters,
+    encode_count_and_sum,
+    outcome_names,
+)
 from trilith.worker.kernels.popularity import BINS, score_by_clicks
 
 HOUR = WindowedCounters(2, (3_600,))
@@ -37,7 +42,7 @@ def rows_of(times_s: list[int], clicked: list[bool]) -> np.ndarray:
 def test_counter_row_decodes_to_its_counts() -> None:
     rows = rows_of([0, 10, 1_800, 3_600, 5_400], [True, False, False, True, False])
     # Half of the pane before, and the two of this one.
-    found = decode_counters(HOUR, rows, None, 5_400)
+    found = decode_counters(HOUR, rows, outcome_names(HOUR, None, None), 5_400)
     assert found.counts[0, 0].tolist() == [2 + 3 / 2, 1 + 1 / 2]
     assert found.first_s.tolist() == [0]
     assert found.last_s.tolist() == [[5_400, 3_600]]
@@ -54,8 +59,15 @@ def test_decoded_outcomes_use_the_label_names() -> None:
             ("item age", "item"),
         ]
     )
-    found = decode_counters(HOUR, rows_of([0], [True]), inputs, 0)
-    assert found.outcomes == ("views", "add to cart")
+    assert outcome_names(HOUR, None, inputs) == ("views", "add to cart")
+
+
+def test_a_label_that_the_statistics_leave_out_does_not_shift_the_names() -> None:
+    rule = WindowedCounters(3, (3_600,))
+    inputs = (FeatureDescription("item buy count 1h", "statistic", (("ids", "item"),)),)
+    assert outcome_names(rule, ("click", "buy"), inputs) == ("views", "click", "buy")
+    assert outcome_names(rule, None, inputs) == ("views", "label 1", "label 2")
+    assert outcome_names(HOUR, ("click", "buy"), ()) == ("views", "click")  # as in a feed
 
 
 def test_decoded_means_match_the_added_numbers() -> None:
@@ -68,7 +80,7 @@ def test_decoded_means_match_the_added_numbers() -> None:
         single[0, counters.LAST] = 1
         single[0, at : at + 2 * counters.PARTS : 2] = encode_count_and_sum(np.array([value]))[0]
         counters.add_counters(rows[row], single[0], counter.layout, counter.window_ticks)
-    found = decode_counters(counter, rows.view(np.float32), None, 0)
+    found = decode_counters(counter, rows.view(np.float32), outcome_names(counter, None, None), 0)
     assert found.means[:, 0, 0].tolist() == [numbers[:3].mean(), 4.0]
     assert "mean stars 4 in 1h" in found.describe_row(1, 0)
 
@@ -85,15 +97,21 @@ def test_constants_match_the_kernels() -> None:
 
 def test_no_rows_decode_to_no_values() -> None:
     for rule in (HOUR, WindowedCounters(1, (3_600,), ("stars",))):
-        decoded = decode_counters(rule, np.zeros((0, rule.width), np.float32), None, 0)
+        decoded = decode_counters(
+            rule, np.zeros((0, rule.width), np.float32), outcome_names(rule, None, None), 0
+        )
         assert decoded.means.shape == (0, 1, len(rule.numbers))
 
 
 def test_description_leaves_out_times_that_the_row_lacks() -> None:
     rows = rows_of([7_200], [True])
     rows.view(np.uint32)[0, counters.TIMES] = 0  # a click without a view
-    text = decode_counters(HOUR, rows, None, 7_260).describe_row(0, 7_260)
+    text = decode_counters(HOUR, rows, outcome_names(HOUR, None, None), 7_260).describe_row(
+        0, 7_260
+    )
     assert text.endswith("; first seen 1 min ago")
 
-    text = decode_counters(HOUR, np.zeros_like(rows), None, 7_260).describe_row(0, 7_260)
+    text = decode_counters(
+        HOUR, np.zeros_like(rows), outcome_names(HOUR, None, None), 7_260
+    ).describe_row(0, 7_260)
     assert text == "views 0 in 1h; label 1 0 in 1h"

@@ -23,7 +23,7 @@ import pyarrow.parquet as pq
 
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
-from trilith.ps.state.counters import decode_counters
+from trilith.ps.state.counters import decode_counters, outcome_names
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
@@ -175,7 +175,8 @@ class _StatisticsFile:
         described = self._manifest.description
         now_s = self._manifest.event_ts_us // 1_000_000
         fids = rows.fids[alive]
-        counters = decode_counters(rule, rows.weights[alive], described.features, now_s)
+        outcomes = outcome_names(rule, described.labels, described.features)
+        counters = decode_counters(rule, rows.weights[alive], outcomes, now_s)
         slots = fids >> np.uint64(_IDENTITY_BITS)
         owners = (feature for feature in described.features or () if not feature.borrows_rows)
         feature_names = {feature.slot: feature.name for feature in owners} | _SHARED_SLOTS

@@ -14,7 +14,7 @@ import numpy as np
 from trilith.base.errors import UnknownTableError
 from trilith.ps.block.row_order import row_sort_key, top_row_indexes
 from trilith.ps.features import prefix_feature_names
-from trilith.ps.state.counters import WindowedCounters, decode_counters
+from trilith.ps.state.counters import WindowedCounters, decode_counters, outcome_names
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
 from trilith.ps.status import InspectedRow, InspectedSlot
 from trilith.ps.store.description import parse_slot_ttl
@@ -213,15 +213,16 @@ def _add_names_and_counters(
     rows = [replace(row, name=name) for row, name in zip(rows, names, strict=True)]
 
     now_s = manifest.event_ts_us // _MICROSECONDS
-    features = manifest.description.features
+    described = manifest.description
     for table, rule in counter_tables(manifest).items():
         if table not in tables:
             continue
         stored = tables[table]
+        outcomes = outcome_names(rule, described.labels, described.features)
         for position, row in enumerate(rows):
             counter_rows = stored.weights[stored.fids == row.fid]
             if len(counter_rows):
-                counters = decode_counters(rule, counter_rows, features, now_s)
+                counters = decode_counters(rule, counter_rows, outcomes, now_s)
                 rows[position] = replace(row, counted=counters.describe_row(0, now_s))
     return rows
 
