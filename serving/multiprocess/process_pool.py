@@ -284,6 +284,8 @@ class MultiprocessServer:
                 config.metrics_port,
                 self._merged.registry,
                 shares_port=config.shares_port,
+                tokens=config.tokens,
+                tls=config.tls,
             )
 
     def _build_process_spec(self, port: int) -> ServingProcessSpec:

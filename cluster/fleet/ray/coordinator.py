@@ -239,6 +239,7 @@ class CoordinatorActor:
             serving=tuple(beat.status.address for beat in replicas if beat.status.address),
             http=tuple(beat.http_url for beat in replicas if beat.http_url),
             admin=running.admin_address,
+            admin_secret=running.admin_secret,
             page=running.page_url,
             events=self._events_address,
             stages=stages,

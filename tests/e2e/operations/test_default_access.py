@@ -66,7 +66,7 @@ def status_of(url, token=None):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("processes", [1])
+@pytest.mark.parametrize("processes", [None, 1])
 def test_running_job_rejects_callers_without_a_token_or_the_store(
     tmp_path,
     monkeypatch,
