@@ -28,6 +28,7 @@ from trilith.cluster.fleet.catalog_watch import CatalogWatch
 from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
 from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
+from trilith.engine.checkpoint_store import without_deleted_groups
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import diagnose, training_setup
 from trilith.ps.status import GAP_ADVICE, TableStats
@@ -359,7 +360,10 @@ class RunningJob:
     def metrics(self) -> ProgressiveMetrics:
         """Return the progressive validation metrics that the workers have reported so far."""
         job = self.coordinator.job
-        return restore_metrics(job.members.merged_state(), job.plan.train.metrics)
+        state = job.members.merged_state()
+        if state is not None and (deleted := job.deletions.current.ids):
+            state = WorkerState.decode(without_deleted_groups(state.encode(), deleted))
+        return restore_metrics(state, job.plan.train.metrics)
 
     def progress(self, *, ended: bool, stopped: bool = False) -> RunProgress:
         """Return the progress from the latest reports.

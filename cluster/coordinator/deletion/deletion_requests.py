@@ -26,6 +26,10 @@ if TYPE_CHECKING:
     from trilith.ps.store.records.definition import Definition
 
 MOST_IDS = 10_000
+# The search for crosses and pairs tries only the values that the model knows (model.combined_keys).
+_UNKNOWN_PARTNER = " of the ID with a value that has no embedding"
+# A deletion in a stopped job's store rewrites all of its checkpoints.
+_OR_REPEATED = ", or you repeat the command while the job is stopped"
 
 
 def resolve_ids(
@@ -93,7 +97,9 @@ def remaining_data(
     yield RemainingData("aggregates", what, "you train a new model")
     for name in other_models:
         yield RemainingData("models", f"the store of {name}", "you run ps-admin forget on it")
-    yield RemainingData("models", "earlier exports, copies and base models", "you delete them")
+    yield RemainingData(
+        "models", "earlier exports, reports, copies and base models", "you delete them"
+    )
 
 
 def _data_in_checkpoints(
@@ -108,16 +114,18 @@ def _data_in_checkpoints(
             until = f"{keep.checkpoints:,} newer ones exist (store.keep)"
             if keep.history_s:
                 until += f" and {format_duration(keep.history_s)} has passed"
-    yield RemainingData("checkpoints", f"{len(checkpoints):,} checkpoint(s)", until, age_s)
+    yield RemainingData(
+        "checkpoints", f"{len(checkpoints):,} checkpoint(s)", until + _OR_REPEATED, age_s
+    )
 
     what = "their files that newer checkpoints share"
     until = "the next compaction (store.compact_after), plus the same retention"
-    yield RemainingData("checkpoints", what, until)
+    yield RemainingData("checkpoints", what, until + _OR_REPEATED)
 
     for checkpoint in checkpoints:
         if checkpoint.pinned_by:
             what = f"snapshot {checkpoint.pinned_by}"
-            yield RemainingData("snapshots", what, "you run ps-admin snapshot delete")
+            yield RemainingData("snapshots", what, f"you delete it{_OR_REPEATED}")
 
 
 def _data_in_streams(plan: JobConfig | None) -> Iterator[RemainingData]:
@@ -142,11 +150,13 @@ def _data_in_crosses(
     for entry in model.features or ():
         table = entry.table or ""
         if entry.kind == "cross" and feature in entry.members and table in model.tables:
-            yield _expiring_rows(f"the cross {entry.name}", plan, table, entry.slot)
+            yield _expiring_rows(
+                f"the rows in {entry.name}{_UNKNOWN_PARTNER}", plan, table, entry.slot
+            )
     if Statistics.table in model.tables:
-        yield _expiring_rows("statistics of pairs of IDs", plan, Statistics.table)
+        yield _expiring_rows(f"statistics of pairs{_UNKNOWN_PARTNER}", plan, Statistics.table)
     if PAIRS in model.tables:
-        yield _expiring_rows("pair counts", plan, PAIRS)
+        yield _expiring_rows(f"pair counts{_UNKNOWN_PARTNER}", plan, PAIRS)
 
     what = "other IDs' histories and attributes that have the ID as a value"
     yield RemainingData("crosses", what, "newer values replace it, or those IDs expire")

@@ -11,18 +11,23 @@ from collections import defaultdict
 from operator import methodcaller
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from trilith.base.errors import JobBusyError
 from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.shards.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
+from trilith.engine.saved_ids import erase_saved_ids
+from trilith.model.combined_keys import combined_steps
 from trilith.model.deleted_ids import ITEM_TABLES, USER_TABLES, deleted_fids, purge_steps
 from trilith.ps.deletions import is_among
 from trilith.ps.shard.layer_sync import Layers
 from trilith.ps.status import TableCounter
+from trilith.ps.store.reading.deleted_rows import stored_deleted_fids
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from trilith.base.arrays import F32, U64
     from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
@@ -57,8 +62,8 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
 
     1. Remove the IDs' own rows, except their histories. The other steps wait until the job `may_save` checkpoints.
     2. Pause the workers once, after which none has a record of these IDs in flight.
-    3. Remove the IDs' pairs with items, and then their histories. Commit a checkpoint after each.
-    4. Rewrite the store's recent examples without the IDs, and save the last checkpoint's epoch with the IDs.
+    3. Remove the IDs' crosses and pairs, and then their histories. Commit a checkpoint after each kind.
+    4. Rewrite the store's recent examples and a saved model's original IDs, and save the last checkpoint's epoch with the IDs.
 
     Blocking checkpoints keeps a step apart from rollbacks and resharding.
     """
@@ -74,14 +79,28 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
 
     items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
     counters = _table_counters(job)
-    users = deleted_fids(job.plan.examples.features, pending)
+    features = job.plan.examples.features
+    described = job.layout.specs[0].features
+    users = deleted_fids(features, pending)
 
     def read(table: str, fids: U64) -> list[F32]:
         return call_all_leaders(job, "forget", methodcaller("read_rows", table, fids))
 
+    def list_fids(tables: Collection[str], slot: int) -> list[U64]:
+        return call_all_leaders(job, "list IDs", methodcaller("list_fids", tables, slot))
+
+    steps = [
+        *combined_steps(features, pending, list_fids),
+        *purge_steps(users, items, counters, read),
+    ]
+    # The leaders know only the job's current features, but a removed one keeps its rows until it is reset.
+    of_removed_features = np.setdiff1d(stored_deleted_fids(described, pending), users)
+    if len(of_removed_features):
+        steps.insert(0, ([*counters], [of_removed_features]))
+
     # Each step names some tables, and the keys to remove from them. The last step has USER_TABLES, the histories.
     # They go last, because purge_steps() reads them to find the users' pairs.
-    for step_tables, chunks in purge_steps(users, items, counters, read):
+    for step_tables, chunks in steps:
         for keys in chunks:
             with checkpoints.block_checkpoints():  # 3
                 call_all_leaders(job, "forget", methodcaller("remove", job.term, step_tables, keys))
@@ -98,6 +117,8 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
                 return  # a new leader may still have the rows
             if step_tables == USER_TABLES:  # 4
                 job.sample.save()
+                if job.plan.store:
+                    erase_saved_ids(job.store.require_store("forget").location, described, pending)
                 job.deletions.change(methodcaller("with_ids", pending, purged_at=epoch))
 
 

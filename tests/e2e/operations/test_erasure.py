@@ -11,12 +11,19 @@ import yaml
 
 import trilith
 from tests.cli.admin.commands import run as ps_admin
+from tests.conditions import until
 from tests.e2e.operations.test_forget import list_as_deleted, train
+from tests.e2e.retrieval.test_feed_operations import serving
 from trilith.cluster.admin.offline import OfflineStore
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
+from trilith.model.fids import IDENTITY_MASK, value_identity
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.formats.rows import ALL_BUCKETS
 from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.merging.erasure import RowFile
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
 from trilith.worker.accounting.state import WorkerState
 
 pytestmark = pytest.mark.system
@@ -287,3 +294,39 @@ def test_a_deletion_imports_no_code_of_the_model(tmp_path):
 
     assert forget(tmp_path / "store")["is_complete"]
     assert sum(table == "@attributes" for table, _ in keys_in_files(tmp_path / "store")) == 1
+
+
+def newest_keys(store):
+    offline = OfflineStore.open(str(store))
+    tables = CheckpointReader(offline.location, offline.manifest(None)).read_rows(*ALL_BUCKETS)
+    return {(table, key) for table, rows in tables.items() for key in rows.fids.tolist()}
+
+
+@pytest.mark.parametrize("kind", ["ranker", "slates"])
+def test_a_job_purges_the_crosses_and_pairs_of_a_listed_id(tmp_path, kind):
+    train(write_job(tmp_path / "other", JOBS[kind], [BOB]))
+    train(job := write_job(tmp_path, JOBS[kind], [BOB, ADA]))
+    list_as_deleted(tmp_path / "store", "user", ADA)
+    train(job)
+    assert newest_keys(tmp_path / "store") == newest_keys(tmp_path / "other" / "store")
+
+
+def test_a_job_purges_a_feature_that_it_no_longer_has(tmp_path):
+    keys = {"label": {"column": "click"}, "model": {"kind": "logistic"}}
+    noise = {"name": "noise", "kind": "categorical", "column": "user"}
+    train(job := write_job(tmp_path, keys | {"features": [USER, ITEM, noise]}, [BOB, ADA]))
+    job.write_text(yaml.safe_dump(yaml.safe_load(job.read_text()) | {"features": [USER, ITEM]}))
+    list_as_deleted(tmp_path / "store", "user", ADA)
+    train(job, accepts_change=True)
+    identities = [key & IDENTITY_MASK for _, key in newest_keys(tmp_path / "store")]
+    assert [identities.count(value_identity(user)) for user in (ADA, BOB)] == [0, 3]
+
+
+def test_a_job_that_serves_a_saved_model_erases_its_ids_and_its_own_metrics(tmp_path):
+    fit([BOB, ADA]).save(tmp_path)
+    with serving(resolve_plan(load_job(tmp_path / "job.yaml"), follow=True)) as run:
+        until(lambda: ADA in run.metrics.groups("user"), "the job has the saved metrics")
+        until(lambda: run.target.forget("user", [ADA]).is_complete, "the deletion is complete")
+        assert {*run.metrics.groups("user")} == {BOB, "(other)"}
+    assert ADA not in readable_text(tmp_path / "ids")
+    assert trilith.load(tmp_path).embeddings("user")["id"].to_pylist() == [BOB]
