@@ -53,7 +53,8 @@ class PredictionsFile:
     def __init__(self, job_file: Path, plan: Plan, file: Path | None) -> None:
         """Check that the file can be written. Raises JobFileError, BadParameter or RunError."""
         self._file = file
-        self._is_sampled = plan.examples.sampling is not None
+        sampling = plan.examples.sampling
+        self._is_sampled = sampling is not None and sampling.rate < 1
         self._cleanup = ExitStack()
         self._collected: ProgressivePredictions | None = None
         if file is None:

@@ -96,6 +96,7 @@ class ModelRecipe(Struct, frozen=True):
         serve.impressions.item.
     generations: The features that were added to a trained bandit (model.bandit.generations).
     removed_inputs: The request columns that earlier versions of the model read, and that servers still accept.
+    trained_keep: The share of negatives that the model's odds assume, which its first `negatives.keep` has fixed.
 
     The flags below turn on newer behavior. Models from earlier releases lack them, and so train as before.
 
@@ -144,6 +145,7 @@ class ModelRecipe(Struct, frozen=True):
     state_follows_ids: bool = False
     generations: dict[str, int] | None = None
     removed_inputs: tuple[str, ...] = ()
+    trained_keep: float | None = None
 
 
 @dataclass(frozen=True, slots=True)

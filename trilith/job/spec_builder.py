@@ -205,7 +205,7 @@ class JobSpecBuilder:
             explode,
             features_with_stored_names(job, features),
             weight,
-            resolve_negative_sampling(job),
+            resolve_negative_sampling(job, recipe),
             checks,
             served=self.served,
             impressions=task.impression_reader(model),

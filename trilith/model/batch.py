@@ -151,15 +151,15 @@ class Batch:
     def example_counts(self, labels: F32) -> F32 | None:
         """Return each example's weight, corrected for negative sampling, or None if all weights are 1.
 
-        With the correction "weight", `weights` must already include the sampling weights.
+        `weights` must already include the sampling weights.
         """
         weights = self.weights
         if weights is not None:
             # The metrics' fixed-point sums need weights in this range. A weight of 0 stays 0.
             weights = np.clip(weights, 2.0**-16, 2.0**24) * (weights > 0)
-        if self.sampling is None or self.sampling.correction == "weight":
+        if self.sampling is None or self.sampling.assumed_rate == 1:
             return weights
-        counts = self.sampling.sampling_weights(labels)
+        counts = self.sampling.stream_counts(labels)
         return counts if weights is None else counts * weights
 
     def slice(self, rows: slice, spans: Spans) -> Batch:

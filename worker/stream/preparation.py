@@ -503,7 +503,7 @@ def _downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> Prepared
     rows = sampled_rows(prepared.records, labels, sampling.rate)
     kept = prepared.select_examples(rows)
     weights = kept.batch.weights
-    if sampling.correction == "weight":
+    if sampling.negative_weight != 1:
         counts = sampling.sampling_weights(labels[rows])
         weights = counts if weights is None else weights * counts
     return replace(kept, batch=replace(kept.batch, weights=weights, sampling=sampling))

@@ -118,7 +118,7 @@ class Defaults:
 
     @property
     def _sampling_logit_shift(self) -> float:
-        sampling = resolve_negative_sampling(self.job)
+        sampling = resolve_negative_sampling(self.job, self.recipe)
         return 0.0 if sampling is None else sampling.logit_shift
 
     @property

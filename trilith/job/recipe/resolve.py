@@ -15,6 +15,7 @@ from trilith.base.errors import SpecError
 from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.label_encodings import decide_label_encodings
+from trilith.job.recipe.negatives import decide_trained_keep, recover_trained_keep
 from trilith.job.recipe.pairs import with_cross_counts
 from trilith.job.recipe.row_order.grouping import find_grouping
 from trilith.job.recipe.row_order.inferred_slates import infer_slates
@@ -62,7 +63,8 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
     has_counts = statistics.value or features.pair_counts
     stacking = decide_stacking(inputs) if has_counts else Decision(False)
 
-    defaults = Defaults(inputs.job)
+    trained_keep = decide_trained_keep(inputs)
+    defaults = Defaults(inputs.job, recipe=ModelRecipe(trained_keep=trained_keep))
     initial_bias = defaults.initial_bias(stored)
     _check_bias_key_is_kept(inputs, initial_bias)
 
@@ -96,6 +98,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         item=item,
         rounds_fractions=rounds_fractions,
         generations=_bandit_generations(inputs, features),
+        trained_keep=trained_keep,
     )
     return recipe, features
 
@@ -147,4 +150,6 @@ def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
         raise SpecError(f"{problem} ({error})") from error
     if recipe.version > VERSION:
         raise SpecError(problem)
+    if recipe.trained_keep is None:
+        return msgspec.structs.replace(recipe, trained_keep=recover_trained_keep(stored))
     return recipe

@@ -224,8 +224,15 @@ def _preferred_grain(
     """Return the grain that suits the job and its embedding optimizers, regardless of its `dense` section."""
     settings = job.settings
     defaults = Defaults(job)
-    sampling = resolve_negative_sampling(job)
+    sampling = resolve_negative_sampling(job, recipe)
+    # The Kalman filter does not treat an example of weight 100 like 100 examples, so per-example updates would predict
+    # several times too high.
+    has_heavy_negatives = sampling is not None and sampling.negative_weight > 1
+    has_kalman = any(isinstance(optimizer, Kalman) for optimizer in optimizers)
 
+    if has_heavy_negatives and has_kalman and sampling and sampling.correction != "weight":
+        reason = "the model was trained with more negatives, so the kept ones are weighted"
+        return Decision("batch", reason, "negatives.keep")
     if settings.train.grain:
         return Decision(settings.train.grain, "the job sets it", "train.grain")
     if defaults.supports_per_example and task_of(job).is_feed:
@@ -240,9 +247,7 @@ def _preferred_grain(
         if not settings.model.is_linear or defaults.loss.of_numbers:
             return Decision("batch", "per-example updates need the kalman optimizer", "tables")
         return Decision("auto", f"{_LOCAL_ONLY} without kalman", "tables")
-    if sampling is not None and sampling.correction == "weight":
-        # The Kalman filter does not treat an example of weight 100 like 100 examples, so it would predict several times
-        # too high.
+    if has_heavy_negatives:
         return Decision("batch", "the negatives are weighted", "negatives.correction")
 
     # A wide DeepFM trains per batch only if its batches are small, because large ones lose quality. With statistics,

@@ -184,7 +184,7 @@ class BaseRate:
         logits = self.logits(scores, inputs.dense)
 
         sampling = inputs.batch.sampling
-        is_weighted = sampling is not None and sampling.correction == "weight"
+        is_weighted = sampling is not None and sampling.negative_weight > 1
         # The class Loss itself, without its subclasses, is the plain logistic loss.
         if inputs.batch.weights is not None and type(self._loss) is Loss:
             is_weighted |= inputs.batch.weights.max(initial=0) > _HEAVY_WEIGHT
