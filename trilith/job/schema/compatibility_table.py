@@ -348,6 +348,8 @@ REJECTED = {
         "no event time": f"a backtest needs the time of each example; {_ADD_TIME}",
         "base": "the base model may have trained on the labels that a backtest scores; leave base out, or "
         "backtest the base model's job",
+        "join": "a backtest cannot replay the join's label windows, so the online model would get its labels too "
+        "early; backtest a copy of the job that has label.delay instead of join",
         "fake negatives, fake negatives in labels": "the log has each positive as a negative too; backtest a log "
         "with one final label per example, and set label.known_at",
     },
@@ -451,8 +453,6 @@ LIMITED = {
     "join": {
         "explode, negatives.draw": "the metrics score new predictions, not those that were served",
         "statistics.mean": "with means, statistics count an impression only once it is joined",
-        "backtest": "the join's label windows are not replayed; backtest a copy of the job that has label.delay "
-        "instead of join",
     },
     "feed and no model.kind: deepfm|torch": {
         "labels.*.weight": "each label of a feed has its own regression; to weight the ranking, set serve.recommend.value"
