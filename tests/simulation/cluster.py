@@ -23,7 +23,7 @@ from tests.simulation.threads import Event, Future, WaitQueue
 from trilith.base.errors import JobBusyError, PsError, SpecError, StoreInUseError
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.coordinator.coordinator import Coordinator
-from trilith.cluster.coordinator.operations import retirement
+from trilith.cluster.coordinator.operations import live_model, retirement
 from trilith.cluster.coordinator.partitions import ownership
 from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
 from trilith.cluster.coordinator.publishing import holds, trainers
@@ -393,7 +393,7 @@ def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
         patch.setattr(replica_process, "start_with_port_fallback", _NoServer)
         patch.setattr(replica_process, "PredictServer", _NoServer)
         patch.setattr(size_limit, "LEAST_BYTES", 0)
-        for module in (holds, trainers, model_set):
+        for module in (holds, live_model, trainers, model_set):
             patch.setattr(module, "open_location", lambda _: cluster.challenger.store)
         if setup.saves_early:
             patch.setattr(memory, "_BASE_CHANGE_BYTES", 0)

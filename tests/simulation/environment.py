@@ -67,7 +67,7 @@ def _replace(patch: pytest.MonkeyPatch, scheduler: Scheduler, seed: int) -> None
         "threading": threads,
         "ThreadPoolExecutor": threads.ThreadPoolExecutor,
         "uuid": SimpleNamespace(uuid4=lambda: uuid.UUID(int=names.getrandbits(128))),
-        "secrets": SimpleNamespace(randbits=names.getrandbits),
+        "secrets": SimpleNamespace(randbits=names.getrandbits, token_hex=lambda n: "0" * 2 * n),
         "trim_heap": lambda: None,
     }
     for module, name in _uses(len(sys.modules)):

@@ -5,8 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
-from trilith.worker.guard.guard import RollbackState
+from trilith.worker.guard.guard import Alarm, Guard
+from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.settings import GuardSection
+
+CAUGHT = "a hold ends only after a rollback or an acceptance"
 
 
 def settings_of(setup):
@@ -15,30 +18,21 @@ def settings_of(setup):
     return GuardSection(window_s=5.0, on_alarm=on_alarm) if setup.has_guard else None
 
 
-class _Detector:
-    """Raises an alarm for as long as `cluster.has_bad_data`."""
+class _BadData(Alarm):
+    def __str__(self):
+        return "bad data"
 
-    has_bad_data = True  # as opposed to a stream that only stalled
-    accepted = frozenset()
-    rollback = RollbackState.DUE
+
+class _Detector(Guard):
+    """Raises an alarm in each window for as long as `cluster.has_bad_data`."""
 
     def __init__(self, cluster):
+        super().__init__(ObservedColumns(()))
         self._cluster = cluster
-
-    @property
-    def alarms(self):
-        return ["bad data"] if self._cluster.has_bad_data else []
-
-    @property
-    def is_model_only_anomaly(self):
-        return not self._cluster.has_bad_data
-
-    @property
-    def has_anomalous_records(self):
-        return self._cluster.has_bad_data
 
     def accept_as_normal(self):
         self._cluster.has_bad_data = False
+        self.forget_anomalies()
 
     def is_ready(self, _):
         return True
@@ -46,8 +40,10 @@ class _Detector:
     def has_learned(self, _):
         return True
 
-    def close_window(self, *_):
-        pass
+    def close_window(self, number, _):
+        self.alarms = ()
+        if self._cluster.has_bad_data:
+            self._raise_alarms(number, (_BadData("label", 1.0, 0.0),))
 
 
 class ScriptedGuard(PublishingGuard):
@@ -60,14 +56,36 @@ class ScriptedGuard(PublishingGuard):
         def closed(_):
             return [(number_at(0 if store.newest is None else store.newest.event_ts_us), None)]
 
+        incident = self._guard.incident
         self._guard = _Detector(cluster)
+        self._guard.incident = incident
+        self._cluster = cluster
+        # Whether an alarm was raised that no operator has accepted, and the job's latest rollback before it.
+        self._has_caught = False
+        self._rollback_before_alarm = None
         self._windows = SimpleNamespace(
             take_closed_windows=closed,
             current_window=lambda _: None,
-            reset_to_window=lambda _: None,
+            discard_statistics=lambda: None,
             window_index_at=number_at,
             skipped=range(0),
         )
+
+    def _check_closed_window(self, number, seen):
+        if self._cluster.has_bad_data:
+            self._has_caught = True
+            self._rollback_before_alarm = self._last_rollback
+        super()._check_closed_window(number, seen)
+
+    def _accept_data(self):
+        self._has_caught = False
+        super()._accept_data()
+
+    def _release_hold(self, why):
+        if self._has_caught and self._coordinator.rolled_back is self._rollback_before_alarm:
+            self._cluster.scheduler.fail(CAUGHT, "the model still has the data of an alarm")
+        self._has_caught = False
+        super()._release_hold(why)
 
     def _drop_stale_predictions(self, _, seen):
         return seen
@@ -75,5 +93,5 @@ class ScriptedGuard(PublishingGuard):
     def _save_baseline(self, *, at_once=False):
         """Save nothing, because the detector has no baseline."""
 
-    def _save_verdict(self):
+    def _save_verdict(self, _):
         """Save nothing, because no other job serves the simulated model."""

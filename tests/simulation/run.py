@@ -121,7 +121,7 @@ def _setup(draw: random.Random) -> Setup:
         keep_history_s=draw.choice([None, None, 4.0]),
         keep_copies=draw.choice([None, None, 6.0]),
         has_guard=has_guard,
-        rolls_back=has_guard and draw.random() < 0.3,
+        rolls_back=has_guard and draw.random() < 0.7,
         has_challenger=bool(setup.replicas) and draw.random() < 0.4,
         has_files=has_files,
         memory_rows=12 if draw.random() < 0.15 else None,
@@ -244,9 +244,11 @@ class _Run:
             self._scheduler.fail(HELD, "a replica does not serve the held checkpoint")
         cluster = self._cluster
         cluster.has_bad_data = False
-        self._scheduler.sleep(2.0 if cluster.setup.rolls_back else 0.0)
-        # After an operator's rollback, the guard leaves the decision to the operator.
-        is_left = any("not rolling back" in line for line in cluster.messages)
+        self._scheduler.sleep(2.0 if cluster.setup.has_guard else 0.0)
+        # If the guard cannot roll back, it leaves the decision to the operator.
+        is_left = any(
+            "not rolling back" in line or "stays held" in line for line in cluster.messages
+        )
         if is_left or cluster.coordinator.job.publishing.is_paused:
             cluster.in_coordinator("resume", lambda: cluster.target.resume("publishing")).result()
         if not self._scheduler.until(has_converged, _CONVERGENCE_S, 0.2):

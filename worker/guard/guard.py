@@ -21,8 +21,7 @@ After a backfill, the baseline *settles* during the first live windows. _settled
 from __future__ import annotations
 
 import zlib
-from dataclasses import dataclass
-from enum import StrEnum
+from dataclasses import asdict, dataclass
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
@@ -31,6 +30,7 @@ import numpy as np
 
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.history import GuardBaseline
+from trilith.worker.guard.incident import Incident
 from trilith.worker.guard.observation import Observation
 from trilith.worker.guard.rates import RateGuard, UsualRate, usual_rate
 from trilith.worker.guard.season import pack_floats, unpack_floats
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F64
-    from trilith.ps.store.manifest import Skips
     from trilith.worker.guard.observation import ObservedColumns
     from trilith.worker.guard.window_metrics import WindowMetrics
 
@@ -87,21 +86,13 @@ class Alarm:
     usual: float
 
     @property
-    def is_traffic_drop(self) -> bool:
-        return self.figure == RATE and self.value < self.usual
+    def taints_model(self) -> bool:
+        """Whether the model has trained on the anomaly. It cannot train on missing traffic or served predictions."""
+        is_traffic_drop = self.figure == RATE and self.value < self.usual
+        return not is_traffic_drop and self.figure not in OF_SERVED
 
     def __str__(self) -> str:
         return describe_anomaly(self.figure, self.value, self.usual)
-
-
-class RollbackState(StrEnum):
-    """Whether a model has trained on the bad data of an alarm, and whether a rollback has undone that."""
-
-    NOT_NEEDED = "none"
-    DUE = "due"
-    # A rollback has begun, and only the newest checkpoint shows whether it was committed.
-    BEGUN = "begun"
-    DONE = "done"
 
 
 class Guard:
@@ -109,12 +100,12 @@ class Guard:
 
     alarms: The current anomalies, which pause model publishing and baseline updates. They are cleared by the
         first normal window that began after the last alarm.
-    has_bad_data: False if the alarms are known to involve only a drop in traffic, or served predictions.
+    incident: The effect of the alarms on the model. It outlasts them, until the caller publishes the model again and
+        sets it to None. It is saved with the baseline.
+    ignored: The names of the metrics that the caller does not want to be checked.
     accepted: The names of the metrics whose anomalies raise no alarm. See accept_as_normal().
     served_from: The first window whose served predictions the caller should pass in. It is saved with the baseline.
     overruled_us: The start of the other job's alarm that the caller should ignore, or 0. It is saved likewise.
-    rollback: Whether the caller's current hold needs a rollback. It is saved likewise.
-    rollback_skips: The ranges that the latest rollback was to skip. They are saved likewise.
     """
 
     def __init__(
@@ -126,13 +117,11 @@ class Guard:
         """Create the detector. `until_us` is the event time at which a backfill ends, if the job has one."""
         self.settings = settings or GuardSection()
         self.alarms: tuple[Alarm, ...] = ()
-        self.has_bad_data = True
+        self.incident: Incident | None = None
+        self.ignored = frozenset[str]()
         self.accepted = frozenset[str]()
         self.served_from = 0
         self.overruled_us = 0
-        # If the saved state of a hold is lost, the model may have trained on bad data.
-        self.rollback = RollbackState.DUE
-        self.rollback_skips: Skips = {}
 
         self._metric_set = MetricSet(columns)
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
@@ -144,6 +133,8 @@ class Guard:
 
         # Small windows accumulate here until they can be evaluated together.
         self._waiting = self._empty_observation
+        # The largest deviations of the current alarms, if they may be real conditions that recur. Otherwise None.
+        self._episode: F64 | None = None
         self._windows = 0  # the number of normal windows so far
         # These window numbers are -1 until there is such a window.
         self._first_window = self._last_alarm_window = self._last_learned_window = -1
@@ -153,14 +144,19 @@ class Guard:
         self._live_windows = _SETTLING_WINDOWS if until_us is None else 0
 
     @property
-    def is_model_only_anomaly(self) -> bool:
-        """Whether the data is normal again, and only model-dependent metrics are still anomalous."""
-        return all(alarm.figure in OF_MODEL for alarm in self.alarms)
+    def is_tainted(self) -> bool:
+        """Whether the model has trained on data that raised an alarm, and must therefore not be published."""
+        return self.incident is not None and self.incident.is_tainted
 
     @property
-    def has_anomalous_records(self) -> bool:
-        """Whether a current alarm concerns the records themselves, and not the model or a drop in traffic."""
-        return not all(alarm.figure in OF_MODEL or alarm.is_traffic_drop for alarm in self.alarms)
+    def is_rollback_due(self) -> bool:
+        """Whether the model is tainted and the records are normal again. Its predictions may still be anomalous."""
+        return self.is_tainted and all(alarm.figure in OF_MODEL for alarm in self.alarms)
+
+    @property
+    def has_unchecked_records(self) -> bool:
+        """Whether closed windows had too few records to evaluate, so that they wait for those of later windows."""
+        return self._waiting.record_count > 0
 
     def is_ready(self, number: int) -> bool:
         """Return whether the baseline has finished its warm-up by time window `number`."""
@@ -216,12 +212,16 @@ class Guard:
         if self.is_ready(number) and alarms:
             self._waiting = self._empty_observation
             self._raise_alarms(number, alarms)
+            if evaluation is not None:
+                self._extend_episode(evaluation)
             return self.alarms
         # Only an evaluated window that began after the last alarm can clear it.
         if self.alarms and (evaluation is None or number <= self._last_alarm_window):
             return self.alarms
 
         # The window counts as normal, so the baseline learns it. Any anomalies are accepted, or in the warm-up.
+        if self.alarms and self._episode is not None:
+            self._baseline.largest.widen(self._episode)
         self.alarms = ()
         is_first_live = self._settled_windows(number) == 0
         if is_first_live:
@@ -243,6 +243,16 @@ class Guard:
             self._learn_metrics(number, together, evaluation, is_typical=is_typical)
         return ()
 
+    def _extend_episode(self, evaluation: _WindowEvaluation) -> None:
+        """Record an anomalous window's deviations, which become normal if the episode ends by itself.
+
+        The baseline learns no anomalous window, so every rainy day would otherwise raise the same alarm again.
+        """
+        metrics = self._metric_set
+        if self._episode is not None:
+            is_learned = metrics.may_recur & ~metrics.lost_columns_mask(evaluation.metrics.values)
+            self._episode = np.fmax(self._episode, np.where(is_learned, evaluation.away, 0.0))
+
     def _learn_metrics(
         self, number: int, seen: Observation, evaluation: _WindowEvaluation, *, is_typical: bool
     ) -> None:
@@ -263,12 +273,18 @@ class Guard:
         Each metric stays accepted until a window without any anomaly has measured it. Some metrics therefore stay
         accepted for longer than others, such as those of served predictions, which are ignored just after a hold.
         """
-        self.alarms = ()
+        self.forget_anomalies()
         self.accepted = frozenset((RATE, *self._metric_set.names))
+
+    def forget_anomalies(self) -> None:
+        """Clear the alarms and the taint, because their data was removed from the model or accepted."""
+        self.alarms = ()
+        self.incident = Incident()
         self._waiting = self._empty_observation
 
     def _without_accepted(self, anomalies: tuple[Alarm, ...]) -> tuple[Alarm, ...]:
-        return tuple(alarm for alarm in anomalies if alarm.figure not in self.accepted)
+        silenced = self.accepted | self.ignored
+        return tuple(alarm for alarm in anomalies if alarm.figure not in silenced)
 
     def _settled_windows(self, number: int) -> int:
         """Return how many live windows the baseline has learned, up to the number that it needs to settle."""
@@ -294,18 +310,25 @@ class Guard:
         return usual
 
     def _raise_alarms(self, number: int, anomalies: tuple[Alarm, ...]) -> None:
-        if anomalies:
-            is_harmless = all(
-                alarm.figure in OF_SERVED or alarm.is_traffic_drop for alarm in anomalies
-            )
-            # Once the data is bad, it stays so until the alarms are cleared.
-            had_bad_data = bool(self.alarms) and self.has_bad_data
-            self.has_bad_data = had_bad_data or not is_harmless
-            self.alarms = anomalies
-            self._last_alarm_window = number
-            # The anomaly may have begun in the last normal window, which therefore must not widen the limits.
-            self._rates.largest.drop_latest()
-            self._baseline.largest.drop_latest()
+        if not anomalies:
+            return
+        if not self.alarms:
+            self._episode = np.zeros(len(self._metric_set.names))
+        recurring = set(compress(self._metric_set.names, self._metric_set.may_recur))
+        if any(alarm.figure not in recurring for alarm in anomalies):
+            self._episode = None
+
+        self.alarms = anomalies
+        self._last_alarm_window = number
+
+        self.incident = self.incident or Incident()
+        tainting = {alarm.figure for alarm in anomalies if alarm.taints_model}
+        if tainting:
+            self.incident = self.incident.tainted(has_bad_records=not tainting <= OF_MODEL)
+
+        # The anomaly may have begun in the last normal window, which therefore must not widen the limits.
+        self._rates.largest.drop_latest()
+        self._baseline.largest.drop_latest()
 
     def _has_enough_data(self, seen: Observation) -> bool:
         """Return whether there is enough data for a decision. Rejected records count too."""
@@ -410,8 +433,7 @@ class Guard:
             "accepted": sorted(self.accepted),
             "served_from": self.served_from,
             "overruled_us": self.overruled_us,
-            "rollback": self.rollback.value,
-            "rollback_skips": self.rollback_skips,
+            "incident": None if self.incident is None else asdict(self.incident),
             "rates": pack_floats(self._rates.largest.values),
             "history": self._baseline.to_dict(),
         }
@@ -431,11 +453,7 @@ class Guard:
             accepted = frozenset(state.get("accepted", ()))
             served_from = int(state.get("served_from", 0))
             overruled_us = int(state.get("overruled_us", 0))
-            rollback = RollbackState(state.get("rollback", RollbackState.DUE))
-            rollback_skips = {
-                partition: tuple((begin, end) for begin, end in ranges)
-                for partition, ranges in dict(state.get("rollback_skips", {})).items()
-            }
+            incident = _saved_incident(state)
             self._baseline.load(state["history"])
         except (KeyError, TypeError, ValueError) as error:
             raise GuardError(f"the saved baseline is invalid: {error!r}") from error
@@ -447,8 +465,7 @@ class Guard:
         self.accepted = accepted
         self.served_from = served_from
         self.overruled_us = overruled_us
-        self.rollback = rollback
-        self.rollback_skips = rollback_skips
+        self.incident = incident
         # A baseline that was saved during the backfill has yet to settle.
         if learned >= self._live_from:
             self._live_windows = live
@@ -459,6 +476,13 @@ class _WindowEvaluation:
     alarms: tuple[Alarm, ...]
     metrics: WindowMetrics
     away: F64  # each metric's deviation from its baseline, less two standard errors
+
+
+def _saved_incident(state: Mapping[str, Any]) -> Incident | None:
+    if state.get("incident") is not None:
+        return Incident.from_dict(state["incident"])
+    # Earlier releases saved only whether their hold needed a rollback.
+    return Incident() if state.get("rollback") in ("none", "done") else None
 
 
 def encode_guard(guard: Guard) -> bytes:

@@ -26,6 +26,10 @@ class LargestDeviations:
         self.values = np.fmax(self.values * kept, self._latest)
         self._latest = away
 
+    def widen(self, away: F64) -> None:
+        """Treat the given deviations as normal from now on."""
+        self.values = np.fmax(self.values, away)
+
     def drop_latest(self) -> None:
         """Forget the last normal window's deviations, in case the current anomaly began in that window."""
         self._latest = np.zeros_like(self._latest)

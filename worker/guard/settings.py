@@ -24,11 +24,11 @@ class GuardSection:
         default=86_400.0,
     )
     on_alarm: Literal["hold", "roll_back"] = key(
-        "What to do after an alarm. hold: once the data is normal again, replicas receive all updates. "
-        "roll_back: the job returns to the last good checkpoint and skips the records since (needs a "
-        "store).",
-        "roll_back",
-        default="hold",
+        "How a model that has trained on anomalous data can be published again. roll_back: once the data "
+        "is normal, the job returns to the last good checkpoint and skips the records since. hold: "
+        "publishing stays held until an operator rolls back or resumes it, as it does without a store.",
+        "hold",
+        default="roll_back",
     )
     webhook: Text | None = key(
         "URL that receives a JSON POST with a `text` field when an alarm starts or ends. null: no "

@@ -71,6 +71,7 @@ class MetricSet:
     of_counts: bool[n], whether the metric is of a statistic or pair count, which depends on earlier records.
     shows_damage: bool[n], whether a large change indicates damaged data, whoever the visitors are.
     of_fit: bool[n], whether the metric measures the model's error, which is unsteady while the model is young.
+    may_recur: bool[n], whether real conditions that many examples share, such as the weather, can change the metric.
     """
 
     def __init__(self, columns: ObservedColumns) -> None:
@@ -97,6 +98,10 @@ class MetricSet:
         self.of_counts: Bool = np.array([column in count_columns for column in column_of])
         self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
         self.of_fit: Bool = np.isin(kinds, ("entropy", "calibration", "gradient"))
+        self._is_missing: Bool = np.array(kinds) == "missing"
+        # A shifted mean or a constant value is left out, because it is the usual sign of a wrong unit or a default.
+        is_numeric = np.array([column in columns.numbers for column in column_of])
+        self.may_recur: Bool = self._is_missing | (is_numeric & (np.array(kinds) == "distribution"))
         self._is_calibration: Bool = np.array(kinds) == "calibration"
         self._is_checked: Bool = np.array([column not in columns.unchecked for column in column_of])
 
@@ -156,6 +161,10 @@ class MetricSet:
         is_informative = np.ones(len(self.names), np.bool_)
         is_informative[self._varying] = invert_arcsine_transform(usual[self._heaviest]) < _VARIED
         return is_informative & self._is_checked
+
+    def lost_columns_mask(self, values: F64) -> Bool:
+        """Return a mask of the missing-value rates that show a column to be almost entirely missing."""
+        return self._is_missing & (invert_arcsine_transform(values) >= _VARIED)
 
     def nearest_normal(self, values: F64, usual: F64) -> F64:
         """Return the baselines for `values`. Any calibration between the usual and a perfect one is normal."""

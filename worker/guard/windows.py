@@ -65,10 +65,9 @@ class GuardWindows:
     def window_index_at(self, event_ts_us: int) -> int:
         return event_ts_us // self._window_us
 
-    def reset_to_window(self, number: int) -> None:
-        """Discard all collected data statistics, and ignore the time windows before index `number`."""
+    def discard_statistics(self) -> None:
+        """Discard the statistics of all open windows, because a rollback has undone the training on their records."""
         self._sources.clear()
-        self._next_window = number
 
     def record(self, source: Hashable, observed: ObservedWindows) -> None:
         """Store a worker's report. Its statistics of a window replace those that it reported earlier."""

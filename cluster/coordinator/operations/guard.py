@@ -7,10 +7,12 @@ windows that keep workers in step. An anomalous guard window starts a *hold*:
    jobs revert to the same event time (cluster.coordinator.publishing.holds).
 3. The alarm is logged and sent to the webhook.
 
-Training and checkpoints continue during a hold. The key `on_alarm` decides how the hold ends:
-- `hold`: Replicas get updates again after a normal guard window.
-- `roll_back`: Once the data is normal, the shards return to the snapshot and skip the records in between. Replicas
-  get updates again after the next normal guard window. A stream that only stalled is not rolled back.
+Training and checkpoints continue during a hold, so the model becomes *tainted*, unless the stream only stalled. The hold
+ends after a normal guard window, but never while the model is tainted. Only these end the taint:
+- The guard's rollback. With `on_alarm: roll_back`, the shards return to the snapshot once the data is normal, and skip
+  the records in between.
+- Any other rollback that skips records after the snapshot, such as an operator's.
+- An operator's acceptance of the data, which also ends the hold at once.
 
 The guard checks both the predictions that were served and those made at training time. During a hold, it ignores
 the served predictions, because they come from an older model.
@@ -18,22 +20,22 @@ the served predictions, because they come from an older model.
 If another job trains the live model, its alarms start a hold too (cluster.coordinator.operations.live_model). The
 predictions of this job's own model then raise no alarm, unless that model still has a share of the traffic.
 
-The store records a hold, its end, and whether its rollback is due, so the next coordinator continues from them.
+The store records a hold, its end, and the taint, so the next coordinator continues from them.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from trilith.base import phrases
 from trilith.base.errors import NoCheckpointError, PsError
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
+from trilith.cluster.coordinator.operations.good_checkpoints import GoodCheckpoints
 from trilith.cluster.coordinator.operations.live_model import LiveModelWatch, is_live_model_reason
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import (
@@ -46,15 +48,17 @@ from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.partitions.skip_ranges import skip_ranges_since
 from trilith.cluster.coordinator.reports import GuardStatus, Problem
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
+from trilith.ingest.stream.offset_ranges import subtract_ranges
 from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.stream import EVENT_TIME
-from trilith.worker.guard.guard import RollbackState
+from trilith.worker.guard.incident import Incident
 from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.block.block import Cursor
+    from trilith.ps.store.manifest import Manifest, Skips
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
 
@@ -63,48 +67,36 @@ _CLOSE_S = 5.0
 _ROLLBACK = "automatic rollback"
 # How long a rollback waits for another operation, such as a resharding, to end.
 _LOCK_TIMEOUT_S = 600.0
-# The guard protects up to this many recent checkpoints from pruning, until it knows whether their data was normal.
-_MOST_LATER_CHECKPOINTS = 4
 # These metrics describe only the model that this job trains.
 _OF_OWN_MODEL = OF_MODEL.difference(OF_SERVED)
 
 
-class _LaterCheckpoint(NamedTuple):
-    """A checkpoint that is not yet known to be good, and the index of the guard window of its newest example."""
-
-    window: int
-    at: Cursor
-
-
 class PublishingGuard(StreamWatch):
-    """Blocks model updates while the data is anomalous."""
+    """Blocks model updates while the data is anomalous, and while the model has trained on such data."""
 
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
         super().__init__(coordinator, plan)
         self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
-        self._live_model = LiveModelWatch(coordinator, plan, self._guard)
+        self._live_model = LiveModelWatch(coordinator, self._guard)
 
-        # At an alarm, replicas revert to the last good checkpoint, which is the newest checkpoint from before the
-        # latest normal guard window.
         newest = self._job.store.newest
-        self._good_checkpoint = (
-            newest.at if newest is not None and newest.includes_all_shards else None
-        )
-        # The checkpoints after _good_checkpoint, oldest first, with at most one per guard window.
-        self._later_checkpoints: deque[_LaterCheckpoint] = deque()
+        is_complete = newest is not None and newest.includes_all_shards
+        self._checkpoints = GoodCheckpoints(newest.at if newest and is_complete else None)
 
-        # Whether the hold was restored from an earlier run, and this run has not yet evaluated a guard window.
+        # Whether a restart or a rollback has cleared the alarms, and no guard window was evaluated since.
         self._awaits_evaluation = False
         # Whether this job's own data or model has raised an alarm during the current hold.
         self._has_own_alarm = False
+        # This is set once the guard has found that it cannot roll back a tainted model.
+        self._awaited_decision: Problem | None = None
         # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
         self._unchecked = range(0)
-        # The checkpoint of the latest rollback that _record_checkpoint() has handled.
+        # The checkpoint of the latest rollback that _follow_rollback() has handled.
         self._last_rollback = coordinator.rolled_back
-        self._restore_baseline()
+        self._restore_state()
 
-    def status(self) -> GuardStatus:
+    def status(self) -> GuardStatus | None:
         hold = self._job.publishing.hold
         if hold is not None:
             epoch = 0 if hold.checkpoint is None else self._served_epoch()
@@ -112,8 +104,8 @@ class PublishingGuard(StreamWatch):
         return GuardStatus("watching" if self._guard.is_ready(self._latest_window) else "learning")
 
     def problems(self) -> list[Problem]:
-        warning = self._live_model.rollback_warning()
-        return [] if warning is None else [warning]
+        problem = self._awaited_decision
+        return [] if problem is None else [problem]
 
     def run(self) -> None:
         """Check the training data for anomalies until the job stops."""
@@ -124,15 +116,15 @@ class PublishingGuard(StreamWatch):
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies. Raises rollback and store errors."""
         self._live_model.refresh(is_watching=self._guard.is_ready(self._latest_window))
-        if self._acceptance_requested.is_set():
-            self._acceptance_requested.clear()
-            if self._job.publishing.hold is not None:
-                self._accept_as_normal()
-                self._live_model.overrule_alarm()
-                self._release_hold("an operator resumed it")
+        # The predictions of this job's model do not matter if another model has replaced it and is checked.
+        is_replaced = self._live_model.replaces_own_model()
+        self._guard.ignored = _OF_OWN_MODEL if is_replaced else frozenset()
+        if self._take_acceptance():
+            self._accept_data()
 
-        live = self._collect_worker_statistics()
+        self._follow_rollback()
         self._record_checkpoint()
+        live = self._collect_worker_statistics()
         # Decide after each guard window. Otherwise a later, normal one could hide an anomalous one.
         for number, seen in self._windows.take_closed_windows(live):
             self._check_closed_window(number, seen)
@@ -151,17 +143,27 @@ class PublishingGuard(StreamWatch):
         else:
             self._extend_hold()
             self._pin_last_good()  # retry, in case the store was down at the time of the alarm
-        self._save_verdict()
+        self._save_incident()
+        self._save_verdict(self._held_reasons())
 
     def _alarm_reasons(self) -> tuple[str, ...]:
         return (*self._own_reasons(), *self._live_model.alarm_reasons())
 
     def _own_reasons(self) -> tuple[str, ...]:
-        """Return this job's alarms, except those about its model if another model has replaced it and is checked."""
-        alarms = self._guard.alarms
-        if self._live_model.replaces_own_model():
-            alarms = tuple(alarm for alarm in alarms if alarm.figure not in _OF_OWN_MODEL)
-        return tuple(map(str, alarms))
+        return tuple(map(str, self._guard.alarms))
+
+    def _held_reasons(self) -> tuple[str, ...]:
+        """Return this job's own reasons for the current hold."""
+        hold = self._job.publishing.hold
+        reasons = () if hold is None else hold.reasons
+        return tuple(reason for reason in reasons if not is_live_model_reason(reason))
+
+    def _accept_data(self) -> None:
+        if self._job.publishing.hold is not None:
+            self._guard.accept_as_normal()
+            self._live_model.overrule_alarm()
+            self._release_hold("an operator resumed it")
+            self._live_model.pass_on_acceptance()
 
     def _extend_hold(self) -> None:
         """Let the current hold cover an alarm that came after it began."""
@@ -171,10 +173,10 @@ class PublishingGuard(StreamWatch):
 
         own_reasons = self._own_reasons()
         self._has_own_alarm |= bool(own_reasons)
-        self._update_rollback_state(has_alarm=bool(own_reasons))
+        self._record_earlier_skips()
 
         # A restart recognizes this job's own alarm by the hold's reasons.
-        if own_reasons and not _has_own_reason(hold):
+        if own_reasons and not self._held_reasons():
             hold = replace(hold, reasons=(*own_reasons, *hold.reasons))
             self._coordinator.holds.set_hold(hold)
 
@@ -187,7 +189,8 @@ class PublishingGuard(StreamWatch):
         self._mark_history_good(number)
         # These are the metrics whose anomalies an operator has accepted. A normal guard window ends that acceptance.
         accepted_before = self._guard.accepted
-        self._close_window(number, self._drop_stale_predictions(number, seen))
+        self._guard.close_window(number, self._drop_stale_predictions(number, seen))
+        self._latest_window = number
 
         if self._job.publishing.hold is not None:
             self._extend_hold()
@@ -195,7 +198,10 @@ class PublishingGuard(StreamWatch):
         elif self._alarm_reasons():
             self._hold_publishing()
         else:
-            self._mark_last_good(number)
+            # On a quiet stream, the records of this window may still raise an alarm together with later ones.
+            if not self._guard.has_unchecked_records:
+                self._checkpoints.mark_good_before(number)
+                self._good_until_us = round(number * self._plan.window_s * 1e6)
             # If the end of an acceptance were lost, the guard would accept bad data after a restart.
             self._save_baseline(at_once=self._guard.accepted != accepted_before)
 
@@ -262,34 +268,76 @@ class PublishingGuard(StreamWatch):
     def _record_checkpoint(self) -> None:
         """Track the newest complete checkpoint of each guard window, so that it can later be marked as good."""
         newest = self._job.store.newest
-        is_held = self._job.publishing.hold is not None
+        if newest is not None and newest.includes_all_shards:
+            window = self._windows.window_index_at(newest.event_ts_us)
+            is_held = self._job.publishing.hold is not None
+            self._checkpoints.record(newest.at, window, is_held=is_held)
+
+    def _record_earlier_skips(self) -> None:
+        """Remember the job's skipped ranges when the model becomes tainted, to recognize a later rollback."""
+        incident = self._guard.incident
+        if incident is not None and incident.is_tainted and incident.earlier_skips is None:
+            newest = self._job.store.newest
+            skips = {} if newest is None else newest.skips
+            self._guard.incident = replace(incident, earlier_skips=skips)
+
+    def _follow_rollback(self) -> None:
+        """Adapt to a rollback since the last call, which may end the taint. Raises StoreError."""
         rolled_back = self._coordinator.rolled_back
-        if rolled_back is not None and rolled_back is not self._last_rollback:
-            # Forget the checkpoints from before the rollback, which may have trained on the data that it removed.
-            self._last_rollback = rolled_back
-            if not is_held:
-                self._good_checkpoint = rolled_back.at
-            self._later_checkpoints.clear()
-            return
-        if newest is None or not newest.includes_all_shards:
+        if rolled_back is None or rolled_back is self._last_rollback:
             return
 
-        window = self._windows.window_index_at(newest.event_ts_us)
-        is_same_window = (
-            bool(self._later_checkpoints) and self._later_checkpoints[-1].window == window
+        # The checkpoints from before the rollback may have trained on the data that it removed.
+        hold = self._job.publishing.hold
+        self._checkpoints.return_to(rolled_back.at if hold is None else self._checkpoints.last)
+
+        removed = self._removed_ranges(rolled_back)
+        if hold is not None and (removed or not self._guard.is_tainted):
+            good = self._good_manifest()
+            if good is None or _is_behind(rolled_back, good):
+                self._checkpoints.return_to(rolled_back.at)
+                self._repin_last_good(hold)
+        if removed:
+            self._end_taint("a rollback has removed the bad data", removed)
+        self._last_rollback = rolled_back
+
+    def _removed_ranges(self, manifest: Manifest) -> Skips:
+        """Return the ranges after the last good checkpoint that were skipped since the model became tainted."""
+        incident = self._guard.incident
+        if incident is None or incident.earlier_skips is None:
+            return {}
+        added = subtract_ranges(manifest.skips, incident.earlier_skips)
+
+        good = self._good_manifest() if added else None
+        if good is None:
+            return added
+        ends = {**good.positions, EVENT_TIME: good.event_ts_us}
+        return subtract_ranges(added, {name: ((0, end),) for name, end in ends.items()})
+
+    def _good_manifest(self) -> Manifest | None:
+        good = self._checkpoints.last
+        if good is None:
+            return None
+        return self._job.store.require_store("the guard").manifest_at(good.epoch)
+
+    def _end_taint(self, outcome: str, skips: Skips) -> None:
+        """Start again from a model without the bad data, and report the rollback that skipped the ranges `skips`."""
+        self._guard.forget_anomalies()
+        self._windows.discard_statistics()
+        self._awaits_evaluation = True
+        self._awaited_decision = None
+        self._save_incident()
+
+        skipped = sum(
+            end - begin
+            for partition in skips.keys() - {EVENT_TIME}
+            for begin, end in skips[partition]
         )
-        self._later_checkpoints.append(_LaterCheckpoint(window, newest.at))
-        if is_same_window:
-            del self._later_checkpoints[-2]  # the new entry replaces the previous one
-        elif len(self._later_checkpoints) > _MOST_LATER_CHECKPOINTS:
-            # The list is full. Normally, keep the oldest checkpoint, because it is the next to be marked as good.
-            # During a hold, drop the oldest, because it may have trained on the anomalous data.
-            del self._later_checkpoints[0 if is_held else 1]
-
-    def _mark_last_good(self, number: int) -> None:
-        """Mark the newest checkpoint from before guard window `number` as the last good checkpoint."""
-        while self._later_checkpoints and self._later_checkpoints[0].window < number:
-            self._good_checkpoint = self._later_checkpoints.popleft().at
+        amount = f"{skipped:,} records" if skipped or not skips else "a range of event times"
+        self._report_event(
+            "rolled_back",
+            f"{outcome}, skipping {amount}; replicas follow after the next good window",
+        )
 
     def _mark_history_good(self, number: int) -> None:
         """Mark the last checkpoint of the history stage as good, so that no alarm undoes the training on that stage.
@@ -302,31 +350,49 @@ class PublishingGuard(StreamWatch):
         history_end = switch.checkpoint
         switch.checkpoint = None  # so that each switch is handled once
         if history_end is not None and self._job.publishing.hold is None:
-            self._good_checkpoint = history_end
-            self._later_checkpoints.clear()
+            self._checkpoints.return_to(history_end)
 
     def _handle_ongoing_hold(self) -> None:
         """Continue the hold, roll back or end the hold, after a guard window has closed."""
         guard = self._guard
-        # A restart clears the alarms. On a quiet stream, it takes several guard windows to raise them again.
+        # On a quiet stream, it takes several guard windows to raise cleared alarms again.
         is_evaluated = bool(guard.alarms) or guard.has_learned(self._latest_window)
         if self._awaits_evaluation and not is_evaluated:
             return
         self._awaits_evaluation = False
 
-        is_due = self._has_own_alarm and guard.rollback is RollbackState.DUE
-        if is_due and self._plan.on_alarm == "roll_back" and self._good_checkpoint is not None:
-            # Wait while the data itself is anomalous.
-            if guard.is_model_only_anomaly:
-                self._roll_back(self._good_checkpoint)
-                guard.rollback = RollbackState.DONE
-                self._save_baseline(at_once=True)
+        if guard.is_tainted:
+            if guard.is_rollback_due:
+                self._roll_back_or_ask_operator()
             return
 
         # End the hold only if the guard has a baseline. A restart can lose it, and the guard then raises no alarms.
         can_judge = guard.is_ready(self._latest_window) or not self._has_own_alarm
         if can_judge and not self._alarm_reasons():
             self._release_hold("the data is normal again")
+
+    def _roll_back_or_ask_operator(self) -> None:
+        obstacle = self._rollback_obstacle()
+        good = self._checkpoints.last
+        if obstacle is None and good is not None:
+            self._roll_back(good)
+        elif self._awaited_decision is None:
+            text = f"the model has trained on the anomalous data, and is not rolled back, because {obstacle}"
+            advice = "accept the data with ps-admin resume publishing"
+            if self._job.plan.store is not None:
+                advice = f"remove the data with ps-admin rollback and --skip, or {advice}"
+            self._awaited_decision = Problem("bad", f"Publishing stays held: {text}", advice)
+            self._report_event("held", f"publishing stays held: {text}; {advice}")
+
+    def _rollback_obstacle(self) -> str | None:
+        """Return why the guard must leave the rollback to an operator, or None. Raises StoreError."""
+        if self._job.plan.store is None:
+            return "the job has no store"
+        if self._plan.on_alarm == "hold":
+            return "guard.on_alarm is hold"
+        if self._checkpoints.last is None:
+            return "no checkpoint is known to be good"
+        return None
 
     def _hold_publishing(self) -> None:
         job = self._job
@@ -337,8 +403,8 @@ class PublishingGuard(StreamWatch):
         self._coordinator.holds.set_hold(hold)
         self._has_own_alarm = bool(self._own_reasons())
         self._awaits_evaluation = False
-        has_bad_data = self._has_own_alarm and self._guard.has_bad_data
-        self._guard.rollback = RollbackState.DUE if has_bad_data else RollbackState.NOT_NEEDED
+        self._guard.incident = self._guard.incident or Incident()
+        self._record_earlier_skips()
 
         where = "replicas keep their current weights"
         try:
@@ -357,16 +423,22 @@ class PublishingGuard(StreamWatch):
         Return None if updates are not held back, the snapshot was already saved, or no checkpoint is known to be good.
         Raises StoreError.
         """
-        state = self._job.publishing
         hold = self._job.publishing.hold
-        if hold is None or hold.checkpoint is not None or self._good_checkpoint is None:
+        if hold is None or hold.checkpoint is not None:
             return None
+        self._repin_last_good(hold)
+        return None if self._checkpoints.last is None else self._job.publishing.checkpoint
+
+    def _repin_last_good(self, hold: Hold) -> None:
+        """Replace the snapshot and the hold's checkpoint with the last good checkpoint, if any. Raises StoreError."""
+        good = self._checkpoints.last
+        if good is None:
+            return
         store = self._job.store.require_store("the guard")
         self._unpin_last_good()
-        kept = pin_checkpoint(store, LAST_GOOD, self._good_checkpoint.epoch, self._job.clock)
-        self._good_checkpoint = store.manifest_at(kept.epoch).at
-        self._coordinator.holds.set_hold(replace(hold, checkpoint=self._good_checkpoint))
-        return state.checkpoint
+        kept = pin_checkpoint(store, LAST_GOOD, good.epoch, self._job.clock)
+        self._checkpoints.last = store.manifest_at(kept.epoch).at
+        self._coordinator.holds.set_hold(replace(hold, checkpoint=self._checkpoints.last))
 
     def _unpin_last_good(self) -> None:
         with suppress(NoCheckpointError):
@@ -380,8 +452,9 @@ class PublishingGuard(StreamWatch):
         # event time is the time at which they were served, so ignore served predictions up to the present time.
         self._guard.served_from = 1 + self._windows.window_index_at(job.clock.now_us())
         self._coordinator.holds.set_hold(None)
-        # The next hold may fail to save its own state, and must not inherit this one's.
-        self._guard.rollback = RollbackState.DUE
+        self._guard.incident = None
+        self._awaited_decision = None
+        self._save_verdict(())
         self._save_baseline(at_once=True)
         what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
         self._report_event("released", f"publishing {what}: {why}")
@@ -400,44 +473,24 @@ class PublishingGuard(StreamWatch):
             operations.hold_operation_lock(operation, "rolling back", timeout_s=_LOCK_TIMEOUT_S),
             paused_workers(job, _ROLLBACK, PAUSE_WORKERS_S, operation),
         ):
-            # An operator may have accepted the data while this waited for the lock.
-            if self._acceptance_requested.is_set():
+            # An operator may have accepted the data or rolled back while this waited for the lock.
+            has_other_rollback = coordinator.rolled_back is not self._last_rollback
+            if self._acceptance_requested.is_set() or has_other_rollback:
                 return
 
             store = job.store.require_store("the guard")
             target = store.manifest_at(good.epoch)
             present = commit_current_state(coordinator, operation)
             skips = skip_ranges_since(store, target, present)
-
-            # A repeated rollback would also skip the good records since, so record this one before it commits.
-            self._guard.rollback = RollbackState.BEGUN
-            self._guard.rollback_skips = skips
-            self._save_baseline(at_once=True)
             report = roll_back(coordinator, good.epoch, skips, operation)
+            self._last_rollback = coordinator.rolled_back
 
-        self._report_rollback(f"rolled back from epoch {report.from_epoch} to {good.epoch}")
-        self._later_checkpoints.clear()
-        # Resume the checks at the next guard window, because the current one was only partly observed.
-        self._windows.reset_to_window(1 + self._windows.window_index_at(present.event_ts_us))
-
-    def _report_rollback(self, outcome: str) -> None:
-        """Report a committed rollback to the log and the webhook, with the number of skipped records."""
-        skips = self._guard.rollback_skips
-        skipped = sum(
-            end - begin
-            for partition in skips.keys() - {EVENT_TIME}
-            for begin, end in skips[partition]
-        )
-        self._report_event(
-            "rolled_back",
-            f"{outcome}, skipping {skipped:,} records; replicas follow after the next good window",
-        )
+        self._checkpoints.return_to(good)
+        self._end_taint(f"rolled back from epoch {report.from_epoch} to {good.epoch}", skips)
 
     def _report_event(self, event: str, message: str) -> None:
         job = self._job
         hold = self._job.publishing.hold
-        if warning := self._live_model.rollback_warning():
-            message += f"; {warning.text}"
         job.notify(f"{phrases.GUARD_PREFIX} {message}")
         if self._webhook is not None:
             checkpoint = None if hold is None else hold.checkpoint
@@ -452,16 +505,13 @@ class PublishingGuard(StreamWatch):
                 }
             )
 
-    def _restore_baseline(self) -> None:
+    def _restore_state(self) -> None:
         """Protect the guard's checkpoints from pruning, and restore its baseline and any hold from the store."""
         job = self._job
         if job.plan.store is None:
             return
         store = job.store.require_store("the guard")
-        # Pruning calls this from another thread, so it iterates over a copy of the deque.
-        store.maintenance.protect_from_pruning(
-            lambda: [*(at for _, at in tuple(self._later_checkpoints)), self._good_checkpoint]
-        )
+        store.maintenance.protect_from_pruning(self._checkpoints.protected)
         switch = self._coordinator.history_switch
         if switch is not None:
             store.maintenance.protect_from_pruning(lambda: [switch.checkpoint])
@@ -470,22 +520,43 @@ class PublishingGuard(StreamWatch):
             last_good = catalog.take_inventory().pins.get(LAST_GOOD)
         self._load_baseline()
 
+        # The saved hold, the snapshot `last-good` and an alarm in the verdict each show that publishing was held.
         hold = job.publishing.hold
-        # Either the snapshot `last-good` or the saved hold shows that publishing was held.
-        if last_good is None and hold is None:
-            return
-        self._good_checkpoint = last_good or job.publishing.checkpoint
-        hold = hold or Hold(("publishing was held when the job stopped",), job.clock.now_us())
-        self._has_own_alarm = _has_own_reason(hold)
+        reasons = () if self._saved_verdict is None else self._saved_verdict.reasons
+        if hold is None and (reasons or last_good is not None):
+            hold = Hold(
+                reasons or ("publishing was held when the job stopped",), job.clock.now_us()
+            )
+        if hold is None:
+            self._guard.incident = None
+        else:
+            self._restore_hold(replace(hold, checkpoint=last_good))
+
+    def _restore_hold(self, hold: Hold) -> None:
+        """Continue the hold of an earlier run. Raises StoreError."""
+        job = self._job
+        self._checkpoints.return_to(hold.checkpoint or job.publishing.checkpoint)
+        self._coordinator.holds.set_hold(hold, saves=False)
+        self._has_own_alarm = bool(self._held_reasons())
         self._awaits_evaluation = self._has_own_alarm
-        self._coordinator.holds.set_hold(replace(hold, checkpoint=last_good), saves=False)
-        where = "" if last_good is None else f" at the checkpoint of epoch {last_good.epoch}"
+        where = ""
+        if hold.checkpoint is not None:
+            where = f" at the checkpoint of epoch {hold.checkpoint.epoch}"
         job.notify(
-            f"{phrases.GUARD_PREFIX} publishing is still held{where}; it resumes when the data is normal, or with "
-            "ps-admin resume publishing"
+            f"{phrases.GUARD_PREFIX} publishing is still held{where}; it resumes when the data is normal and "
+            "the model is free of bad data, or with ps-admin resume publishing"
         )
 
+        # If the incident was not saved, the model may have trained on bad data.
+        is_own = self._has_own_alarm
+        self._guard.incident = self._guard.incident or Incident(is_own, has_bad_records=is_own)
+        # The earlier run may have ended between a rollback and the saving of its effect.
+        newest = job.store.newest
+        if newest is not None and (removed := self._removed_ranges(newest)):
+            self._end_taint("an interrupted rollback has taken effect", removed)
+        self._record_earlier_skips()
 
-def _has_own_reason(hold: Hold) -> bool:
-    """Return whether this job raised one of the hold's alarms, and not only the job that trains the live model."""
-    return not all(map(is_live_model_reason, hold.reasons))
+
+def _is_behind(manifest: Manifest, other: Manifest) -> bool:
+    """Return whether a checkpoint lacks any of the records that another has passed."""
+    return any(manifest.positions.get(name, 0) < end for name, end in other.positions.items())

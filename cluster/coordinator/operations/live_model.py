@@ -1,7 +1,7 @@
 """The publishing guard's view of a live model that another job trains (docs/design/replicas.md#challengers).
 
-That job's guard judges the model, and an alarm in its verdict starts a hold in this job. Only the job that trains a
-model can roll it back, so `guard.on_alarm: roll_back` causes a warning here.
+That job's guard judges the model and rolls it back. An alarm in its verdict starts a hold in this job, and lasts until
+that model may be published again.
 """
 
 from __future__ import annotations
@@ -9,13 +9,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base import phrases
-from trilith.cluster.coordinator.reports import Problem
+from trilith.base.errors import PsError
+from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.verdict import accept_verdict
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.store.records.verdict import GuardVerdict
     from trilith.worker.guard.guard import Guard
-    from trilith.worker.guard.settings import GuardSection
 
 # This starts each reason that comes from the other job's verdict. Stored holds contain it, so it must not change.
 _REASON_PREFIX = "live model "
@@ -27,18 +28,15 @@ def is_live_model_reason(reason: str) -> bool:
 
 
 class LiveModelWatch:
-    """Follows the verdict of the job that trains the live model. Only rollback_warning() is thread-safe."""
+    """Follows the verdict of the job that trains the live model. Not thread-safe."""
 
-    def __init__(self, coordinator: Coordinator, plan: GuardSection, guard: Guard) -> None:
+    def __init__(self, coordinator: Coordinator, guard: Guard) -> None:
         self._coordinator = coordinator
-        self._plan = plan
         # The guard's saved state records which alarm an operator has overruled.
         self._guard = guard
 
         # This is None if this job trains the live model, or the other job does not check it.
         self._verdict: GuardVerdict | None = None
-        # The warning about `on_alarm` at the previous refresh(), which is logged only if it changes.
-        self._logged_rollback_warning: Problem | None = None
         # The live models that were reported as unchecked.
         self._unchecked_models: set[str] = set()
 
@@ -55,7 +53,6 @@ class LiveModelWatch:
         is_unchecked = report is not None and report.verdict is None
         if is_unchecked and is_watching:
             self._log_unchecked_model(name)
-        self._log_rollback_warning()
 
     def replaces_own_model(self) -> bool:
         """Return whether the live model is checked by its own job, and this job's model gets no traffic."""
@@ -64,7 +61,7 @@ class LiveModelWatch:
     def alarm_reasons(self) -> tuple[str, ...]:
         """Return the other job's alarms, unless an operator has overruled them."""
         verdict = self._verdict
-        if verdict is None or verdict.since_us == self._guard.overruled_us:
+        if verdict is None or verdict.is_accepted or verdict.since_us == self._guard.overruled_us:
             return ()
         name = self._coordinator.models.live_model
         return tuple(f"{_REASON_PREFIX}{name}: {reason}" for reason in verdict.reasons)
@@ -79,17 +76,19 @@ class LiveModelWatch:
         if self._verdict is not None:
             self._guard.overruled_us = self._verdict.since_us
 
-    def rollback_warning(self) -> Problem | None:
-        """Return a warning if the job should roll back after an alarm, but another job trains the live model."""
+    def pass_on_acceptance(self) -> None:
+        """Accept the current alarms of all served models, so that their jobs do not remove the accepted data."""
         models = self._coordinator.models
-        name = models.live_model
-        if self._plan.on_alarm != "roll_back" or models.is_trained_here(name):
-            return None
-        return Problem(
-            "warning",
-            f"guard.on_alarm: roll_back does not roll back the live model {name}, which another job trains",
-            "remove bad data with ps-admin rollback on that job, or let that job serve its own model",
-        )
+        for model in map(models.followed_model, models.names):
+            if model is None or model.shares_replica:
+                continue
+            try:
+                accept_verdict(open_location(model.store))
+            except PsError as error:
+                self._coordinator.job.notify(
+                    f"{phrases.GUARD_PREFIX} cannot accept an alarm of model {model.name}: {error}; "
+                    "run ps-admin resume publishing on its job too"
+                )
 
     def _log_unchecked_model(self, name: str) -> None:
         if name in self._unchecked_models:
@@ -99,10 +98,3 @@ class LiveModelWatch:
             f"{phrases.GUARD_PREFIX} the job that trains the live model {name} does not check it yet; "
             "let that job follow its stream with the guard on, for at least guard.warm_up"
         )
-
-    def _log_rollback_warning(self) -> None:
-        warning = self.rollback_warning()
-        if warning is not None and warning != self._logged_rollback_warning:
-            message = f"{phrases.WARNING_PREFIX} {warning.text}; {warning.advice}"
-            self._coordinator.job.notify(message)
-        self._logged_rollback_warning = warning

@@ -1,4 +1,4 @@
-"""The part that all guards share: collect the workers' statistics, and save the baseline and the verdict."""
+"""The input and the stored state of the guard: collect the workers' statistics, and save the baseline and the verdict."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from trilith.base import phrases
 from trilith.base.errors import CorruptFileError, FileMissingError, PsError, error_signature
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
 from trilith.ingest.errors import WorkerError
-from trilith.ingest.stream.offset_ranges import subtract_ranges
 from trilith.ps.store.names import GUARD, VERDICT
 from trilith.ps.store.records.verdict import (
     GuardVerdict,
@@ -20,9 +19,8 @@ from trilith.ps.store.records.verdict import (
     write_verdict,
 )
 from trilith.worker.errors import GuardError
-from trilith.worker.guard.guard import Guard, RollbackState, encode_guard, restore_guard
+from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
-from trilith.worker.guard.window_metrics import OF_SERVED
 from trilith.worker.guard.windows import GuardWindows
 
 if TYPE_CHECKING:
@@ -30,7 +28,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.reports import GuardStatus, Problem
-    from trilith.worker.guard.observation import Observation
+    from trilith.worker.guard.incident import Incident
     from trilith.worker.guard.settings import GuardSection
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
@@ -66,14 +64,13 @@ class StreamWatch(ABC):
         # The event time at which the latest normal guard window began, or 0 before the first.
         self._good_until_us = 0
         self._saved_verdict: GuardVerdict | None = None
-        # Whether the saved verdict is an alarm of an earlier run, which this run has neither confirmed nor ended.
-        self._has_restored_alarm = False
         self._acceptance_requested = threading.Event()
 
         self._polled_s = self._job.clock.monotonic_s()
         self._saved_s: float | None = None
         # Whether the last attempt to save the baseline failed.
         self._is_save_pending = False
+        self._saved_incident: Incident | None = None
         self._reported: set[str] = set()
 
     def run(self) -> None:
@@ -93,9 +90,9 @@ class StreamWatch(ABC):
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies, and act on them."""
 
+    @abstractmethod
     def status(self) -> GuardStatus | None:
-        """Return the state of publishing, or None if the job publishes nothing."""
-        return None
+        """Return the state of publishing, or None if the job has no replicas."""
 
     @abstractmethod
     def problems(self) -> list[Problem]:
@@ -105,15 +102,21 @@ class StreamWatch(ABC):
         """End any alarm and its hold within a second, and accept the data from now on as normal."""
         self._acceptance_requested.set()
 
-    def _accept_as_normal(self) -> None:
-        self._guard.accept_as_normal()
-        self._has_restored_alarm = False
+    def _take_acceptance(self) -> bool:
+        """Return whether an operator has accepted the data since the last call, in this job or in a serving job."""
+        if self._acceptance_requested.is_set():
+            self._acceptance_requested.clear()
+            return True
 
-    def _close_window(self, number: int, seen: Observation) -> None:
-        self._guard.close_window(number, seen)
-        self._latest_window = number
-        if not self._guard.alarms:
-            self._good_until_us = round(number * self._plan.window_s * 1e6)
+        saved = self._saved_verdict
+        if saved is None or not saved.reasons:
+            return False
+        try:
+            stored = read_verdict(self._job.store.require_store("the guard").location)
+        except PsError as error:
+            self._warn_once(str(error), "cannot read the verdict: ")
+            return False
+        return stored is not None and stored.is_accepted and stored.since_us == saved.since_us
 
     def _collect_worker_statistics(self) -> dict[Hashable, WorkerHeartbeat]:
         """Record the workers' data statistics, and return the heartbeats of the workers that are training.
@@ -174,7 +177,6 @@ class StreamWatch(ABC):
             verdict = read_verdict(location)
             if verdict is not None and verdict.reasons:
                 self._saved_verdict = verdict
-                self._has_restored_alarm = True
 
     def _save_baseline(self, *, at_once: bool = False) -> None:
         """Save the anomaly baseline to the store, at most once per _SAVE_S seconds unless `at_once`."""
@@ -192,55 +194,25 @@ class StreamWatch(ABC):
             self._warn_once(str(error), "cannot save the baseline: ")
         else:
             self._is_save_pending = False
+            self._saved_incident = self._guard.incident
             self._reported.clear()
 
-    def _update_rollback_state(self, *, has_alarm: bool) -> None:
-        """Make a rollback due if the shards train on bad data. Save that, and retry a save that has failed."""
-        guard = self._guard
-        before = guard.rollback
-        if before is RollbackState.BEGUN:
-            guard.rollback = self._state_of_interrupted_rollback()
-            if guard.rollback is RollbackState.DONE:
-                self._report_rollback("an interrupted rollback has taken effect")
-
-        # `has_bad_data` is false if the alarms involve only a drop in traffic or the served predictions.
-        has_bad_data = has_alarm and guard.has_bad_data
-        # The model's metrics may stay anomalous for a while after a rollback.
-        is_rolled_back = guard.rollback is RollbackState.DONE and not guard.has_anomalous_records
-        if has_bad_data and not is_rolled_back:
-            guard.rollback = RollbackState.DUE
-
-        if guard.rollback is not before or self._is_save_pending:
+    def _save_incident(self) -> None:
+        """Save the guard's state if its incident has changed, and retry a save that has failed."""
+        if self._guard.incident != self._saved_incident or self._is_save_pending:
             self._save_baseline(at_once=True)
 
-    def _state_of_interrupted_rollback(self) -> RollbackState:
-        """Return whether a rollback is done or still due, after a crash or an error has interrupted it."""
-        newest = self._job.store.newest
-        if newest is None or subtract_ranges(self._guard.rollback_skips, newest.skips):
-            return RollbackState.DUE
-        return RollbackState.DONE
-
-    def _report_rollback(self, outcome: str) -> None:
-        """Report that the guard's latest rollback was committed."""
-        self._job.notify(f"{phrases.GUARD_PREFIX} {outcome}")
-
-    def _save_verdict(self) -> None:
+    def _save_verdict(self, reasons: tuple[str, ...]) -> None:
         """Save the verdict if an alarm has begun or ended, so that other jobs that serve the model can act on it."""
         job = self._job
         if job.plan.store is None:
             return
 
-        # Served predictions may come from other models, so they say nothing about this one.
-        reasons = tuple(str(alarm) for alarm in self._guard.alarms if alarm.figure not in OF_SERVED)
         is_ready = self._guard.is_ready(self._latest_window)
-        if reasons or (is_ready and self._guard.has_learned(self._latest_window)):
-            self._has_restored_alarm = False
-
         saved = self._saved_verdict
         had_alarm = saved is not None and bool(saved.reasons)
         is_first_verdict = saved is None and is_ready
-        is_due = is_first_verdict or had_alarm != bool(reasons)
-        if self._has_restored_alarm or not is_due:
+        if not is_first_verdict and had_alarm == bool(reasons):
             return
 
         if reasons:

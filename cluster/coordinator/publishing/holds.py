@@ -17,7 +17,7 @@ from trilith.cluster.coordinator.context import Hold
 from trilith.ps.store.catalog import CheckpointCatalog, summarize_checkpoints
 from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.lifecycle.snapshots import create_snapshot, delete_snapshot
-from trilith.ps.store.names import serving_snapshot_name
+from trilith.ps.store.names import LAST_GOOD, VERDICT, serving_snapshot_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import HeldModels
 
@@ -44,7 +44,7 @@ class HoldManager:
     """The only writer of `job.publishing`, and the owner of an operator's pause of training. Thread-safe.
 
     A change takes effect at once, even if the store fails, and is saved as soon as possible. Until publishing
-    resumes, the checkpoint of a model is only ever replaced by an older one.
+    resumes, the checkpoint of a model is only ever replaced by one that has trained on less.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class HoldManager:
 
         cursor = held.checkpoint
         newest = job.store.newest
-        if cursor is None and held.is_paused and not is_successor:
+        if cursor is None and not held.reasons and not is_successor:
             # The job died before it could choose a checkpoint for the pause.
             cursor = newest.at if newest is not None and newest.includes_all_shards else None
         if cursor is not None and not self._is_servable(cursor):
@@ -94,14 +94,22 @@ class HoldManager:
 
         # A successor's replicas still have their weights. Those of a new run need a checkpoint to stay paused at.
         state.is_paused = held.is_paused and (is_successor or cursor is not None)
-        if held.reasons and job.plan.guard and job.plan.serve.replicas:
+        if held.reasons:
+            # The model may have trained on bad data, so the hold also lasts in a run without a guard. Only an operator
+            # can end it then, which makes it a pause.
             state.hold = Hold(held.reasons, held.since_us)
+            state.is_paused |= job.plan.guard is None
         if not state.is_enabled:
             state.since_us = held.since_us
             state.pinned = cursor
             state.others = held.others
 
-        if state.is_paused:
+        if held.reasons and job.plan.active_guard is None:
+            job.notify(
+                "publishing is still held, because the guard of an earlier run found anomalous data; "
+                "to publish the model that has trained on it, run ps-admin resume publishing"
+            )
+        elif state.is_paused:
             job.notify("publishing is still paused; to continue, run ps-admin resume publishing")
         elif held.is_paused:
             job.notify("publishing is no longer paused: this model has no checkpoint of the pause")
@@ -119,7 +127,13 @@ class HoldManager:
             self.save()
 
     def resume(self) -> None:
-        """End the operator's pause. A hold of the guard remains."""
+        """End the operator's pause. A hold remains, unless no guard runs that could end it. Raises StoreError."""
+        job = self._job
+        if job.publishing.hold is not None and job.plan.active_guard is None:
+            with suppress(NoCheckpointError):
+                delete_snapshot(self._store.location, LAST_GOOD)
+            self._store.location.delete([VERDICT])
+            self.set_hold(None, saves=False)
         self._update_pause(is_paused=False)
         self.save()
 
@@ -131,8 +145,11 @@ class HoldManager:
 
     def set_hold(self, hold: Hold | None, *, saves: bool = True) -> None:
         """Begin, change or end the guard's hold. Until the coordinator starts, `saves` must be False."""
+        state = self._job.publishing
         with self._changing_publishing():
-            self._job.publishing.hold = hold
+            state.hold = hold
+            if hold is not None and hold.checkpoint is not None and not state.is_paused:
+                state.pinned = None  # a rollback may have replaced the hold's checkpoint
         if saves:
             self.save()
 

@@ -1,12 +1,13 @@
 """The guard's verdict on a job's model, which other jobs read if they serve that model (docs/design/replicas.md#challengers).
 
 The record exists once the guard has finished its warm-up. It is replaced atomically when an alarm begins or ends.
+An alarm lasts until the model may be published again. A serving job writes the record only to accept an alarm.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError
@@ -25,11 +26,18 @@ class GuardVerdict:
     reasons: The anomalies that began the alarm.
     since_us: The wall time at which it began, which also identifies it.
     good_until_us: The event time up to which the data is known to be normal, or 0 if that is unknown.
+    is_accepted: Whether the operator of a serving job has accepted the data as normal.
     """
 
     reasons: tuple[str, ...] = ()
     since_us: int = 0
     good_until_us: int = 0
+    is_accepted: bool = False
+
+    @property
+    def holds_model(self) -> bool:
+        """Whether readers must not use the store's newest checkpoint."""
+        return bool(self.reasons) and not self.is_accepted
 
 
 def read_verdict(location: Location) -> GuardVerdict | None:
@@ -50,14 +58,22 @@ def check_verdict(location: Location) -> GuardVerdict:
         reasons=tuple(entry.read_str() for entry in fields.read_entries("reason", 1)),
         since_us=fields.read_time_us(),
         good_until_us=fields.read_time_us(),
+        is_accepted=fields.length > 3 and fields.read_bool(),
     )
 
 
 def write_verdict(location: Location, verdict: GuardVerdict) -> None:
     """Atomically replace the verdict. Raises StoreUnavailableError."""
     reasons = [[reason] for reason in verdict.reasons]
-    fields: list[object] = [reasons, verdict.since_us, verdict.good_until_us]
+    fields: list[object] = [reasons, verdict.since_us, verdict.good_until_us, verdict.is_accepted]
     location.write(VERDICT, [encode_record(FileKind.VERDICT, fields)])
+
+
+def accept_verdict(location: Location) -> None:
+    """Mark the store's alarm as accepted, if it has one. Raises StoreError."""
+    verdict = read_verdict(location)
+    if verdict is not None and verdict.holds_model:
+        write_verdict(location, replace(verdict, is_accepted=True))
 
 
 def delete_normal_verdict(location: Location) -> None:

@@ -33,7 +33,7 @@ from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.ps.store.manifest import encode_manifest
-from trilith.ps.store.names import manifest_name
+from trilith.ps.store.names import LAST_GOOD, VERDICT, manifest_name, snapshot_file_name
 from trilith.ps.store.records.serving_record import HeldModels, ServingRecord
 from trilith.worker.guard.observation import ObservedColumns, ObservedWindows
 from trilith.worker.guard.observer import StreamObserver
@@ -117,7 +117,7 @@ def closed_loop(make_world, monkeypatch):
 
 def test_predictions_served_during_an_alarm_neither_extend_nor_renew_it(closed_loop):
     guard, window = closed_loop
-    assert [window(served=GOOD, at_training=BAD) for _ in range(3)] == ["holding"] * 3
+    assert window(served=BAD) == "holding"
     assert [window(served=BAD) for _ in range(6)] == ["watching"] * 6
     assert window(served=BAD) == "holding"
     assert "served" in guard.status().reasons[0]
@@ -246,15 +246,36 @@ def test_publishing_pause_survives_a_restart_only_with_a_matching_checkpoint(
 
 
 @pytest.mark.parametrize(
-    ("guard", "replicas", "is_held"), [("guard", 1, True), (None, 1, False), ("guard", 0, False)]
+    ("guard", "active_guard", "is_paused"),
+    [("guard", "guard", False), ("guard", None, False), (None, None, True)],
 )
-def test_publishing_hold_survives_a_restart_only_with_guard_and_replicas(
-    scheduler, guard, replicas, is_held
+def test_a_hold_survives_every_restart_and_is_a_pause_if_the_guard_is_off(
+    scheduler, guard, active_guard, is_paused
 ):
     job = Job(scheduler)
-    job.plan.guard, job.plan.serve.replicas = guard, replicas
-    make_holds(job, HeldModels(7, False, ("bad data",), None, {}))[0].restore(is_successor=True)
-    assert (job.publishing.hold, job.messages) == (Hold(("bad data",), 7) if is_held else None, [])
+    job.plan.guard, job.plan.active_guard = guard, active_guard
+    good = Cursor(5, 1)
+    state, _ = make_holds(job, HeldModels(7, False, ("bad data",), good, {}))
+    state.restore(is_successor=False)
+    assert job.publishing == Publishing(is_paused, Hold(("bad data",), 7), 7, good)
+    assert len(job.messages) == (active_guard is None)
+
+    location = job.store.require_store("").location
+    for name in (snapshot_file_name(LAST_GOOD), VERDICT):
+        location.write(name, [b""])
+    job.store.require_store("").open_catalog.side_effect = StoreUnavailableError("store", "down")
+    state.resume()
+    # A guard that runs ends its hold itself.
+    assert job.publishing.is_enabled == (active_guard is None)
+    assert bool(location.list("")) == (active_guard is not None)
+
+
+def test_a_restart_does_not_pause_at_a_checkpoint_with_bad_data(scheduler):
+    job = Job(scheduler)
+    job.plan.guard = job.plan.active_guard = "guard"
+    job.store.newest = SimpleNamespace(at=Cursor(9, 1), includes_all_shards=True)
+    make_holds(job, HeldModels(7, True, ("bad data",), None, {}))[0].restore(is_successor=False)
+    assert (job.publishing.is_enabled, job.publishing.checkpoint) == (False, None)
 
 
 @pytest.mark.parametrize(
@@ -344,6 +365,7 @@ def scripted_guard(scheduler, monkeypatch):
     guard._coordinator.models.trainers.verdict_of.return_value = None
     guard._windows.skipped = range(0)
     guard._guard.served_from = 0
+    guard._guard.incident = None
     (
         guard._windows.take_closed_windows.return_value,
         guard._windows.current_window.return_value,

@@ -26,7 +26,14 @@ BAD_RECORDS = {"p": ((5, 20),)}
 class GuardedJob:
     """A simulated job whose guard has finished its warm-up. The test supplies each guard window."""
 
-    def __init__(self, make_world, monkeypatch, on_alarm="roll_back", window_examples=400):
+    def __init__(
+        self,
+        make_world,
+        monkeypatch,
+        on_alarm="roll_back",
+        window_examples=400,
+        has_checkpoint=True,
+    ):
         monkeypatch.setattr(ScriptedGuard, "run", lambda _: None)
         monkeypatch.setattr(GuardWindows, "take_closed_windows", self._take_closed_windows)
         self.world = make_world(
@@ -50,8 +57,9 @@ class GuardedJob:
         self._numbers = count(1)
         self._closed = []
 
-        self.train_to(5)
-        self._guard = PublishingGuard(self.world.coordinator, self._settings)
+        if has_checkpoint:
+            self.train_to(5)
+        self.guard = PublishingGuard(self.world.coordinator, self._settings)
         assert self.close_windows("good", 80)[-1] == "watching"
 
     def train_to(self, offset):
@@ -60,14 +68,14 @@ class GuardedJob:
 
     def restart(self, guard_class=PublishingGuard):
         self.world.coordinator.stop()
-        self._guard = guard_class(self.world.start(), self._settings)
+        self.guard = guard_class(self.world.start(), self._settings)
 
     def close_windows(self, kind, windows):
         """Close guard windows of good, bad, mispredicted or no data, and return the guard's state after each."""
         states = []
         for _ in range(windows):
             self.close_windows_in_one_step(kind)
-            status = self._guard.status()
+            status = self.guard.status()
             states.append(status and status.state)
         return states
 
@@ -76,11 +84,15 @@ class GuardedJob:
         for kind in kinds:
             number = next(self._numbers)
             self._closed.append((number, self._observe(number, kind)))
-        self._guard.step()
+        self.guard.step()
 
     def train_on_bad_data(self):
         self.train_to(20)
         assert self.close_windows("bad", 8)[-1] == "holding"
+
+    def roll_back_as_operator(self, skips):
+        good = self.world.coordinator.job.publishing.checkpoint
+        self.world.target.rollback(good.epoch, skips, dry_run=False)
 
     def cancel_rollback(self):
         operations = self.world.coordinator.operations
@@ -208,26 +220,23 @@ def test_bad_data_of_a_run_without_replicas_is_rolled_back_at_the_end_of_a_store
     assert job.skips_after_recovery() == BAD_RECORDS
 
 
-@pytest.mark.parametrize("guard_class", [PublishingGuard, TrainerGuard])
-def test_poor_predictions_after_a_rollback_do_not_repeat_it(make_job, guard_class):
+def test_records_that_a_rolled_back_model_mispredicts_are_removed_too(make_job):
+    """A model adapts to some bad data, such as flipped labels. The end of the alarm then proves nothing."""
     job = make_job()
     job.train_on_bad_data()
     job.close_windows("good", 1)
     job.train_to(40)
-    job.restart(guard_class)
-    job.close_windows("mispredicted", 4)
-    job.restart()
-    assert job.skips_after_recovery() == BAD_RECORDS
+    job.close_windows("mispredicted", 1)
+    assert job.skips_after_recovery() == {"p": ((5, 40),)}
 
 
 @pytest.mark.parametrize("guard_class", [PublishingGuard, TrainerGuard])
 def test_a_stall_after_a_rollback_does_not_repeat_it(make_job, guard_class):
     job = make_job()
     job.train_on_bad_data()
-    job.close_windows("mispredicted", 1)
+    job.close_windows("good", 1)
     job.train_to(40)
     job.restart(guard_class)
-    job.close_windows("mispredicted", 3)
     job.close_windows("empty", 3)
     job.restart()
     assert job.skips_after_recovery() == BAD_RECORDS
@@ -269,3 +278,89 @@ def test_bad_data_after_an_interrupted_rollback_is_rolled_back_too(make_job):
     job.train_to(40)
     job.close_windows("bad", 3)
     assert job.skips_after_recovery() == {"p": ((5, 40),)}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("on_alarm", ["hold", "roll_back"])
+def test_an_operators_rollback_replaces_that_of_the_guard(make_job, on_alarm, restarts):
+    job = make_job(on_alarm=on_alarm)
+    job.train_on_bad_data()
+    job.roll_back_as_operator({"p": ((10, 15),)})
+    if restarts:
+        job.restart()
+    job.train_to(40)
+    assert job.skips_after_recovery() == {"p": ((10, 15),)}
+
+
+def test_an_operators_rollback_replaces_one_that_waits_for_it(make_job):
+    job = make_job()
+    job.train_on_bad_data()
+    coordinator = job.world.coordinator
+    good = coordinator.job.publishing.checkpoint
+    with coordinator.operations.turn:
+        step = job.world.in_background(lambda: job.close_windows("good", 1))
+        job.world.until(coordinator.operations.list_running, "the rollback waits")
+        guard.roll_back(coordinator, good.epoch, {"p": ((10, 15),)})
+    step.result()
+    assert job.skips_after_recovery() == {"p": ((10, 15),)}
+
+
+def test_replicas_leave_a_good_checkpoint_whose_records_an_operator_removes(make_job):
+    job = make_job()
+    early = job.world.newest().at
+    job.train_to(10)
+    job.close_windows("good", 2)
+    job.train_on_bad_data()
+    job.world.target.rollback(early.epoch, BAD_RECORDS, dry_run=False)
+    job.close_windows_in_one_step()
+
+    coordinator = job.world.coordinator
+    assert coordinator.job.publishing.checkpoint == coordinator.rolled_back.at
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+def test_a_rollback_that_trains_on_the_bad_data_again_does_not_end_the_hold(make_job):
+    job = make_job(on_alarm="hold")
+    job.train_on_bad_data()
+    job.roll_back_as_operator({})
+    job.train_to(40)
+    assert job.close_windows("good", 12) == ["holding"] * 12
+
+
+def test_bad_data_after_an_operators_rollback_is_rolled_back(make_job):
+    job = make_job()
+    job.train_on_bad_data()
+    job.roll_back_as_operator({"p": ((10, 15),)})
+    job.train_to(40)
+    job.close_windows("bad", 3)
+    assert job.skips_after_recovery() == {"p": ((5, 40),)}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("settings", "obstacle"),
+    [
+        ({"on_alarm": "hold"}, "guard.on_alarm is hold"),
+        ({"has_checkpoint": False}, "no checkpoint is known to be good"),
+    ],
+)
+def test_without_a_rollback_only_an_operator_ends_the_hold(make_job, settings, obstacle, restarts):
+    job = make_job(**settings)
+    job.train_on_bad_data()
+    if restarts:
+        job.restart()
+    assert job.close_windows("good", 12) == ["holding"] * 12
+    [problem] = job.guard.problems()
+    assert obstacle in problem.text
+    assert sum(obstacle in message for message in job.world.messages) == 1
+
+    job.guard.accept_alarm()
+    assert job.skips_after_recovery() == {}
+    assert job.guard.problems() == []
+
+
+def test_small_windows_are_not_good_until_they_have_been_evaluated(make_job):
+    job = make_job(window_examples=60)
+    job.train_to(20)
+    assert job.close_windows("bad", 8)[:3] == ["watching"] * 3
+    assert job.skips_after_recovery() == BAD_RECORDS

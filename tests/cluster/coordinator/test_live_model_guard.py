@@ -15,8 +15,14 @@ from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import IncidentLog
 from trilith.job.plan import Plan
 from trilith.model.batch import Batch, FidColumn
-from trilith.ps.store.names import GUARD
-from trilith.ps.store.records.verdict import GuardVerdict, read_verdict, write_verdict
+from trilith.ps.store.catalog import find_manifest
+from trilith.ps.store.names import GUARD, LAST_GOOD
+from trilith.ps.store.records.verdict import (
+    GuardVerdict,
+    accept_verdict,
+    read_verdict,
+    write_verdict,
+)
 from trilith.worker.guard.observation import ObservedColumns
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
@@ -142,25 +148,14 @@ def test_a_missing_verdict_is_not_reported_while_the_guard_warms_up(world):
     assert not any("does not check it yet" in message for message in world.messages)
 
 
-@pytest.mark.parametrize("is_held", [False, True])
-def test_a_trainer_keeps_its_alarm_only_while_a_job_holds_its_model(make_world, warmed_up, is_held):
-    world = make_world(lengths={"p": 80})
-    world.stream.limit = 10
-    world.start()
-    window = warmed_up(world, TrainerGuard(world.coordinator, SETTINGS))
-    assert read_verdict(world.cluster.store) == GuardVerdict()
-
-    assert window(BAD) is None
-    alarm = read_verdict(world.cluster.store)
-    assert "entropy" in alarm.reasons[0]
-    assert alarm.good_until_us == 20 * WINDOW_US
-
-    if is_held:
-        world.target.create_snapshot("held-by-shop_1")
-    for waited_s, is_kept in ((30.0, True), (31.0, is_held)):
-        world.scheduler.sleep(waited_s)
-        window(BAD)
-        assert read_verdict(world.cluster.store) == (alarm if is_kept else GuardVerdict())
+def test_resuming_accepts_the_alarm_of_a_challenger_too(world, warmed_up):
+    guard = PublishingGuard(world.coordinator, SETTINGS)
+    window = warmed_up(world, guard)
+    judge(world, ALARM)
+    assert window(labels=1 - LABELS) is not None
+    guard.accept_alarm()
+    assert window() is None
+    assert read_verdict(world.cluster.challenger.store) == replace(ALARM, is_accepted=True)
 
 
 @pytest.mark.parametrize(("stored", "kept"), [(GuardVerdict(), None), (ALARM, ALARM)])
@@ -196,16 +191,49 @@ def trainer(make_world):
     return world
 
 
-def test_a_restart_of_the_trainer_continues_its_alarm(trainer, warmed_up):
+def train_on_an_anomaly(trainer, warmed_up, **anomaly):
+    """Warm up a trainer's guard at offset 10, and let the records up to 30 raise an alarm."""
+    trainer.train_to(10, saved=True)
     window = warmed_up(trainer, TrainerGuard(trainer.coordinator, SETTINGS))
-    window(BAD)
-    alarm = read_verdict(trainer.cluster.store)
-
-    trainer.scheduler.sleep(5.0)
-    window(BAD, restarts=True)
-    assert read_verdict(trainer.cluster.store) == alarm
-    window(restarts=True)
     assert read_verdict(trainer.cluster.store) == GuardVerdict()
+    trainer.train_to(30, saved=True)
+    window(**anomaly)
+    return window, read_verdict(trainer.cluster.store)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_trainer_keeps_its_alarm_until_it_has_rolled_back(trainer, warmed_up, restarts):
+    window, alarm = train_on_an_anomaly(trainer, warmed_up, labels=1 - LABELS)
+    assert alarm.good_until_us == 20 * WINDOW_US
+    assert find_manifest(trainer.cluster.store, LAST_GOOD).positions == {"p": 10}
+
+    trainer.scheduler.sleep(90.0)
+    window(labels=1 - LABELS, restarts=restarts)
+    window(restarts=restarts)
+    assert trainer.newest().skips == {"p": ((10, 30),)}
+    assert read_verdict(trainer.cluster.store) == alarm
+    assert window(restarts=restarts) is None
+    assert read_verdict(trainer.cluster.store) == GuardVerdict()
+
+
+@pytest.mark.parametrize("is_live", [False, True])
+def test_poor_predictions_remove_records_only_if_the_model_is_live(trainer, warmed_up, is_live):
+    if is_live:
+        trainer.target.create_snapshot("held-by-shop_1")
+    window, alarm = train_on_an_anomaly(trainer, warmed_up, predictions=BAD)
+    for _ in range(3):
+        window()
+    assert trainer.newest().skips == ({"p": ((10, 30),)} if is_live else {})
+    assert read_verdict(trainer.cluster.store) == (GuardVerdict() if is_live else alarm)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_trainer_keeps_the_data_that_a_serving_job_has_accepted(trainer, warmed_up, restarts):
+    window, _ = train_on_an_anomaly(trainer, warmed_up, labels=1 - LABELS)
+    accept_verdict(trainer.cluster.store)
+    assert window(labels=1 - LABELS, restarts=restarts) is None
+    assert window() is None
+    assert (trainer.newest().skips, read_verdict(trainer.cluster.store)) == ({}, GuardVerdict())
 
 
 def test_a_window_that_is_too_small_to_judge_ends_no_restored_alarm(
@@ -226,10 +254,12 @@ def test_a_window_that_is_too_small_to_judge_ends_no_restored_alarm(
     assert read_verdict(trainer.cluster.store) == alarm
 
 
-def test_an_unheeded_alarm_ends_also_without_a_baseline(trainer):
+def test_an_operator_ends_an_alarm_also_without_a_baseline(trainer):
     write_verdict(trainer.cluster.store, ALARM)
     guard = TrainerGuard(trainer.coordinator, SETTINGS)
-    trainer.scheduler.sleep(61.0)
+    guard.step()
+    assert "entropy" in guard.problems()[0].text
+    guard.accept_alarm()
     guard.step()
     assert (read_verdict(trainer.cluster.store), guard.problems()) == (None, [])
 
@@ -250,34 +280,8 @@ def test_a_trainer_is_unhealthy_until_its_alarm_ends(trainer, warmed_up, monkeyp
     status = running.target.status()
     assert verdict_exit_code(status) == 6
     assert "entropy" in status.problems[0].text
-    (message,) = [message for message in trainer.messages if "entropy" in message]
-    assert ("ps-admin rollback" in message) == (on_alarm == "roll_back")
 
     running.target.resume("publishing")
     window(BAD)
     assert verdict_exit_code(running.target.status()) == 0
     assert read_verdict(trainer.cluster.store) == GuardVerdict()
-
-
-@pytest.mark.parametrize("on_alarm", ["hold", "roll_back"])
-def test_a_job_reports_that_it_cannot_roll_back_the_live_model(
-    world, warmed_up, monkeypatch, on_alarm
-):
-    running = running_job(world, monkeypatch, replace(SETTINGS, on_alarm=on_alarm))
-    window = warmed_up(world, running._guard)
-
-    def warnings():
-        problems = running.target.status().problems
-        return [problem.level for problem in problems if "roll_back" in problem.text]
-
-    assert warnings() == []
-    promote(world, GuardVerdict())
-    window()
-    assert warnings() == (["warning"] if on_alarm == "roll_back" else [])
-
-    for verdict in (ALARM, GuardVerdict()):
-        judge(world, verdict)
-        window()
-    # The promotion, the hold and its end each log the warning.
-    logged = [message for message in world.messages if "does not roll back" in message]
-    assert len(logged) == (3 if on_alarm == "roll_back" else 0)

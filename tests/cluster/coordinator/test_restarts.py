@@ -44,12 +44,15 @@ def held(make_world, monkeypatch):
 def test_webhook_receives_the_reasons_and_checkpoint_of_a_guard_alarm(held):
     hold = held.coordinator.job.publishing.hold
     held.cluster.has_bad_data = False
-    held.until(lambda: held.events[1:], "the hold has ended")
+    held.until(lambda: held.events[1:], "the guard leaves the decision to an operator")
+    held.target.resume("publishing")
+    held.until(lambda: held.events[2:], "the hold has ended")
     assert [(event["event"], event["reasons"], event["epoch"]) for event in held.events] == [
+        ("held", ["bad data"], hold.checkpoint.epoch),
         ("held", ["bad data"], hold.checkpoint.epoch),
         ("released", [], None),
     ]
-    assert held.events[1]["text"] == "job: publishing resumes: the data is normal again"
+    assert held.events[2]["text"] == "job: publishing resumes: an operator resumed it"
     assert CheckpointCatalog(held.cluster.store).take_inventory().pins == {}
 
 

@@ -165,6 +165,12 @@ def learn_until_released(run: LocalRun, source: Followed) -> None:
         learn(run, source, source.upto + WINDOW)
 
 
+def learn_until_left_to_operator(run: LocalRun, source: Followed) -> None:
+    while not any("stays held" in problem.text for problem in run.target.status().problems):
+        assert guard_of(run).state == "holding"
+        learn(run, source, source.upto + WINDOW)
+
+
 def until_held(run: LocalRun) -> int:
     """Wait until the replica serves the last good checkpoint; its epoch."""
     until(lambda: guard_of(run).state == "holding" and guard_of(run).epoch > 0, "an alarm")
@@ -191,9 +197,30 @@ def test_served_model_is_frozen_during_bad_data_and_after_a_restart(tmp_path: Pa
     with running(plan) as run:  # which begins with all that was learned
         assert until_held(run) == epoch
         assert np.array_equal(served_probabilities(run), held)
-        learn_until_released(run, source)
+        learn_until_left_to_operator(run, source)
+        assert np.array_equal(served_probabilities(run), held)
+
+    with running(replace(plan, guard=None)) as run:
+        until(lambda: served_epochs(run) == [epoch], "the last good checkpoint is served")
+        assert run.target.status().paused == ("publishing",)
+        run.target.resume("publishing")
         until(lambda: served_epochs(run)[0] > epoch, "the replica goes on")
         assert not np.array_equal(served_probabilities(run), held)
+    assert open_checkpoint(plan, plan.store_url, None, messages.append).manifest.at.epoch > epoch
+
+
+def test_a_job_without_a_store_holds_until_an_operator_accepts_the_data() -> None:
+    source = Followed()
+    with running(replace(plan_of(Job("logistic", source=source)), guard=GUARD)) as run:
+        learn(run, source, BAD)
+        until(lambda: guard_of(run).state == "watching", "the guard has warmed up")
+        learn(run, source, GOOD)
+        until(lambda: guard_of(run).state == "holding", "an alarm")
+        learn_until_left_to_operator(run, source)
+        assert guard_of(run).state == "holding"
+
+        run.target.resume("publishing")
+        until(lambda: guard_of(run).state == "watching", "the hold ends")
 
 
 def test_bad_data_is_rolled_back_even_if_good_data_follows_at_once(tmp_path: Path) -> None:

@@ -104,7 +104,7 @@ def promote(run, challenger):
     run.target.promote("new", max_behind_s=1e9)
 
 
-def test_a_broken_column_that_only_the_promoted_model_reads_reverts_it(tmp_path, monkeypatch):
+def test_a_broken_column_that_only_the_promoted_model_reads_rolls_it_back(tmp_path, monkeypatch):
     for budget in ("_PER_S", "_MOST_SAVED", "_SAMPLED"):
         monkeypatch.setattr(observer, budget, 1_000_000)
     good_us = append(tmp_path, range(17))
@@ -131,6 +131,16 @@ def test_a_broken_column_that_only_the_promoted_model_reads_reverts_it(tmp_path,
         until(is_reverted, "the promoted model is held at a checkpoint from before the fault")
         assert trainer.target.status().guard is None
         assert verdict_exit_code(trainer.target.status()) == 6
+
+        for window in range(24, 100):
+            if run.target.status().guard.state != "holding":
+                break
+            append(tmp_path, range(window, window + 1))
+            polled_s = trainer.target._guard._polled_s
+            until(lambda: trainer.target._guard._polled_s > polled_s, "the guard polls")  # noqa: B023
+        assert run.target.status().guard.state != "holding"
+        [[(begin, end)]] = catalog.newest_intact().skips.values()
+        assert begin <= 20 * WINDOW_S < 24 * WINDOW_S <= end
 
 
 def recommended(port):

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
+from itertools import count
 
 import numpy as np
 import pytest
 
 from experiments.guard import clean_month, run_poisoned
 from experiments.observed_stream import COLUMNS, POISONS, WINDOW_S, Season, Stream
+from trilith.model.batch import Batch
 from trilith.worker.errors import GuardError
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.observation import ObservedColumns
+from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.rates import RateGuard, UsualRate
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.window_metrics import OF_SERVED
@@ -42,6 +45,50 @@ def trained(windows: int = 60) -> tuple[Guard, Stream]:
     for number in range(1, windows):
         assert not guard.close_window(number, stream.observe(stream.at(0.5), WINDOW_S))
     return guard, stream
+
+
+def alarms_in_two_episodes(missing, positives=0.25):
+    """Return whether a column that is missing in some records raises an alarm, in two separate episodes."""
+    columns = ObservedColumns((), ("pressure",))
+    guard = Guard(columns, SETTINGS)
+    observer = StreamObserver(columns, SETTINGS, count(0.0, 60.0).__next__)
+    rng = np.random.default_rng(1)
+    numbers = count(1)
+
+    def close_window(missing=0.0, positives=0.25):
+        number = next(numbers)
+        values = np.where(rng.random(1000) < missing, np.nan, rng.normal(size=1000))
+        labels = (rng.random(1000) < positives).astype(np.float32)
+        times_us = np.full(1000, round(number * WINDOW_S * 1e6))
+        batch = Batch(1000, {}, values[:, None].astype(np.float32), times_us, labels)
+        observer.observe(batch, np.full(1000, 0.25, np.float32), None)
+        alarms = guard.close_window(number, observer.snapshot().windows[number])
+        return "missing of pressure" in {alarm.figure for alarm in alarms}
+
+    raised = []
+    for _ in range(2):
+        assert not any(close_window() for _ in range(60))
+        raised.append(close_window(missing, positives))
+    return raised
+
+
+def test_a_partly_missing_column_raises_an_alarm_only_the_first_time():
+    assert alarms_in_two_episodes(missing=0.5) == [True, False]
+
+
+@pytest.mark.parametrize(("missing", "positives"), [(1.0, 0.25), (0.5, 0.9)])
+def test_a_lost_column_or_bad_labels_raise_an_alarm_every_time(missing, positives):
+    assert alarms_in_two_episodes(missing, positives) == [True, True]
+
+
+@pytest.mark.parametrize("poison", POISONS)
+def test_a_repeated_fault_raises_an_alarm_again(poison):
+    guard, stream = trained()
+    for first in (60, 80):
+        assert guard.close_window(first, stream.observe(POISONS[poison](stream.at(0.5)), WINDOW_S))
+        for number in range(first + 1, first + 20):
+            guard.close_window(number, stream.observe(stream.at(0.5), WINDOW_S))
+        assert not guard.alarms
 
 
 def test_restored_guard_makes_the_same_decisions() -> None:
@@ -151,7 +198,7 @@ def test_bad_served_predictions_raise_an_alarm_that_discards_no_data():
     bad = served(stream.observe(stream.at(0.5), WINDOW_S), times=3.0)
     [alarm] = guard.close_window(60, bad)
     assert "served predictions" in str(alarm)
-    assert not guard.has_bad_data
+    assert not guard.is_tainted
     assert not guard.close_window(61, bad.without_served_stats())
 
 
