@@ -44,6 +44,7 @@ CLAIMS = {
     "freshness": "quality by model age in days (He et al., figure 2)",
     "spectrum": "daily updates versus online training and base models",
     "workers": "model quality with 1 to 32 workers",
+    "false_alarms": "log loss and records that the guard's false alarms cost on real logs",
     "forgetting": "how much forgetting replay prevents",
     "bandit": "clicks earned in a closed loop, versus Vowpal Wabbit and linear bandits",
     "feed": "clicks earned by a feed, versus popularity, item-to-item rules and two stages with LightGBM",

@@ -85,7 +85,7 @@ class Table(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """figure: of matplotlib. over: what intervals are over; None: the seeds."""
+    """figure: of matplotlib. over: what intervals are over; None: the seeds; "": there are none."""
 
     tables: Sequence[Table]
     figure: Any
@@ -100,7 +100,7 @@ def as_json(finding: Finding, command: str, seeds: Iterable[int]) -> dict[str, A
 
     return {
         "command": command,
-        "over": finding.over or f"seeds {', '.join(map(str, seeds))}",
+        "over": f"seeds {', '.join(map(str, seeds))}" if finding.over is None else finding.over,
         "tables": [
             {"headings": list(headings), "rows": [[cell(value) for value in row] for row in rows]}
             for headings, rows in finding.tables
@@ -122,7 +122,8 @@ def as_markdown(found: Mapping[str, Any]) -> str:
         + "".join(map(line, table["rows"]))
         for table in found["tables"]
     ]
-    intervals = f" ± is a 95% interval over {found['over']}." if tables else ""
+    has_intervals = tables and found["over"]
+    intervals = f" ± is a 95% interval over {found['over']}." if has_intervals else ""
     return "\n".join([*tables, f"Command: `{found['command']}`.{intervals}\n"])
 
 

@@ -52,6 +52,7 @@ class OnlineModel:
         settings = {"job": "experiment", "source": {"format": "synthetic", "records": 1}, **job}
         plan = build_spec(parse_job(json.dumps(settings)))
         self._examples = plan.examples
+        self.metrics_spec = plan.train.metrics
         layout = self.layout = plan.examples.features.layout
 
         def make_model() -> Model:
@@ -86,6 +87,13 @@ class OnlineModel:
             self._stream = with_replays(self._stream, plan.train.replay, self._past_batch)
         self._ready = self._learners.prepare_batches(self._stream, self._learner)
 
+    def restore(self, other: OnlineModel) -> None:
+        """Give this untrained model the weights and the optimizer state of another model of the same job."""
+        state = other._shard.export(0)
+        for name, rows in state.tables.items():
+            self._shard.load(name, rows, fresh=True)
+        self._shard.finish_restore(replace(state, positions={}))
+
     def predict(self, records: pa.RecordBatch) -> F32:
         """The probability of each record, float32[n]."""
         if not records.num_rows:
@@ -110,7 +118,7 @@ class OnlineModel:
         """Learn in batches of the job's size; what was predicted of each record before it was learned from, float32[n]."""
         found = [np.empty(0, np.float32)]
         for begin in range(0, records.num_rows, self._batch_size):
-            learned = self._learn(records.slice(begin, self._batch_size)).learned
+            learned = self.train_batch(records.slice(begin, self._batch_size)).learned
             if learned.probabilities is None:
                 raise RuntimeError(f"a batch was dropped: {learned.dropped}")
             found.append(learned.probabilities)
@@ -126,9 +134,10 @@ class OnlineModel:
 
     def learn(self, records: pa.RecordBatch) -> int:
         """Learn from records with labels, or from those that the job samples, as one batch; how many these are."""
-        return self._learn(records).prepared.batch.size
+        return self.train_batch(records).prepared.batch.size
 
-    def _learn(self, records: pa.RecordBatch) -> BatchOutcome:
+    def train_batch(self, records: pa.RecordBatch) -> BatchOutcome:
+        """Train on the records as one batch, and return its features and its predictions from before training."""
         begin = self._past[-1].end if self._past else 0
         places, times_us = np.arange(begin, begin + records.num_rows), _times(records)
         self._past.append(
