@@ -326,6 +326,13 @@ class HoldManager:
             older = [checkpoint for checkpoint in usable if age_sort_key(checkpoint.at) <= limit]
             usable = older or usable[:1]
 
+        # The guard of the other job may hold that model too.
+        last_good = inventory.pins.get(LAST_GOOD)
+        if last_good is not None:
+            limit = age_sort_key(last_good)
+            older = [checkpoint for checkpoint in usable if age_sort_key(checkpoint.at) <= limit]
+            usable = older or usable
+
         good_until_us = self._good_until_us(model.name)
         if good_until_us is not None:
             older = [checkpoint for checkpoint in usable if checkpoint.event_ts_us <= good_until_us]

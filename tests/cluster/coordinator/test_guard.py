@@ -32,6 +32,7 @@ from trilith.model.batch import Batch, FidColumn
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.inventory import manifest_file_names
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.names import LAST_GOOD, VERDICT, manifest_name, snapshot_file_name
 from trilith.ps.store.records.serving_record import HeldModels, ServingRecord
@@ -318,9 +319,11 @@ def test_alarm_reverts_a_challenger_to_its_last_checkpoint_before_bad_data(
     assert ["may have trained on bad data" in message for message in job.messages] == [True] * warns
 
 
-@pytest.mark.parametrize(("live", "epoch"), [("other", 2), ("job", 3)])
-def test_alarm_of_the_live_models_job_reverts_that_model_to_its_own_good_data(
-    scheduler, monkeypatch, live, epoch
+@pytest.mark.parametrize(
+    ("live", "last_good", "epoch"), [("other", None, 2), ("job", None, 3), ("job", 1, 1)]
+)
+def test_alarm_of_another_models_job_reverts_that_model_to_its_own_good_data(
+    scheduler, monkeypatch, live, last_good, epoch
 ):
     job = Job(scheduler)
     store = MemoryStore(scheduler)
@@ -331,6 +334,9 @@ def test_alarm_of_the_live_models_job_reverts_that_model_to_its_own_good_data(
         for name in manifest_file_names(made):
             store.write(name, [b""])
     monkeypatch.setattr(holds, "open_location", lambda _: store)
+
+    if last_good is not None:
+        create_snapshot(CheckpointCatalog(store), LAST_GOOD, Cursor(last_good, 1), now_us=1)
 
     hold = Hold(("bad data",), 0, Cursor(350, 1), live_good_until_us=250)
     job.publishing = Publishing(False, hold, 99)
