@@ -13,7 +13,7 @@ from trilith.base.units import AddressMessage
 from trilith.cluster.errors import EventsDownError, ReplacedError, RunError, UnsavedError
 from trilith.cluster.fleet.ray.actors import find_coordinator
 from trilith.cluster.fleet.ray.calls import call_actor
-from trilith.cluster.fleet.ray.ending import kill_run
+from trilith.cluster.fleet.ray.ending import kill_run, remove_stopped_run
 from trilith.cluster.fleet.ray.internals import actor_id
 from trilith.cluster.fleet.ray.old_replicas import find_replicas
 from trilith.cluster.fleet.ray.readiness import NotServingError, ServingDeadline, Wait, find_wait
@@ -38,7 +38,7 @@ _POLL_DEADLINE_S = 10.0
 # Ray restarts a coordinator in seconds. After this long, a command that waits for the end of the stream gives up.
 _LOST_S = 180.0
 # Time for workers to pause, the last checkpoint, replicas' last requests, and the digest.
-_FINISH_S = 600.0
+FINISH_S = 600.0
 # A coordinator that has missed the last poll gets only this long to respond before the job is stopped without it.
 _RETURN_S = 30.0
 
@@ -121,11 +121,17 @@ class ClusterRun:
         """Report progress until `stop` is set, the job is stopped or, unless `hold`, the stream ends.
 
         Returns the last status. Raises the job's startup error, ReplacedError if another command took the job
-        over, or RunError if the events service stays down, or the coordinator is gone or, without `hold`, stays unresponsive.
+        over, or RunError if the run had ended before this command saw it train, the events service stays down, or the
+        coordinator is gone or, without `hold`, stays unresponsive.
         """
         poll: JobPoll | None = None
         for poll in self._polls(stop, gives_up=not hold):
             if self._result is not None:  # another command has ended the run
+                if not self.has_begun:
+                    raise RunError(
+                        f"another command ended this run of {self.job.name} before this command saw it "
+                        "train; run the same command again to start the job"
+                    )
                 return poll
             has_ended_or_failed = self._handle_poll(poll, on_progress)
             if has_ended_or_failed and not hold:
@@ -180,7 +186,7 @@ class ClusterRun:
                 "the coordinator",
                 self._coordinator,
                 "finish",
-                _FINISH_S,
+                FINISH_S,
                 # Pass keywords, because the handle of an actor from another release rejects positional arguments.
                 follower=self._name,
                 digest=digest,
@@ -232,7 +238,8 @@ class ClusterRun:
             return
         if not self.attached:
             self._step("stopping the job's processes")
-        kill_run(name, self._run, self._notify, self._clock)
+        remove = remove_stopped_run if self._has_finished else kill_run
+        remove(name, self._run, self._notify, self._clock)
 
     def _may_be_serving(self) -> bool:
         """Return whether any replica of this run may be serving requests."""

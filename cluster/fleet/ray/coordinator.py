@@ -26,8 +26,9 @@ from trilith.base.rpc.tracing import start_tracing
 from trilith.cluster.coordinator.pace import heartbeat_scan_interval_s
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
-from trilith.cluster.fleet.ray.actors import kill_actor
+from trilith.cluster.fleet.ray.actors import coordinator_runs, kill_actor
 from trilith.cluster.fleet.ray.address_list import ReplicaAddresses
+from trilith.cluster.fleet.ray.ending import remove_stopped_run
 from trilith.cluster.fleet.ray.followers import FollowerRegistry
 from trilith.cluster.fleet.ray.handover import Replacement
 from trilith.cluster.fleet.ray.message_log import log_message
@@ -64,6 +65,8 @@ if TYPE_CHECKING:
 _POLL_S = 1.0
 # How long workers and replicas get to exit gracefully, including requests in flight.
 _END_S = 20.0
+# How long the command that has stopped the run gets to fetch its result and to remove its processes.
+_REMOVAL_S = 5.0
 # A thread that waits for the GIL wakes up this often, and a large job has a hundred such threads.
 _SWITCH_INTERVAL_S = 0.01
 # The limit on the messages that are kept for monitoring commands.
@@ -265,7 +268,10 @@ class CoordinatorActor:
 
     def finish(self, follower: str, *, digest: bool = False, to_end: bool = False) -> JobResult:
         """Stop the job gracefully and return its result. Idempotent. See Coordinator.stop for `to_end`."""
-        return self._finish(follower, digest=digest, hands_over=False, to_end=to_end)
+        result = self._finish(follower, digest=digest, hands_over=False, to_end=to_end)
+        if not result.is_handed_over:
+            threading.Thread(target=self._remove_run_later, name="remove", daemon=True).start()
+        return result
 
     def hand_over(self) -> dict[str, Any] | None:
         """Stop the job but leave its replicas serving. The result has only built-in types, and is one of these:
@@ -336,6 +342,20 @@ class CoordinatorActor:
         self._startup.start()
         if not self._startup.is_in_charge:
             self._leave_job()
+
+    def _remove_run_later(self) -> None:
+        """Remove the stopped run, because the command that stopped it may be dead by now.
+
+        For example, `ray job stop` kills a command three seconds after it has asked it to stop.
+        """
+        name = self._job.name
+        pause = threading.Event()
+        pause.wait(_REMOVAL_S)
+        # A command that replaces the job takes over the run's resources, and removes this actor.
+        while is_lock_held(name):
+            pause.wait(_POLL_S)
+        if coordinator_runs(name) == [self._factory.run]:
+            remove_stopped_run(name, self._factory.run, self._notify, self._clock)
 
     def _leave_job(self) -> None:
         """End this actor after a failed handover, once no replacing command waits for the error any more."""

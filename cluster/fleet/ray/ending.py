@@ -36,10 +36,15 @@ _CALL_TIMEOUT_S = 10.0
 _GONE_S = 20.0
 
 
-def kill_job_actors(job: str, clock: Clock, *, but: Collection[str] = ()) -> None:
-    """Kill a job's actors, except those named in `but`, and free their resources. Raises RunError."""
+def kill_job_actors(
+    job: str, clock: Clock, *, but: Collection[str] = (), last: str | None = None
+) -> None:
+    """Kill a job's actors, except those named in `but`, and free their resources. Raises RunError.
+
+    last: The name of a coordinator that restarts nothing any more, and that must outlive everything else.
+    """
     # A coordinator may create an actor just before it dies.
-    while names := set(actor_names(job)) - set(but):
+    while names := set(actor_names(job)) - {*but, last}:
         kill_actors(job, names, clock)
 
     # Keep the groups of all replica numbers up to the highest that is spared. With -1, no group is kept.
@@ -48,7 +53,13 @@ def kill_job_actors(job: str, clock: Clock, *, but: Collection[str] = ()) -> Non
     needed = {
         name for name, numbers in replica_groups(job).items() if numbers.start <= highest_spared
     }
-    release_and_wait(job, [name for name in job_groups(job) if name not in needed], clock)
+    unneeded = [name for name in job_groups(job) if name not in needed]
+    if last is not None:
+        # The coordinator may run in its group, and would end with it.
+        release_and_wait(job, [name for name in unneeded if name != coordinator_name(job)], clock)
+    release_and_wait(job, unneeded, clock)
+    if last is not None:
+        kill_actors(job, [last], clock)
 
 
 def kill_actors(job: str, chosen: Collection[str], clock: Clock) -> None:
@@ -88,10 +99,23 @@ def kill_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) ->
         discard_run(job, run, clock)
         notify(f"no process of {job} was stopped")
         return
+    _kill_all_but_old_replicas(job, run, notify, clock)
 
-    old = find_serving_replicas(job, before_run=run)
+
+def remove_stopped_run(job: str, run: int, notify: Callable[[str], None], clock: Clock) -> None:
+    """Remove a run that has stopped gracefully. Raises RunError.
+
+    Its coordinator goes last, so that it can call this itself, and completes the removal if another caller is killed.
+    """
+    _kill_all_but_old_replicas(job, run, notify, clock, last=coordinator_name(job, run))
+
+
+def _kill_all_but_old_replicas(
+    job: str, run: int, notify: Callable[[str], None], clock: Clock, last: str | None = None
+) -> None:
+    old = find_serving_replicas(job, before_run=run) if run else []
     open_events = _open_events_services(job) if old else []
-    kill_job_actors(job, clock, but=[*(replica.name for replica in old), *open_events])
+    kill_job_actors(job, clock, but=[*(replica.name for replica in old), *open_events], last=last)
     if old:
         events = ", and events are still accepted" if open_events else ""
         notify(

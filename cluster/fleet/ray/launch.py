@@ -142,9 +142,9 @@ class _JobLauncher:
     def attach(self) -> ClusterRun | None:
         """Attach to the running job, or replace it if its event streams have moved to another machine.
 
-        Return None if the caller must start the job: it has no coordinator, it has been handed over, or its streams
-        have moved and it cannot be replaced. Raises JobRunningError if the job has other settings, is being replaced,
-        or does not respond.
+        Return None if the caller must start the job: it has no coordinator, it has ended or been handed over, or its
+        streams have moved and it cannot be replaced. Raises JobRunningError if the job has other settings, is being
+        replaced, or does not respond.
         """
         from trilith.cluster.fleet.ray.actors import find_coordinator, kill_actor, member_actors
         from trilith.cluster.fleet.ray.calls import call_actor, wait_for_result
@@ -171,11 +171,17 @@ class _JobLauncher:
                 # -1, Ray retries the call without limit.
                 call = handle.events_place.options(max_task_retries=-1).remote()
                 place = wait_for_result("the coordinator", "events_place", call, _RESTART_S)
-            if call_coordinator("phase") == "handed over":
+            phase = call_coordinator("phase")
+            if phase == "handed over":
                 return None  # the command that was replacing the job has been killed
+            if phase == "ended":
+                self._wait_until_stopped(handle)
+                return None
             difference = call_coordinator("job").difference(self.job)
             run = call_coordinator("run", otherwise=0)
         except ShardUnavailableError as error:
+            if find_coordinator(name) is None:
+                return None  # the run had ended, and has just been removed
             raise JobRunningError(
                 name, f"its coordinator does not respond ({error.why})"
             ) from error
@@ -200,6 +206,14 @@ class _JobLauncher:
 
         self.notify(f"{name} is already running on this cluster; attached to it")
         return self._make_run_handle(handle, run, attached=True)
+
+    def _wait_until_stopped(self, coordinator: Any) -> None:
+        """Wait until a run that is stopping has saved its last checkpoint. Raises ShardUnavailableError."""
+        from trilith.cluster.fleet.ray.calls import call_actor
+        from trilith.cluster.fleet.ray.cluster_run import FINISH_S
+
+        self.step("waiting for the previous run to stop")
+        call_actor("the coordinator", coordinator, "stay", FINISH_S)
 
     def start(self) -> ClusterRun:
         """Start a job.

@@ -55,6 +55,7 @@ class Cluster:
         self._stop_s = self.clock.monotonic_s() + 3_600.0
         for name in ("call_actor", "find_coordinator", "find_replicas", "kill_run"):
             monkeypatch.setattr(cluster_run, name, getattr(self, name))
+        monkeypatch.setattr(cluster_run, "remove_stopped_run", self.kill_run)
         monkeypatch.setattr(cluster_run, "is_being_replaced", lambda _: False)
         monkeypatch.setattr(launch, "connect_to_cluster", lambda *_, **__: nullcontext("head"))
         monkeypatch.setattr(launch, "monitor_head_node", lambda *_: nullcontext())
@@ -228,3 +229,10 @@ def test_losing_the_terminal_does_not_stop_the_job(
     with suppress(UnsavedError):
         on_cluster.serve_on_cluster(job, on_cluster.ClusterOptions("head"), replace=False)
     assert ray.is_ended == is_ended
+
+
+def test_attaching_to_a_run_that_has_just_ended_is_an_error(ray) -> None:
+    ray.is_attached = True
+    ray.glances = [JobPoll("first", None, (), result=JobResult(RunProgress(), {}))]
+    with pytest.raises(RunError, match="run the same command again"), ray.running() as run:
+        run.monitor(ray, print, hold=True)

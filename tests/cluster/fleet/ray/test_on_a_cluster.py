@@ -700,3 +700,21 @@ def test_process_count_options_require_a_cluster(tmp_path: Path) -> None:
         result = CliRunner().invoke(app, [command, str(write_job(tmp_path)), *options])
         assert result.exit_code == 2
         assert "add --cluster auto" in result.output
+
+
+def test_a_stopped_run_removes_itself_and_is_never_attached_to(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """`ray job stop` kills the command while the job stops, so that command removes nothing."""
+    job = small_job(tmp_path, ProcessCounts())
+    for _ in range(2):
+        with run_on_cluster(cluster, job) as run:
+            assert not run.attached
+            run.monitor(threading.Event(), lambda _: None)
+            run.finish()
+            run.detach()
+
+    with connect_to_cluster(cluster.address):
+        from trilith.cluster.fleet.ray.actors import actor_names
+
+        until(lambda: not actor_names(job.name), "the coordinator has removed the run")
