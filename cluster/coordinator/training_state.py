@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import UnusableDataError
+from trilith.ps.stream import max_positions
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.ps.net.routing_table import RoutingTable
+    from trilith.ps.stream import Positions
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 # If a stream starts with too many invalid records, checkpoints are withheld for up to this long.
@@ -22,6 +24,8 @@ class TrainingState:
         self._job = job
         # Whether `finished_version` has returned a version since the start, or since a rollback to earlier offsets.
         self.had_finished = False
+        # The offsets at which the workers last reached the end of the stream, or None if they never have.
+        self.end_offsets: Positions | None = None
         self._began_s = job.clock.monotonic_s()
         self._initial_counts = self._example_counts()
 
@@ -38,6 +42,8 @@ class TrainingState:
         if not has_ended:
             return None
         self.had_finished = True
+        heartbeats = self._job.members.worker_heartbeats().values()
+        self.end_offsets = max_positions(heartbeat.counted for heartbeat in heartbeats)
         return routing.version
 
     @property

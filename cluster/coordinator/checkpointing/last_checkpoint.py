@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import OperationTracker, WaitReporter
     from trilith.cluster.coordinator.training_state import TrainingState
+    from trilith.ps.stream import Positions
 
 # How long to wait for workers to pause.
 _BARRIER_S = 20.0
@@ -37,7 +38,7 @@ _OPERATION_S = 30.0
 
 
 class LastCheckpoint:
-    """The final checkpoint of a job. `holds_all` is whether it covers the whole stream in every shard.
+    """The final checkpoint of a job.
 
     `end_workers` tells workers and replicas to exit. It is called while the workers are paused.
     `is_training_paused` returns whether an operator has paused training, so that waiting for the stream's end is futile.
@@ -52,13 +53,26 @@ class LastCheckpoint:
         end_workers: Callable[[], None],
         is_training_paused: Callable[[], bool],
     ) -> None:
-        self.holds_all = False
+        self._is_saved_at_end = False
+        # The offsets of the stream's end, if the job had reached it and the stop gave up waiting for an operation.
+        self._end_offsets: Positions | None = None
         self._end_workers = end_workers
         self._is_training_paused = is_training_paused
         self._job = job
         self._checkpoints = checkpoints
         self._training = training
         self._operations = operations
+
+    @property
+    def holds_all(self) -> bool:
+        """Whether the last checkpoint covers the whole stream in every shard."""
+        if self._is_saved_at_end:
+            return True
+        # An operation that outlasted the stop may have rolled the job back or not, so the stored offsets decide.
+        newest = self._job.store.newest
+        if self._end_offsets is None or newest is None or self._job.lifecycle.replaced is not None:
+            return False
+        return all(chain.positions == self._end_offsets for chain in newest.shards)
 
     def commit(self, reporter: WaitReporter, *, to_end: bool) -> None:
         """Commit the final checkpoint, with all shards at the same stream offsets if possible.
@@ -98,11 +112,11 @@ class LastCheckpoint:
                         continue
 
                     crash_point("last_checkpoint.check_leaders")
-                    self.holds_all = (
+                    self._is_saved_at_end = (
                         finished == job.leaders.routing_table.version
                         and job.lifecycle.replaced is None
                     )
-                    if self.holds_all or self._should_stop(deadline_s):
+                    if self._is_saved_at_end or self._should_stop(deadline_s):
                         self._end_workers()
                         return
         except JobBusyError as error:
@@ -121,7 +135,10 @@ class LastCheckpoint:
         deadline_s = self._job.clock.monotonic_s() + _OPERATION_S
         while self._operations.is_changing_job:
             has_finished = training.is_finished or training.had_finished
-            if not has_finished or self._should_stop(deadline_s):
+            if not has_finished:
+                return False
+            if self._should_stop(deadline_s):
+                self._end_offsets = training.end_offsets
                 return False
             reporter.report_waiting("an operation that is changing the job")
             self._job.members.wait_for_heartbeat(_PAUSE_S)

@@ -215,13 +215,34 @@ def test_a_stop_does_not_undo_a_rollback_that_is_in_flight(
     assert not coordinator.is_finished
 
 
-@pytest.mark.parametrize(("duration_s", "is_finished"), [(15.0, True), (45.0, False)])
-def test_a_finished_job_waits_a_limited_time_for_a_slow_operation(
-    make_world: Callable[..., World], duration_s: float, is_finished: bool
+def test_a_slow_operation_that_has_rolled_back_leaves_the_job_unfinished(
+    make_world: Callable[..., World],
+) -> None:
+    world = make_world(shards=1, checkpoint_every_s=NEVER_S)
+    world.stream.limit = 10
+    coordinator = world.start()
+    world.train_to(10)
+    early = coordinator.checkpoints.commit_all()
+    world.train_to(None)
+
+    def roll_back_slowly(operation) -> None:
+        world.stream.limit = 10
+        world.scheduler.sleep(5.0)
+        roll_back(coordinator, early.at.epoch, {}, operation)
+        world.scheduler.sleep(45.0)
+
+    stop_during_operation(world, roll_back_slowly)
+    assert world.newest().positions == early.positions
+    assert not coordinator.is_finished
+
+
+@pytest.mark.parametrize("duration_s", [15.0, 45.0])
+def test_a_finished_job_stays_finished_however_slow_an_operation_is(
+    make_world: Callable[..., World], duration_s: float
 ) -> None:
     world = make_world(shards=1, checkpoint_every_s=NEVER_S)
     coordinator = world.start()
     world.train_to(None)
     stop_during_operation(world, lambda _: world.scheduler.sleep(duration_s))
-    assert coordinator.is_finished is is_finished
+    assert coordinator.is_finished
     assert world.newest().positions == world.stream.lengths
