@@ -21,15 +21,16 @@ from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import combine_summaries
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from trilith.base.arrays import F64
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.serving.server.served_models import FollowedModel
     from trilith.worker.metrics.summary import WindowSummary
 
-    # Metrics by the (begin_us, end_us) of their range of event time.
-    Windows = Mapping[tuple[int, int], WindowSummary]
+    # The (begin_us, end_us) of a window's range of event time.
+    Span = tuple[int, int]
+    Windows = Mapping[Span, WindowSummary]
 
 # With fewer windows, the variance of the differences is too unreliable.
 _LEAST_WINDOWS = 20
@@ -41,6 +42,35 @@ class _WindowRanking(NamedTuple):
 
     size: int
     quality: float | None
+
+
+class _RankedPair(NamedTuple):
+    """A window's size, and the ranking quality of a model and of the live model in it."""
+
+    size: int
+    quality: float
+    live_quality: float
+
+
+class _Comparison(NamedTuple):
+    """The windows in which a model can be compared with the live model, and a function that compares them in some."""
+
+    spans: frozenset[Span]
+    score: Callable[[Collection[Span]], ModelScore | None]
+
+    @classmethod
+    def of(cls, metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> _Comparison:
+        """Compare two models by their ranking if either optimizes only that, and otherwise by log loss."""
+        if metrics.spec.is_ranked or live.spec.is_ranked:
+            return _ranking_comparison(metrics, live)
+
+        windows = _closed_windows(metrics)
+        live_windows = _closed_windows(live)
+
+        def score(spans: Collection[Span]) -> ModelScore | None:
+            return compare_with_live({span: windows[span] for span in spans}, live_windows)
+
+        return cls(frozenset(_common_spans(windows, live_windows)), score)
 
 
 def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
@@ -61,13 +91,23 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
 def score_models(
     models: Mapping[str, ProgressiveMetrics], live: ProgressiveMetrics
 ) -> dict[str, ModelScore]:
-    """Compare each model with the live one: by their ranking if either optimizes only that, or else by log loss."""
-    scores = {}
-    for name, metrics in models.items():
-        if metrics.spec.is_ranked or live.spec.is_ranked:
-            scores[name] = _compare_rankings(metrics, live)
-        else:
-            scores[name] = compare_with_live(_closed_windows(metrics), _closed_windows(live))
+    """Compare each model with the live one, all on the same windows.
+
+    If no window is common to all, the models that share the fewest windows with the live one get no score.
+    """
+    comparisons = {name: _Comparison.of(metrics, live) for name, metrics in models.items()}
+    most_first = sorted(comparisons.values(), key=lambda entry: len(entry.spans), reverse=True)
+
+    spans: frozenset[Span] = frozenset()
+    for comparison in most_first:
+        shared = spans & comparison.spans if spans else comparison.spans
+        spans = shared or spans
+
+    scores = {
+        name: comparison.score(spans)
+        for name, comparison in comparisons.items()
+        if spans and spans <= comparison.spans
+    }
     return {name: score for name, score in scores.items() if score is not None}
 
 
@@ -113,15 +153,9 @@ def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[
 def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
     """Compare a model's log loss with the live model's over common windows. Return None if there are none.
 
-    A window is common if both models have scored the same, nonzero number of examples in it.
-
     The margin is a jackknife interval of the paired window differences, weighted by their examples.
     """
-    common = [
-        (challenger[span], live[span])
-        for span in sorted(challenger.keys() & live.keys())
-        if challenger[span].metrics.examples == live[span].metrics.examples > 0
-    ]
+    common = [(challenger[span], live[span]) for span in _common_spans(challenger, live)]
     if not common:
         return None
 
@@ -140,8 +174,16 @@ def compare_with_live(challenger: Windows, live: Windows) -> ModelScore | None:
     )
 
 
-def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> ModelScore | None:
-    """Compare a model's ranking quality with the live model's over common windows. Return None if there are none."""
+def _common_spans(challenger: Windows, live: Windows) -> list[Span]:
+    """Return the windows in which both models have scored the same, nonzero number of examples."""
+    return [
+        span
+        for span in sorted(challenger.keys() & live.keys())
+        if challenger[span].metrics.examples == live[span].metrics.examples > 0
+    ]
+
+
+def _ranking_comparison(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> _Comparison:
     # Choose a measure that both models have: hit rate without labels, GAUC with impressions, and otherwise AUC.
     spec = replace(
         metrics.spec,
@@ -154,15 +196,19 @@ def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> 
 
     windows = _ranking_by_window(metrics, spec)
     live_windows = _ranking_by_window(live, spec)
-    common = [
-        (windows[key].size, windows[key].quality, live_windows[key].quality)
-        for key in sorted(windows.keys() & live_windows.keys())
-        if windows[key].quality is not None and live_windows[key].quality is not None
-    ]
-    if not common:
-        return None
+    pairs: dict[Span, _RankedPair] = {}
+    for key in windows.keys() & live_windows.keys():
+        size, quality = windows[key]
+        live_quality = live_windows[key].quality
+        if quality is not None and live_quality is not None:
+            pairs[key[0], key[1]] = _RankedPair(size, quality, live_quality)
+    return _Comparison(frozenset(pairs), partial(_score_rankings, pairs, spec.loss_name))
 
-    sizes, qualities, live_qualities = np.array(common).T
+
+def _score_rankings(
+    pairs: Mapping[Span, _RankedPair], loss_name: str, spans: Collection[Span]
+) -> ModelScore:
+    sizes, qualities, live_qualities = np.array([pairs[span] for span in sorted(spans)]).T
     loss = 1 - float(np.average(qualities, weights=sizes))
     # The loss is 1 - quality, so the model's loss minus the live loss is the live quality minus the model's.
     difference, margin = _mean_and_margin(live_qualities - qualities, sizes)
@@ -173,7 +219,7 @@ def _compare_rankings(metrics: ProgressiveMetrics, live: ProgressiveMetrics) -> 
         calibration=None,
         difference=difference,
         margin=margin,
-        loss_name=spec.loss_name,
+        loss_name=loss_name,
         loss=loss,
     )
 

@@ -186,16 +186,37 @@ def test_a_trainer_whose_store_stops_responding_becomes_unknown(world):
     assert trainers.trainer_of(NAME) is None
 
 
-def windows(*scores, examples=1):
-    """Return closed windows of positive examples, each with one score."""
+def scored(*scores, examples=1, first=0):
+    """Return metrics with closed windows of positive examples, each with one score."""
     metrics = ProgressiveMetrics(
         MetricsSpec(total_bins=2, window_bins=2, window_s=1.0, frozen_s=None)
     )
-    for second, score in enumerate([*scores, 0.5]):
+    for second, score in enumerate([*scores, 0.5], first):
         count = examples + second % 2
         ones = np.ones(count, np.float32)
         metrics.update(ones * score, ones, np.full(count, second * 1_000_000))
-    return model_scores._closed_windows(metrics)
+    return metrics
+
+
+def windows(*scores, examples=1):
+    return model_scores._closed_windows(scored(*scores, examples=examples))
+
+
+def test_all_listed_models_are_scored_on_the_same_windows():
+    live = scored(0.9, 0.1, 0.25, 0.25, 0.1, 0.1)
+    served = {
+        "live": live,
+        "early": scored(0.9, 0.9, 0.5, 0.5),
+        "late": scored(0.25, 0.25, 0.9, first=2),
+        "apart": scored(0.5, first=5),
+        "untrained": ProgressiveMetrics(),
+    }
+    scores = model_scores.score_models(served, live)
+    assert {name: score.examples for name, score in scores.items()} == dict.fromkeys(
+        ["live", "early", "late"], 3
+    )
+    for score in scores.values():
+        assert score.log_loss - scores["live"].log_loss == pytest.approx(score.difference, abs=1e-6)
 
 
 def test_models_are_compared_only_on_windows_with_the_same_examples():
