@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Block
     from trilith.ps.store.formats.rows import BucketRange
+    from trilith.ps.store.lineage import Lineage
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
 
@@ -37,6 +38,7 @@ class StoredBlocks:
     model: The model fingerprint. Checkpoints of other models are ignored.
     buckets: The hash buckets whose rows a snapshot must include.
     poll_every_s: The minimum interval between checks for a newer checkpoint.
+    lineage: If set, reads of the newest checkpoint raise StoreReplacedError once the store has been replaced.
     """
 
     def __init__(
@@ -47,6 +49,7 @@ class StoredBlocks:
         clock: Clock,
         buckets: BucketRange = ALL_BUCKETS,
         poll_every_s: float = 0.5,
+        lineage: Lineage | None = None,
     ) -> None:
         self._location = location
         self._model = model
@@ -54,6 +57,7 @@ class StoredBlocks:
         self._buckets = buckets
         self._poll_every_s = poll_every_s
         self._poller = NewestCheckpointPoller(location)
+        self._lineage = lineage
         self._poll_lock = threading.Lock()
         self._newest: Manifest | None = None
         self._polled_s: float | None = None
@@ -137,7 +141,11 @@ class StoredBlocks:
         with self._poll_lock:
             now_s = self._clock.monotonic_s()
             if damaged or self._polled_s is None or now_s - self._polled_s >= self._poll_every_s:
-                self._newest = self._poller.poll(damaged)
+                polled = self._poller.poll(damaged)
+                if self._lineage is not None:
+                    self._polled_s = None  # if this raises, the next read must poll again
+                    self._lineage.advance(polled)
+                self._newest = polled
                 # A slow poll must not use up the time for which its result is cached.
                 self._polled_s = self._clock.monotonic_s()
             newest = self._newest

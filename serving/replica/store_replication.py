@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from trilith.base.backoff import RetryDelays
 from trilith.base.errors import ForeignBlockError, NoCheckpointError, PsError
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.lineage import StoreReplacedError
 from trilith.serving.replica.follower import Follower
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ class StoreReplication:
         self._stopped = threading.Event()
         # The error of the last attempt, or None if it succeeded.
         self.fault: str | None = None
+        # Whether the store has been replaced, which ends the updates for good.
+        self.is_replaced = False
         # Whether publishing is on, and otherwise the checkpoint to serve. Another thread replaces the pair.
         self._desired_state: tuple[bool, Cursor | None] = True, None
         self._thread = threading.Thread(target=self._run_loop, name="store-follower", daemon=True)
@@ -129,6 +132,12 @@ class StoreReplication:
         while not self._stopped.is_set():
             try:
                 self.catch_up()
+            except StoreReplacedError as error:
+                self.fault = (
+                    f"{error}; the previous weights are served until its new model has loaded"
+                )
+                self.is_replaced = True
+                return
             except Exception as error:
                 failures += 1
                 if not isinstance(error, PsError):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.ps.net.stored_blocks import StoredBlocks
+from trilith.ps.store.lineage import Lineage
 from trilith.ps.store.opening import open_location
 from trilith.serving.background_task import BackgroundTask
 from trilith.serving.predict.predictor import Predictor
@@ -40,13 +41,26 @@ _LIVE_FIRST_S = 60.0
 
 @dataclass(slots=True)
 class _FollowedModelState:
-    """A model trained by another job. `answers` holds its request handlers once it has warmed up."""
+    """A model trained by another job. `answers` holds its request handlers once it has warmed up.
+
+    previous: The model from before its store was replaced, which serves until this one has warmed up.
+    """
 
     wanted: FollowedModel
     predictor: Predictor
     replication: StoreReplication | None = None
     answers: ModelHandlers | None = None
     fault: str | None = None
+    previous: _FollowedModelState | None = None
+
+    @property
+    def serving(self) -> _FollowedModelState:
+        """The state whose weights answer this model's requests."""
+        return self.previous or self
+
+    @property
+    def is_replaced(self) -> bool:
+        return self.replication is not None and self.replication.is_replaced
 
 
 class ModelSet:
@@ -83,7 +97,7 @@ class ModelSet:
                 return True
             live = self._followed.get(self._desired_models.live)
             # The job's own model is not among the followed ones, and a model with `answers` is ready.
-            if live is None or live.answers or self._awaited_until_s is None:
+            if live is None or live.serving.answers or self._awaited_until_s is None:
                 return False
             is_faulty = live.fault or (live.replication is not None and live.replication.fault)
             return not is_faulty and self._clock.monotonic_s() < self._awaited_until_s
@@ -99,13 +113,15 @@ class ModelSet:
         followed = {}
         for model in wanted.followed:
             state = before.get(model.name)
-            # A different `added` means that the model was removed and added again under the same name.
+            if state is not None and wanted.deletions != self._desired_models.deletions:
+                _forget_deleted_ids(state, wanted)
+            # A different `added` means that the model was removed and added again, or that its store was replaced.
             if state is None or state.wanted.added != model.added:
-                state = self._follow_model(model, wanted)
+                is_successor = state is not None and state.wanted.store == model.store
+                previous = state.serving if state is not None and is_successor else None
+                state = self._follow_model(model, wanted, previous)
                 # Record it at once, so that stop() finds it even if a later model raises.
                 self._followed = {**self._followed, model.name: state}
-            elif not model.shares_replica and wanted.deletions != self._desired_models.deletions:
-                state.predictor.replica.forget(model.features, wanted.deletions)
             self._apply_pinned_checkpoint(state, wanted)
             followed[model.name] = state
 
@@ -133,14 +149,9 @@ class ModelSet:
 
         response_counts = self._server.metrics.predictions_by_model()
         statuses = [model_status(self._own, response_counts.get(self._own.name, 0))]
-        for model in followed:
-            fault = model.fault or (None if model.replication is None else model.replication.fault)
-            fault = model.predictor.replica.describe_fault(fault)
-            status = model_status(model.predictor, response_counts.get(model.predictor.name, 0))
-            # A model is ready only after its warm-up prediction.
-            statuses.append(
-                replace(status, ready=status.ready and bool(model.answers), fault=fault)
-            )
+        statuses += [
+            _followed_status(model, response_counts.get(model.wanted.name, 0)) for model in followed
+        ]
         return ModelsReport(wanted.version, live, tuple(statuses), wanted.deletions.version)
 
     def stop(self) -> None:
@@ -150,7 +161,9 @@ class ModelSet:
             if model.replication is not None:
                 model.replication.stop()
 
-    def _follow_model(self, model: FollowedModel, wanted: ServedModels) -> _FollowedModelState:
+    def _follow_model(
+        self, model: FollowedModel, wanted: ServedModels, previous: _FollowedModelState | None
+    ) -> _FollowedModelState:
         """Start loading a model, which serves once it has warmed up. An invalid store becomes its `fault`."""
         if model.shares_replica:
             return self._share_own_replica(model)
@@ -167,13 +180,20 @@ class ModelSet:
         )
         predictor.withdrawals = self._own.withdrawals
         followed = _FollowedModelState(model, predictor)
+        if previous is not None and previous.answers is not None:
+            followed.previous = previous
 
         try:
             location = open_location(model.store)
         except PsError as error:
             followed.fault = str(error)
             return followed
-        stored = StoredBlocks(location, model=model.specs[0].model, clock=self._clock)
+        stored = StoredBlocks(
+            location,
+            model=model.specs[0].model,
+            clock=self._clock,
+            lineage=Lineage(location, model.store),
+        )
         followed.replication = StoreReplication(replica, stored)
         replica.when_ready(partial(self._warm_up_and_serve, followed))
         self._apply_pinned_checkpoint(followed, wanted)
@@ -212,13 +232,15 @@ class ModelSet:
 
         with self._lock:
             model.answers = handlers
+            model.previous = None
             self._switch_to_ready_models()
         self._on_change()
 
     def _switch_to_ready_models(self) -> None:
         """Make the server use the desired models that are ready."""
         wanted = self._desired_models
-        ready = [model.answers for model in self._followed.values() if model.answers is not None]
+        handlers = (model.serving.answers for model in self._followed.values())
+        ready = [answers for answers in handlers if answers is not None]
         names = {self._own.name, *(model.name for model in ready)}
         live = wanted.live if wanted.live in names else self._own.name
         shares = {
@@ -228,6 +250,31 @@ class ModelSet:
         }
         self._split = TrafficSplit(live, shares, wanted.version)
         self._server.serve(ready, self._split)
+
+
+def _forget_deleted_ids(model: _FollowedModelState, wanted: ServedModels) -> None:
+    for state in filter(None, (model, model.previous)):
+        if not state.wanted.shares_replica:
+            state.predictor.replica.forget(state.wanted.features, wanted.deletions)
+
+
+def _followed_status(model: _FollowedModelState, answers: int) -> ModelStatus:
+    serving = model.serving
+    fault = model.fault or (None if model.replication is None else model.replication.fault)
+    status = model_status(serving.predictor, answers)
+    if serving is not model:
+        fault = fault or "the previous weights are served until its new model has loaded"
+
+    is_outdated = model.is_replaced or serving is not model
+    return replace(
+        status,
+        # A model is ready only after its warm-up prediction.
+        ready=status.ready and bool(serving.answers),
+        fault=model.predictor.replica.describe_fault(fault),
+        # The event time of outdated weights does not show how far they are behind.
+        newest_event_ts_us=0 if is_outdated else status.newest_event_ts_us,
+        is_replaced=model.is_replaced,
+    )
 
 
 def model_status(predictor: Predictor, answers: int) -> ModelStatus:

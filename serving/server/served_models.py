@@ -23,7 +23,8 @@ class FollowedModel:
     """A model that another job trains, read from that job's checkpoint store.
 
     name: The job's name. store: Its URL. features, make_model, specs: As recorded in the store.
-    added: The ServedModels version that added it, which distinguishes a re-added model.
+    added: The ServedModels version that added it, which distinguishes a re-added model, and the new model of a
+        replaced store.
     shares_replica: Whether it is the serving job's own model with another value, which needs no store.
     recommend, layer_sync_interval_s: Its own serve.recommend and serve.layer_sync_interval.
     """
@@ -61,6 +62,7 @@ class ModelStatus:
 
     `answers` counts the model's predictions, but only while the server has several models.
     `checkpoint` is the one that it has loaded for a pause or hold. `epochs` are its shards' model versions.
+    `is_replaced` is set if the model's store has been replaced, so that the model must be described and loaded again.
     """
 
     name: str
@@ -72,6 +74,7 @@ class ModelStatus:
     fault: str | None = None
     checkpoint: Cursor | None = None
     epochs: tuple[int, ...] = ()
+    is_replaced: bool = False
 
 
 @dataclass(frozen=True, slots=True)

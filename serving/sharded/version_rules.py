@@ -34,7 +34,10 @@ class OneVersion:
         if version.model != self._required_version.model:
             return _wrong_model_message(version, self._required_version.model)
         if _version_keys(version) == self._marks:
-            return None
+            # A store that is trained again repeats the version numbers, but not their times.
+            if _seal_times_us(version) == _seal_times_us(self._required_version):
+                return None
+            return "the part serves the model of another store, or of this one before or after it was replaced"
         return (
             f"the part serves epoch {_format_epoch_range(version)}, but this server serves {_format_epoch_range(self._required_version)}; "
             "start all parts with the same --epoch or --snapshot"
@@ -120,6 +123,10 @@ def _version_key(shard: ShardVersion) -> tuple[int, int]:
 
 def _version_keys(version: ModelVersion) -> list[tuple[int, int]]:
     return [_version_key(shard) for shard in version.shards]
+
+
+def _seal_times_us(version: ModelVersion) -> list[int]:
+    return [shard.sealed_us for shard in version.shards]
 
 
 def _format_epoch_range(version: ModelVersion) -> str:

@@ -3,6 +3,9 @@
 A server has one of three roles. By default, it holds the whole model and serves clients. With --part, it holds the
 embeddings of some buckets, and serves only those rows to other servers. With --parts, it holds no embeddings, and
 serves clients with the rows that it fetches from such servers.
+
+If the store is deleted and trained again, or replaced by a copy, the server loads the new model beside the old one, and
+then restarts on the same addresses.
 """
 
 from __future__ import annotations
@@ -19,6 +22,9 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
+    from trilith.cli.reporter import Reporter
+    from trilith.job.opening.checkpoint import Checkpoint
+    from trilith.job.opening.replaced_store import ReplacementWatch
     from trilith.job.plan import JobConfig
     from trilith.serving.config import ServingConfig
     from trilith.serving.predict.predictor import Predictor
@@ -27,6 +33,9 @@ if TYPE_CHECKING:
     from trilith.serving.sharded.part import Part
     from trilith.serving.sharded.rows_service import RowsServer
     from trilith.serving.starting import AnyServer
+
+# The pause before the next attempt to load the model of a replaced store.
+_RETRY_S = 5.0
 
 Listen = Annotated[
     str | None,
@@ -88,98 +97,216 @@ def serve_frozen(
 
 
 def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool) -> None:
-    from trilith.base.clock import SystemClock
-    from trilith.base.units import AddressMessage, RoutineMessage
-    from trilith.cli.predict import describe_freshness
+    from trilith.base.units import RoutineMessage
     from trilith.cli.reporter import open_reporter
-    from trilith.cli.run_setup import exit_if_starting, run_unless_stopped
+    from trilith.cli.run_setup import exit_if_starting
     from trilith.cli.signals import StopOnSignal
     from trilith.cluster.fleet.job_processes import with_events_endpoint
-    from trilith.job.opening.checkpoint import open_checkpoint
-    from trilith.ps.store.records.deletions import follow_deletions
-    from trilith.ps.store.records.versioned import poll_in_background
-    from trilith.ps.store.records.withdrawals import refresh_withdrawals
-    from trilith.serving.sharded.part import NO_BUCKETS
-    from trilith.serving.starting import http_url
 
-    clock = SystemClock()
     config = with_events_endpoint(plan.serve, plan)
     if options.listen is not None and options.http is None:
         config = replace(config, http_port=None)  # that port belongs to the job's own server
-
     part, addresses = _parse_role(options)
-    if part is not None:
-        buckets = part.buckets
-    elif addresses:
-        buckets = NO_BUCKETS  # other servers hold all embeddings
-    else:
-        buckets = None  # this server holds them all
 
     with (
         StopOnSignal(reloads=True) as signals,
         exit_if_starting(plan.name, signals, is_done=True),
         open_reporter(plan.name, plain=plain, quiet=quiet) as reporter,
+        ExitStack() as cleanup,
     ):
-        reporter.show_step("reading the model")
-        checkpoint = open_checkpoint(
-            plan, plan.store_url, options.checkpoint, reporter.notify, is_served=True
-        )
-        replica = checkpoint.read_replica(clock, shared=config.is_multiprocess, buckets=buckets)
+        loader = _Loader(plan, options.checkpoint, config, part, addresses, reporter, signals.stop)
+        model = loader.load()
+        if model is None:
+            return
+        cleanup.enter_context(model.resources)
+        server = loader.start(model, config, options.listen)
+        cleanup.callback(server.stop)
+        signals.deadline = None  # the server has its own deadline for the requests in flight
 
-        with ExitStack() as cleanup:
+        # The old model serves until the new one is ready, so that no response mixes the two.
+        while (successor := loader.load_successor(model)) is not None:
+            same_ports = _with_ports_of(server, config)
+            cleanup.close()
+            model = successor
+            cleanup.enter_context(model.resources)
+            server = loader.start(model, same_ports, listen=None, may_change_port=False)
+            cleanup.callback(server.stop)
+
+        reporter.notify(
+            RoutineMessage(f"stopped by {signals.signal_name}: finishing the requests in flight")
+        )
+        # Keep serving for a while as not ready, so that clients can move to other servers before this one stops.
+        server.mark_not_ready()
+        threading.Event().wait(signals.shutdown_delay_s(config.notice_s))
+
+
+@dataclass(frozen=True, slots=True)
+class _FrozenModel:
+    """A loaded checkpoint. `predictor` is None for a part, which serves only rows."""
+
+    epoch: int
+    replica: Replica
+    predictor: Predictor | None
+    watch: ReplacementWatch
+    resources: ExitStack
+
+
+@dataclass(frozen=True, slots=True)
+class _Loader:
+    """Loads and serves checkpoints in a server's role. `version` is the value of --epoch or --snapshot."""
+
+    plan: JobConfig
+    version: str | None
+    config: ServingConfig
+    part: Part | None
+    addresses: Sequence[Sequence[str]]
+    reporter: Reporter
+    stop: threading.Event
+
+    def load(self) -> _FrozenModel | None:
+        """Load the store's checkpoint and warm it up. Return None if a signal comes first."""
+        from trilith.base.clock import SystemClock
+        from trilith.job.opening.checkpoint import open_checkpoint
+        from trilith.job.opening.replaced_store import ReplacementWatch
+        from trilith.ps.store.records.deletions import follow_deletions
+        from trilith.serving.sharded.part import NO_BUCKETS
+
+        if self.part is not None:
+            buckets = self.part.buckets
+        elif self.addresses:
+            buckets = NO_BUCKETS  # other servers hold all embeddings
+        else:
+            buckets = None  # this server holds them all
+
+        plan = self.plan
+        clock = SystemClock()
+        notify = self.reporter.notify
+        self.reporter.show_step("reading the model")
+        checkpoint = open_checkpoint(plan, plan.store_url, self.version, notify, is_served=True)
+        watch = ReplacementWatch(plan.store_url or "", checkpoint, clock, notify)
+        replica = checkpoint.read_replica(
+            clock, shared=self.config.is_multiprocess, buckets=buckets
+        )
+
+        with ExitStack() as resources:
             # The weights are frozen, but deletions of users and withdrawals of items still take effect.
             forget = partial(replica.forget, checkpoint.spec.examples.features)
-            cleanup.enter_context(follow_deletions(lambda: checkpoint.location, forget))
+            resources.enter_context(follow_deletions(lambda: checkpoint.location, forget))
+            predictor = None
+            if self.part is None:
+                predictor = self._prepare_predictor(checkpoint, replica, resources)
+                if predictor is None:
+                    return None
+            epoch = checkpoint.manifest.at.epoch
+            return _FrozenModel(epoch, replica, predictor, watch, resources.pop_all())
 
-            server: AnyServer | RowsServer
-            if part is not None:
-                server = _serve_rows(replica, part, config, options.listen)
-                activity = f"holding part {part} of {plan.name}, {replica.stats().rows:,} rows,"
-            else:
-                other_parts = _connect_parts(replica, addresses, config) if addresses else None
-                predictor = checkpoint.spec.predictor(replica, clock, other_parts)
-                refresh = partial(refresh_withdrawals, checkpoint.location, predictor.withdrawals)
-                refresh()
-                poll_in_background(refresh, signals.stop)
+    def load_successor(self, model: _FrozenModel) -> _FrozenModel | None:
+        """Wait until the store has been replaced, and load its new model. Return None if a signal comes first."""
+        from trilith.base.errors import TrilithError
 
-                if other_parts is not None:
-                    # Threads that wait for embeddings leave the CPU free for other predictions.
-                    config = replace(config, parallel_predictions=config.threads)
-                    reporter.show_step("waiting for the parts")
-                    cleanup.callback(other_parts.close)
-                    are_reachable = other_parts.wait_reachable(
-                        signals.stop, reporter.notify, predictor.warm_up_model
-                    )
-                    if not are_reachable:
-                        return
-                else:
-                    reporter.show_step("preparing the model")
-                    run_unless_stopped(predictor.warm_up_model, signals.stop)
+        reported = ""
+        while model.watch.wait(self.stop):
+            try:
+                return self.load()
+            except TrilithError as error:
+                if str(error) != reported and not self.stop.is_set():
+                    reported = str(error)
+                    self.reporter.notify(f"still serving the store's previous model: {error}")
+                self.stop.wait(_RETRY_S)
+        return None
 
-                server = _start_server(predictor, config, options.listen)
-                if url := http_url(server):
-                    reporter.notify(AddressMessage(f"serving HTTP at {url}"))
-                activity = f"serving {plan.name}"
-            cleanup.callback(server.stop)
-            signals.deadline = None  # the server has its own deadline for the requests in flight
+    def start(
+        self,
+        model: _FrozenModel,
+        config: ServingConfig,
+        listen: str | None,
+        *,
+        may_change_port: bool = True,
+    ) -> AnyServer | RowsServer:
+        """Start a server for a model, and report its address. Raises ServerStartError.
 
-            version = replica.version()
-            freshness = describe_freshness(version, version.staleness_s(clock.now_us()))
-            reporter.notify(
-                AddressMessage(
-                    f"{activity} on {server.target}, frozen at epoch {checkpoint.manifest.at.epoch}, {freshness}; Ctrl-C stops"
-                )
+        may_change_port: Whether to use a free port if that of the job file is busy, and `listen` is None.
+        """
+        from trilith.base.clock import SystemClock
+        from trilith.base.units import AddressMessage
+        from trilith.cli.predict import describe_freshness
+        from trilith.serving.sharded.rows_service import RowsServer
+        from trilith.serving.starting import http_url, start_server, start_with_port_fallback
+
+        clock = SystemClock()
+        name = self.plan.name
+        if listen is not None:
+            config = _with_listen_address(config, listen)
+
+        server: AnyServer | RowsServer
+        if model.predictor is None:
+            assert self.part is not None  # noqa: S101  # only a part has no predictor
+            server = RowsServer(model.replica, self.part, config)
+            server.start()
+            activity = f"holding part {self.part} of {name}, {model.replica.stats().rows:,} rows,"
+        else:
+            if self.addresses:
+                # Threads that wait for embeddings leave the CPU free for other predictions.
+                config = replace(config, parallel_predictions=config.threads)
+            start = start_with_port_fallback if may_change_port and listen is None else start_server
+            server = start(model.predictor, clock, config)
+            if url := http_url(server):
+                self.reporter.notify(AddressMessage(f"serving HTTP at {url}"))
+            activity = f"serving {name}"
+
+        version = model.replica.version()
+        freshness = describe_freshness(version, version.staleness_s(clock.now_us()))
+        self.reporter.notify(
+            AddressMessage(
+                f"{activity} on {server.target}, frozen at epoch {model.epoch}, {freshness}; Ctrl-C stops"
             )
+        )
+        return server
 
-            signals.stop.wait()
-            reporter.notify(
-                RoutineMessage(
-                    f"stopped by {signals.signal_name}: finishing the requests in flight"
-                )
-            )
-            # Keep serving for a while as not ready, so that clients can move to other servers before this one stops.
-            server.mark_not_ready()
-            threading.Event().wait(signals.shutdown_delay_s(config.notice_s))
+    def _prepare_predictor(
+        self, checkpoint: Checkpoint, replica: Replica, resources: ExitStack
+    ) -> Predictor | None:
+        """Return a warmed-up predictor, or None if a signal comes before the parts are reachable."""
+        from trilith.base.clock import SystemClock
+        from trilith.cli.run_setup import run_unless_stopped
+        from trilith.ps.store.records.versioned import poll_in_background
+        from trilith.ps.store.records.withdrawals import refresh_withdrawals
+
+        other_parts = None
+        if self.addresses:
+            other_parts = _connect_parts(replica, self.addresses, self.config)
+            resources.callback(other_parts.close)
+        predictor = checkpoint.spec.predictor(replica, SystemClock(), other_parts)
+
+        refresh = partial(refresh_withdrawals, checkpoint.location, predictor.withdrawals)
+        refresh()
+        closed = threading.Event()
+        resources.callback(closed.set)
+        poll_in_background(refresh, closed)
+
+        if other_parts is None:
+            self.reporter.show_step("preparing the model")
+            run_unless_stopped(predictor.warm_up_model, self.stop)
+            return predictor
+        self.reporter.show_step("waiting for the parts")
+        are_reachable = other_parts.wait_reachable(
+            self.stop, self.reporter.notify, predictor.warm_up_model
+        )
+        return predictor if are_reachable else None
+
+
+def _with_ports_of(server: AnyServer | RowsServer, config: ServingConfig) -> ServingConfig:
+    """Return the settings with which another server takes the addresses of a running one."""
+    from trilith.serving.sharded.rows_service import RowsServer
+
+    if isinstance(server, RowsServer):
+        return _with_listen_address(config, server.target)
+    return replace(
+        server.config,
+        port=server.port,
+        http_port=server.http_port,
+        metrics_port=server.metrics_port,
+    )
 
 
 def _parse_role(options: FrozenOptions) -> tuple[Part | None, list[list[str]]]:
@@ -201,29 +328,6 @@ def _parse_role(options: FrozenOptions) -> tuple[Part | None, list[list[str]]]:
             "the servers that clients call"
         )
     return part, addresses
-
-
-def _start_server(predictor: Predictor, config: ServingConfig, listen: str | None) -> AnyServer:
-    """Start a server at `listen`. If that is None, use the job file's port, or a free port if it is busy."""
-    from trilith.base.clock import SystemClock
-    from trilith.serving.starting import start_server, start_with_port_fallback
-
-    if listen is None:
-        return start_with_port_fallback(predictor, SystemClock(), config)
-    return start_server(predictor, SystemClock(), _with_listen_address(config, listen))
-
-
-def _serve_rows(
-    replica: Replica, part: Part, config: ServingConfig, listen: str | None
-) -> RowsServer:
-    """Start an embedding server at exactly the configured address. Raises ServerStartError."""
-    from trilith.serving.sharded.rows_service import RowsServer
-
-    server = RowsServer(
-        replica, part, config if listen is None else _with_listen_address(config, listen)
-    )
-    server.start()
-    return server
 
 
 def _with_listen_address(config: ServingConfig, listen: str) -> ServingConfig:

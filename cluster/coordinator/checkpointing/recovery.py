@@ -19,6 +19,7 @@ from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.lifecycle.change_snapshots import KEPT_DAYS, keep_model_before_change
 from trilith.ps.store.names import GUARD
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.ownership import check_store_owner
 from trilith.ps.store.records.verdict import delete_normal_verdict
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
@@ -73,7 +74,8 @@ def adapt_plan_to_checkpoint(
 ) -> FittedPlan[AnyConfig]:
     """Adapt a job configuration to the checkpoint that the job resumes or warm-starts from.
 
-    Raises NoCheckpointError, StoreUnavailableError, ForeignFileError, JobFileError.
+    Raises SpecError for the store of another job, NoCheckpointError, StoreUnavailableError, ForeignFileError or
+    JobFileError.
     """
     inventory = catalog.take_inventory()
     stored = inventory.newest_intact(()) or inventory.newest_manifest
@@ -85,6 +87,8 @@ def adapt_plan_to_checkpoint(
         fitted, start = plan_warm_start(plan, plan.init_from, wanted.reset)
         return FittedPlan(fitted, start.reported, start)
 
+    if not wanted.accepts_change:
+        check_store_owner(catalog.location, plan.name)
     if wanted.epoch is not None:
         stored = catalog.read_epoch(wanted.epoch)
     fitted = plan.with_stored_model(TrainedModel(stored.description, wanted.reset))

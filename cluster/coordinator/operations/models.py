@@ -269,16 +269,18 @@ def _check_model_ready(
 ) -> None:
     """Raise SpecError if the model is not ready to take all traffic."""
     ready = [report for report in reports if _is_ready(report, name)]
+    statuses = [_model_status(report, name) for report in reports]
+    faults = [status.fault for status in statuses if status is not None]
+    why = fault or next((fault for fault in faults if fault is not None), None)
     if not reports or len(ready) < len(reports):
-        statuses = [_model_status(report, name) for report in reports]
-        faults = [status.fault for status in statuses if status is not None]
-        why = fault or next((fault for fault in faults if fault is not None), None)
         raise SpecError(
             f"{name} is ready on {len(ready)} of {len(reports)} replicas"
             + (f": {why}" if why else "; it is still loading, so try again in a moment")
         )
 
     lags_s = _known_lags_s(ready, name)
+    if len(lags_s) < len(ready) and why:
+        raise SpecError(f"{name} is not up to date: {why}")
     if len(lags_s) < len(ready):
         raise SpecError(
             f"{name} has not trained on anything yet; try again once its job has trained on some data"

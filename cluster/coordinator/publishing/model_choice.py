@@ -13,7 +13,7 @@ from trilith.ps.store.records.serving_record import ServingRecord
 from trilith.serving.server.served_models import ServedModels
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
 # How often to retry a model that could not be read when the job started.
 _RETRY_S = 10.0
+# How often to look for the new model of a store that has been replaced.
+_RENEW_S = 1.0
 
 
 def check_multi_model_support(job: CoordinatorContext) -> None:
@@ -61,6 +63,8 @@ class ServedModelSet:
         # this run cannot serve the stored models.
         self.record = self._stored_record = ServingRecord()
         self._is_save_uncertain = False
+        # This is held while a thread looks for the new models of replaced stores.
+        self._renewing = threading.Lock()
         self.faults: dict[str, str] = {}
         self.trainers = TrainerMonitors(job.clock, job.lifecycle.stopped)
 
@@ -96,9 +100,21 @@ class ServedModelSet:
             threading.Thread(target=self._run_retry_loop, name="models", daemon=True).start()
 
     def models_for_replica(self, report: ModelsReport) -> ServedModels | None:
-        """Return the models that a replica should serve, or None if it reports that it has that list."""
+        """Return the models that a replica should serve, or None if it reports that it has that list.
+
+        If the replica has found that a model's store was replaced, start to load the store's new model.
+        """
         wanted = self._desired_models
-        return None if wanted is None or wanted.version == report.version else wanted
+        if wanted is None or wanted.version != report.version:
+            return wanted
+
+        names = {status.name for status in report.models if status.is_replaced}
+        replaced = [model for model in wanted.followed if model.name in names]
+        if replaced and self._renewing.acquire(blocking=False):
+            threading.Thread(
+                target=self._renew, args=(replaced,), name="renew", daemon=True
+            ).start()
+        return None
 
     @property
     def live_model(self) -> str:
@@ -167,6 +183,45 @@ class ServedModelSet:
             self._update_desired_models()
         self._job.fleet.request_heartbeat()
         return version
+
+    def _renew(self, replaced: Sequence[FollowedModel]) -> None:
+        """Try once to serve the new model of each replaced store, and then release `_renewing`."""
+        try:
+            for model in replaced:
+                try:
+                    self._add_again(model)
+                except Exception as error:  # noqa: BLE001  # a job file may be wrong in any way; the job itself goes on
+                    self._set_fault(model.name, f"its store was deleted or replaced: {error}")
+            self._job.lifecycle.stopped.wait(_RENEW_S)
+        finally:
+            self._renewing.release()
+
+    def _add_again(self, old: FollowedModel) -> None:
+        """Describe a model anew from its store, and add it again with its share and its role."""
+
+        def is_old(source: ModelSource) -> bool:
+            return source.name == old.name and source.added == old.added
+
+        source = next(filter(is_old, self.record.sources), None)
+        if source is None:  # an operator has removed the model meanwhile
+            return
+        model = self.read(source)
+
+        def with_source_last(record: ServingRecord) -> ServingRecord:
+            if source not in record.sources:
+                raise SpecError(f"{old.name} has been removed")
+            others = (other for other in record.sources if other != source)
+            return replace(record, sources=(*others, source))
+
+        self.update_models(with_source_last, model)
+        self._set_fault(old.name, None)
+        self._job.notify(f"the store of {old.name} has been replaced; loading its new model")
+
+    def _set_fault(self, name: str, fault: str | None) -> None:
+        with self._lock:
+            others = {other: why for other, why in self.faults.items() if other != name}
+            is_faulty = fault is not None and name in self._followed
+            self.faults = {**others, name: str(fault)} if is_faulty else others
 
     def _write(self, record: ServingRecord) -> None:
         self._is_save_uncertain = True  # a write that fails may still have replaced the file

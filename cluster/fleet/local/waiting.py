@@ -34,9 +34,10 @@ from trilith.model.errors import ModelError
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.ps.net.stored_blocks import StoredBlocks
-from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.catalog import CheckpointCatalog, NewestCheckpointPoller
 from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.lifecycle.snapshots import is_publishing_paused
+from trilith.ps.store.lineage import Lineage, StoreReplacedError
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.deletions import read_deletions
@@ -112,9 +113,13 @@ class WaitingProcess:
         self._clock = clock
         self._notify = notify
         self._use = use
-        self._location = open_location(plan.store.url)
+        self._url = plan.store.url
+        self._location = open_location(self._url)
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
+        self._lineage = Lineage(self._location, self._url)
+        # The replicas from before the store was replaced, which serve until their successors do.
+        self._outdated: list[ReplicaProcess] = []
         self._record = ServingRecord()
         # The checkpoint that was loaded for the current pause or hold of publishing, if any.
         self._held_at: Cursor | None = None
@@ -127,7 +132,7 @@ class WaitingProcess:
         return self
 
     def __exit__(self, *_: object) -> None:
-        stop_replicas(self.replicas)
+        stop_replicas([*self.replicas, *self._outdated])
         self._stack.close()
 
     def wait(
@@ -151,6 +156,7 @@ class WaitingProcess:
                 holder = current_holder(self._location, self._clock.now_us())
                 if holder is None and not stop.is_set():
                     free_since_s = free_since_s or now_s
+                    self._stop_replicas_of_replaced_store()
                     return take()
                 free_since_s = None
                 if holder is not None:
@@ -164,7 +170,7 @@ class WaitingProcess:
                 if free_since_s is None or now_s - free_since_s > _PORTS_S:
                     raise
             except StoreUnavailableError as error:
-                if not self.replicas:
+                if not self.replicas and not self._outdated:
                     raise
                 self._notify_if_changed("lease", f"{error}; serving the weights already loaded")
             stop.wait(_LEASE_POLL_S if self._location.is_local else _CHECKPOINT_POLL_S)
@@ -208,7 +214,10 @@ class WaitingProcess:
             newest = CheckpointCatalog(self._location).newest_intact(warn=warn)
             if newest is None or not newest.includes_all_shards:
                 return
+            self._lineage = Lineage(self._location, self._url)
+            self._lineage.advance(newest)
             if self._start_replicas(newest, stop):
+                self._stop_outdated_replicas()
                 on_serving()
             return
 
@@ -217,10 +226,34 @@ class WaitingProcess:
             if not self._apply_hold_if_any():
                 for follower in self._followers:
                     follower.catch_up()
+        except StoreReplacedError as error:
+            self._notify(f"{error}; loading its new model")
+            self._outdate_replicas()
         except PsError as error:
             self._notify_if_changed(
                 "weights", f"keeping the current weights: {_stale_reason(error)}"
             )
+
+    def _outdate_replicas(self) -> None:
+        """Forget everything about a store that has been replaced, so that the next poll starts new replicas."""
+        self._location = open_location(self._url)
+        self._outdated += self.replicas
+        del self.replicas[:], self._followers[:]
+        self._held_at = None
+        self._models = ServedModels(0, self._plan.name)
+
+    def _stop_outdated_replicas(self) -> None:
+        stop_replicas(self._outdated)
+        self._outdated = []
+
+    def _stop_replicas_of_replaced_store(self) -> None:
+        """Keep the weights of a replaced store from getting the updates of this process's shards."""
+        if self.replicas:
+            try:
+                self._lineage.advance(NewestCheckpointPoller(self._location).poll())
+            except StoreReplacedError:
+                self._outdate_replicas()
+        self._stop_outdated_replicas()
 
     def _apply_hold_if_any(self) -> bool:
         """Return whether publishing is paused or held, and if so serve the checkpoint for that."""
@@ -299,7 +332,9 @@ class WaitingProcess:
         )
         self.replicas.append(replica)
         replica.start_without_listening()
-        stored = StoredBlocks(self._location, model=specs[0].model, clock=self._clock)
+        stored = StoredBlocks(
+            self._location, model=specs[0].model, clock=self._clock, lineage=self._lineage
+        )
         self._followers.append(StoreReplication(replica.replica, stored))
 
     def _is_awaiting_live_model(self, replica: ReplicaProcess) -> bool:

@@ -22,7 +22,7 @@ VERSION = 2
 _OLDEST_VERSION = 1
 
 _PRELUDE = struct.Struct("<4sHHI")
-_CHECKSUM_BYTES = 16
+CHECKSUM_BYTES = 16
 
 
 class FileKind(IntEnum):
@@ -55,7 +55,7 @@ def decode_record(kind: FileKind, data: bytes, name: str) -> object:
 
     Raises only CorruptFileError for invalid bytes or another kind, or ForeignFileError for another version.
     """
-    if len(data) < _PRELUDE.size + _CHECKSUM_BYTES:
+    if len(data) < _PRELUDE.size + CHECKSUM_BYTES:
         raise CorruptFileError(name, f"the file is too short for a record ({len(data)} bytes)")
     magic, version, found_kind, payload_bytes = _PRELUDE.unpack_from(data)
     if magic != MAGIC:
@@ -64,15 +64,15 @@ def decode_record(kind: FileKind, data: bytes, name: str) -> object:
             f"the file is corrupt or is not a Trilith file: it begins with {magic!r}, expected {MAGIC!r}",
         )
 
-    declared_bytes = _PRELUDE.size + payload_bytes + _CHECKSUM_BYTES
+    declared_bytes = _PRELUDE.size + payload_bytes + CHECKSUM_BYTES
     is_known_version = _OLDEST_VERSION <= version <= VERSION
     if is_known_version and len(data) < declared_bytes:
         raise CorruptFileError(
             name, f"the file is truncated: it has {len(data):,} of {declared_bytes:,} bytes"
         )
 
-    content = data[:-_CHECKSUM_BYTES]
-    checksum = data[-_CHECKSUM_BYTES:]
+    content = data[:-CHECKSUM_BYTES]
+    checksum = data[-CHECKSUM_BYTES:]
     computed = xxhash.xxh3_128_digest(content)
     if computed != checksum:
         raise CorruptFileError(
