@@ -49,6 +49,7 @@ class ReplicaHeartbeat:
     layer_requests: Increases whenever the replica needs large layers before their next regular sync.
     port_fault: Why the replica does not get a port that the job file sets, or "".
     rejections: The requests that it has rejected recently.
+    silent_pids: Its serving processes that are stopped or hung.
     """
 
     replica: int
@@ -67,6 +68,7 @@ class ReplicaHeartbeat:
     layer_requests: int = 0
     port_fault: str = ""
     rejections: RecentRejections = field(default_factory=RecentRejections)
+    silent_pids: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -364,10 +364,11 @@ class ReplicaProcess:
             # A deletion is confirmed only once every model has applied it.
             deletions_version = min(deletions_version, models.deletions_version)
 
+        silent_pids = server.silent_pids if isinstance(server, MultiprocessServer) else ()
         if isinstance(server, SoleProcessServer):
             status = replace(
                 status,
-                ready=status.ready and bool(server.serving_count),
+                ready=status.ready and bool(server.serving_count) and not silent_pids,
                 last_error=status.last_error or server.fault,
                 serving_pid=next(iter(server.pids), None),
             )
@@ -390,6 +391,7 @@ class ReplicaProcess:
             withdrawals_version=withdrawals_version,
             layer_requests=self.replica.layer_requests,
             port_fault=self._config.port_fault,
+            silent_pids=silent_pids,
             rejections=self._rejections.update(requests, self._clock.monotonic_s()),
             models=models or ModelsReport(models=(model_status(self._predictor, 0),)),
             counts=ReplicaCounts(
@@ -450,6 +452,8 @@ class ReplicaProcess:
             self._models = ModelSet(self._predictor, server, self._clock, self.request_heartbeat)
         elif isinstance(server, SoleProcessServer):
             self._models = server
+        else:
+            server.on_change = self.request_heartbeat
 
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()

@@ -101,6 +101,7 @@ class AssignedStream:
             quarantine,
             lateness_us=settings.lateness_us,
             max_unusable=settings.max_unusable,
+            known_records=settings.known_records,
             on_batch=on_batch,
             on_scored=on_scored,
             frozen=frozen,

@@ -111,6 +111,7 @@ class BatchLoop:
         only_uneven: Train only on the records that some shards have applied and others have not. The result is
             then False. The same happens once if the layers need it.
         """
+        stream.ledger.recent_records = self._stages.recent_records
         client = self._layers.route(stream, client)
         only_uneven = only_uneven or self._layers.needs_catch_up(stream)
 

@@ -27,6 +27,11 @@ class TrainingCounters:
         "Records skipped as duplicates of earlier events (source.unique).",
         title="duplicate records skipped",
     )
+    already_trained: int = counter(
+        None,
+        "Examples that the metrics leave out, because an earlier or base model had trained on them.",
+        title="already trained on, so not in the metrics",
+    )
     catalog_updates: int = counter(
         "training_catalog_updates",
         "Records without a label that only changed the attributes of an ID.",

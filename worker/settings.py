@@ -9,6 +9,7 @@ from trilith.model.assembly.label_delay import LabelDelay
 from trilith.worker.metrics.spec import MetricsSection, MetricsSpec
 from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
 from trilith.worker.stream.event_keys import UniqueEvents
+from trilith.worker.stream.known_records import KnownRecords
 from trilith.worker.stream.replay import ReplaySpec
 from trilith.worker.stream.waiting_folder import WaitingFolder
 
@@ -214,6 +215,8 @@ class TrainingSettings(TrainSection):
     unique: UniqueEvents | None = None
     # The simulated delay of the labels in a replayed log. None means that each label comes with its record.
     delay: LabelDelay | None = None
+    # The records that the weights were trained on before this job read them, which the metrics leave out.
+    known_records: KnownRecords = KnownRecords()  # noqa: RUF009  # it is frozen
     # The folder in which examples wait for delayed labels (docs/design/joiner.md#replay).
     waiting: WaitingFolder | None = None
 

@@ -41,6 +41,7 @@ Kind = Literal[
     "source",
     "joining",
     "learning",
+    "quarantine",
     "trainer",
     "serving",
     "following",
@@ -53,6 +54,12 @@ Kind = Literal[
     "expiry",
     "drain",
 ]
+
+
+class Unresponsive(str):
+    """The reason why a process is unusable, if it still exists but does not respond."""
+
+    __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)

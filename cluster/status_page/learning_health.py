@@ -1,4 +1,4 @@
-"""Detect lost impressions and actions, a backlog, and stalls. A stream without new records is not a stall.
+"""Detect quarantined records, lost impressions and actions, a backlog, and stalls. A stream without new records is not a stall.
 
 The joiner's status has its lifetime `counts`, and the same counts from about RECENT_MINUTES ago as `earlier`.
 """
@@ -13,6 +13,7 @@ from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ingest.joiner.status import RECENT_MINUTES
 from trilith.serving.server.request_counts import RequestCounts
+from trilith.worker.accounting.usability import advice_for_rejection
 from trilith.worker.metrics.progress import CATCHING_UP
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ _REMEDIES = {
 
 def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
     yield from stall_problems(job.status.phase, job.workers, job.joining)
+    yield from _quarantine_problems(job.workers)
     yield from _impression_problems(job)
     yield from _action_problems(job)
     backlog_s = max((worker.backlog_s for worker in job.workers), default=0.0)
@@ -63,6 +65,19 @@ def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
         )
         advice = "records arrive faster than the job trains; give it more CPU or more workers"
         yield Problem("warning", text, advice, "learning")
+
+
+def _quarantine_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
+    """Report the workers that quarantine most of their recent records."""
+    shares = {worker.worker: worker.quarantined for worker in workers if worker.quarantined}
+    if not shares:
+        return
+
+    worst = max(shares.values())
+    names = ", ".join(f"worker-{number}" for number in shares)
+    whose = "" if len(shares) == len(workers) else f" of {names}"
+    text = f"{worst.share:.0%} of the recent records{whose} are quarantined: {worst.reason}"
+    yield Problem("bad", text, advice_for_rejection(worst.reason), "quarantine")
 
 
 def _action_problems(job: JobSnapshot) -> Iterator[Problem]:

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.formatting import summarize_reasons
-from trilith.cluster.coordinator.reports import Problem
+from trilith.cluster.coordinator.reports import Problem, Unresponsive
 from trilith.cluster.status_page.trainers import is_own_model_live
-from trilith.ps.stream import current_stream_stage
 from trilith.worker.metrics.progress import CATCHING_UP
 
 if TYPE_CHECKING:
@@ -19,17 +18,20 @@ if TYPE_CHECKING:
 
 # An update usually arrives within a second, so this delay beyond the sync interval means a stall rather than load.
 _STALE_S = 10.0
-# A standby or replica counts as behind if it lags its leader by more epochs than this.
+# A standby counts as behind if it lags its leader by more epochs than this.
 _LAGGING_EPOCHS = 20
 # During resharding and rollback, shards briefly have no leader.
 _PHASES_WITH_LEADERS = ("training", "paused", "failing over", CATCHING_UP)
 # The phases in which replicas should have fresh weights.
 _PUBLISHING_PHASES = ("training", "paused", "failing over", "resharding", "finished")
+# A hung server keeps its connections, so requests fail even if other servers are healthy.
+_HUNG_ADVICE = "the requests that reach it time out until it recovers or is replaced"
 
 
 def process_problems(job: JobSnapshot) -> Iterator[Problem]:
     """Yield a problem for each process that has exited, hangs, or cannot leave a draining machine."""
     yield from _drain_problems(job)
+    yield from _silent_server_problems(job)
     absent_workers = [name for name in job.absent if name.startswith("worker-")]
     for name, why in job.absent.items():
         # The names look like events, worker-0, replica-1 and shard-2.0, which is instance 0 of shard 2.
@@ -47,6 +49,8 @@ def process_problems(job: JobSnapshot) -> Iterator[Problem]:
         elif kind == "worker":
             advice = "other workers read its partitions until it is back"
             yield Problem("warning", f"{name} is down: {why}", advice, "worker")
+        elif kind == "replica" and isinstance(why, Unresponsive):
+            yield Problem("bad", f"{name} is down: {why}", _HUNG_ADVICE, "replica")
         elif kind == "replica":
             yield Problem(
                 "warning",
@@ -56,6 +60,17 @@ def process_problems(job: JobSnapshot) -> Iterator[Problem]:
             )
         elif kind == "shard":
             yield _instance_problem(job, name, int(place.partition(".")[0]), why)
+
+
+def _silent_server_problems(job: JobSnapshot) -> Iterator[Problem]:
+    for replica in job.replicas:
+        for pid in replica.silent_pids:
+            yield Problem(
+                "bad",
+                f"Serving process {pid} of replica {replica.replica} does not respond",
+                _HUNG_ADVICE,
+                "replica",
+            )
 
 
 def _drain_problems(job: JobSnapshot) -> Iterator[Problem]:
@@ -202,17 +217,12 @@ def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> flo
     if status.phase == "finished":
         # After training ends, old weights are fine if they are the final ones.
         stale = [replica for replica in stale if _is_behind_shards(replica, status)]
-    elif any(current_stream_stage(shard.positions) == "history" for shard in status.shards):
-        # While the job trains on historical data, the weights' age is that of the data, and says nothing about a replica.
-        stale = [
-            replica for replica in stale if _is_behind_shards(replica, status, _LAGGING_EPOCHS)
-        ]
     return max((replica.status.age_s or 0.0 for replica in stale), default=None)
 
 
-def _is_behind_shards(replica: ReplicaHeartbeat, status: JobStatus, tolerance: int = 0) -> bool:
-    """Return whether a replica lags some shard by more than `tolerance` epochs."""
-    required = {shard.shard: shard.epoch - tolerance for shard in status.shards}
+def _is_behind_shards(replica: ReplicaHeartbeat, status: JobStatus) -> bool:
+    """Return whether a replica lacks the newest version of some shard."""
+    required = {shard.shard: shard.epoch for shard in status.shards}
     return any(epoch < required.get(shard, 0) for shard, epoch in enumerate(replica.status.epochs))
 
 

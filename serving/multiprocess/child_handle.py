@@ -26,6 +26,7 @@ class ServingProcess:
     known: The numbers of the memory segments that the child has.
     reported: The last shards sent to it.
     is_serving: Whether the child has confirmed its first model, and has not been found to hang.
+    is_silent: Whether its reports are overdue. It may still recover before it is killed.
     heard_s: The time of the child's last message, or None before the first and while a message is being handled.
     list_versions: The versions of the withdrawals and of the deletions that it has.
     """
@@ -35,6 +36,7 @@ class ServingProcess:
     known: set[int] = field(default_factory=set)
     reported: ShardSet | None = None
     is_serving: bool = False
+    is_silent: bool = False
     heard_s: float | None = None
     list_versions: dict[type, int] = field(default_factory=dict)
 

@@ -4,7 +4,7 @@ All processes map the same memory, so the embeddings are stored once. A child th
 If this process dies, the children keep serving until a new replica takes over (docs/design/replicas.md#processes).
 
 Each child has a supervising thread, which forks it and receives its messages. One more thread publishes model
-versions, and another kills silent children. They all wait on the condition `_changed`, under whose lock
+versions, and another reports silent children and later kills them. They all wait on the condition `_changed`, under whose lock
 `_newest`, `_stopping` and each slot's `process` are written. A child's supervising thread writes its `heard_s`, and the
 publishing thread records what has been sent to it.
 
@@ -75,6 +75,8 @@ _SLOW_S = 0.05
 START_S = 300.0
 # Each process sends metrics this often.
 _PULSE_S = 1.0
+# A process that has missed its reports for this long counts as hung in the job's status.
+_SILENT_S = 3.0
 # The time allowed for shutdown beyond the requests' grace period.
 _END_S = 2.0
 # The time allowed for writing the last impressions.
@@ -126,6 +128,8 @@ class MultiprocessServer:
         self._clock = clock
         self._impressions = impressions
         self._orphaned_s = orphaned_s
+        # This is called when a process falls silent or recovers.
+        self.on_change: Callable[[], None] = lambda: None
 
         self._port: BoundPort | None = None
         self._http_port: BoundPort | None = None
@@ -179,6 +183,13 @@ class MultiprocessServer:
     def serving_count(self) -> int:
         with self._changed:
             return sum(slot.process.is_serving for slot in self._instances if slot.process)
+
+    @property
+    def silent_pids(self) -> tuple[int, ...]:
+        """The process IDs of the serving processes that are stopped or hung."""
+        with self._changed:
+            running = [slot.process for slot in self._instances if slot.process]
+        return tuple(process.pid for process in running if process.is_silent)
 
     def request_counts(self) -> RequestCounts:
         """Return the Predict request counts of all processes, as of about a second ago."""
@@ -408,12 +419,12 @@ class MultiprocessServer:
                 slot.has_finished = finished
 
     def _kill_hung_processes(self) -> None:
-        """Kill serving processes that have gone silent. Their supervising threads start replacements."""
+        """Mark serving processes that have gone silent, and kill them later. Their supervising threads start replacements."""
         stopwatch = Stopwatch(self._clock, _PULSE_S)
         hung_s = max(self.config.hang_timeout_s, self._least_hung_s)
         while True:
             with self._changed:
-                if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 2):
+                if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 4):
                     return
                 running = [slot.process for slot in self._instances if slot.process]
                 serving = [process for process in running if process.is_serving]
@@ -421,7 +432,12 @@ class MultiprocessServer:
             self._stopwatch_s = stopwatch.elapsed_s()
             for process in serving:
                 heard_s = process.heard_s
-                if heard_s is not None and self._stopwatch_s - heard_s >= hung_s:
+                silent_s = 0.0 if heard_s is None else self._stopwatch_s - heard_s
+                is_silent = silent_s >= _SILENT_S
+                if is_silent != process.is_silent:
+                    process.is_silent = is_silent
+                    self.on_change()
+                if silent_s >= hung_s:
                     logger.warning(
                         "a serving process of %s is not responding; killing it", self.target
                     )

@@ -82,7 +82,7 @@ class SoleProcessServer(MultiprocessServer):
     ) -> None:
         """Create the server. `on_change` is called whenever report() or `serving` changes significantly."""
         super().__init__(predictor, clock, config, impressions, orphaned_s=None)
-        self._on_change = on_change
+        self.on_change = on_change
         self._polls = itertools.count(1)
         self._state = ProcessState(poll=0, metrics=(), models=ModelsReport(), awaits_live=False)
         self._desired_models: ServedModels | None = None
@@ -149,7 +149,10 @@ class SoleProcessServer(MultiprocessServer):
 
     def report(self) -> ModelsReport:
         """Return the child's models, once it serves the model version that this process has."""
-        self._poll_child()
+        if (
+            not self.silent_pids
+        ):  # waiting for a hung child would delay the heartbeat that reports it
+            self._poll_child()
         models = self._state.models
         # The job's own model comes first. Only its count of responses is taken from the child.
         response_count = models.models[0].answers if models.models else 0
@@ -219,7 +222,7 @@ class SoleProcessServer(MultiprocessServer):
                     self._state = message
                     self._changed.notify_all()
                 if message.has_changed:
-                    self._on_change()
+                    self.on_change()
             case FirstModelReceived():
                 if self._is_listening:
                     process.try_send(Listen())  # for a replacement
@@ -227,7 +230,7 @@ class SoleProcessServer(MultiprocessServer):
                     process.is_serving = True
                     self._fault = None
                     self._changed.notify_all()
-                self._on_change()
+                self.on_change()
             case StartFailed(reason) if not self._has_listened:
                 with self._changed:  # a replacement would fail too
                     self._fault = reason

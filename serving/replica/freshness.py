@@ -8,8 +8,6 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from trilith.ps.stream import current_stream_stage
-
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block
 
@@ -19,7 +17,7 @@ class ShardVersion:
     """The version of one shard's weights, identified by the last update that was fully applied.
 
     event_ts_us: The newest event time that the shard had seen. sealed_us: The wall-clock time at which the
-        shard produced the update. During a backfill, it is the event time, since the model is that old.
+        shard produced the update.
     """
 
     shard: int
@@ -31,10 +29,7 @@ class ShardVersion:
     @classmethod
     def from_block(cls, block: Block) -> Self:
         """Return the version that a shard has after applying this block of changes."""
-        sealed_us = block.sealed_us
-        if current_stream_stage(block.positions) == "history":
-            sealed_us = min(sealed_us, block.event_ts_us)
-        return cls(block.shard, block.generation, block.epoch, block.event_ts_us, sealed_us)
+        return cls(block.shard, block.generation, block.epoch, block.event_ts_us, block.sealed_us)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,34 +69,21 @@ class StalenessSummary:
 
 
 class StalenessWindow:
-    """A thread-safe ring buffer of the staleness of the last `capacity` model updates.
-
-    Updates from a backfill are as old as their events. So is a shard's first live update, if it also holds
-    the last examples of the backfill. Its first two live updates therefore each clear the buffer.
-    """
+    """A thread-safe ring buffer of the staleness of the last `capacity` model updates."""
 
     def __init__(self, capacity: int = 4_096) -> None:
         self._ring = np.zeros(capacity, dtype=np.float64)
-        # The number of updates ever recorded, and that number at the last clear. The ring is filled from index 0 after
-        # a clear, so its first `_recorded - _forgotten` values are valid, or all once it has wrapped around.
+        # The number of updates ever recorded. The ring is filled from index 0, and then wraps around.
         self._recorded = 0
-        self._forgotten = 0
-        # For each shard that has had a backfill, how many more of its live updates clear the buffer.
-        self._clears_left: dict[int, int] = {}
         self._by_shard: dict[int, float] = {}
         self._summary = StalenessSummary(blocks=0, p50_s=None, p99_s=None, max_s=None)
         self._lock = threading.Lock()
 
-    def record(self, staleness_s: float, shard: int = 0, *, is_history: bool = False) -> None:
+    def record(self, staleness_s: float, shard: int = 0) -> None:
         """Record one model update's staleness in seconds, replacing the oldest value."""
         with self._lock:
             self._by_shard[shard] = staleness_s
-            if is_history:
-                self._clears_left[shard] = 2
-            elif self._clears_left.get(shard):
-                self._clears_left[shard] -= 1
-                self._forgotten = self._recorded
-            self._ring[(self._recorded - self._forgotten) % len(self._ring)] = staleness_s
+            self._ring[self._recorded % len(self._ring)] = staleness_s
             self._recorded += 1
 
     def staleness_by_shard(self) -> dict[int, float]:
@@ -113,7 +95,7 @@ class StalenessWindow:
         """Return the staleness percentiles of recent model updates, and the count of all updates recorded."""
         with self._lock:
             if self._summary.blocks != self._recorded:
-                seen = np.sort(self._ring[: self._recorded - self._forgotten])
+                seen = np.sort(self._ring[: self._recorded])
                 # The median, the 99th percentile and the maximum. np.percentile takes several times as long.
                 ranks = np.multiply((0.5, 0.99, 1.0), len(seen) - 1)
                 percentiles = np.interp(ranks, np.arange(len(seen)), seen)

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.dense.slices import join_weights_lazily
-from trilith.ps.stream import current_stream_stage
 from trilith.serving.errors import NotReadyError
 from trilith.serving.replica.freshness import (
     ModelVersion,
@@ -326,8 +325,7 @@ class Replica:
                 self.synced = self.synced.with_block(block)
             if block.ingest_us is not None and not block.base:
                 staleness_s = (self._clock.now_us() - block.ingest_us) / 1e6
-                is_history = current_stream_stage(block.positions) == "history"
-                self._window.record(staleness_s, block.shard, is_history=is_history)
+                self._window.record(staleness_s, block.shard)
 
         for callback in ready_callbacks:
             callback()

@@ -18,6 +18,7 @@ from trilith.ingest.sources.ordering.passes import LABELS, partition_name_in_pas
 from trilith.job.changes.review import Use, review_change
 from trilith.job.changes.unnamed_items import unnamed_item_warnings
 from trilith.job.model_spec import AnySpec, TrainedModel
+from trilith.job.recipe.trained_before import description_for_warm_start
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.compatibility import find_incompatibilities, scorer_tables
 from trilith.ps.store.changes.module_change import module_change
@@ -106,8 +107,10 @@ def plan_warm_start(
     stored = manifest.description
     dropped = frozenset(reset)
     resumes = wanted.resume
+    # A model that does not resume the other's stream may read the same records again.
+    origin = stored if resumes else description_for_warm_start(spec, location, manifest)
     while True:
-        fitted = spec.with_stored_model(TrainedModel(stored, tuple(dropped), is_other=not resumes))
+        fitted = spec.with_stored_model(TrainedModel(origin, tuple(dropped), is_other=not resumes))
         job = describe_model(fitted.shards)
         remaining = transfer_differences(stored, job, dropped, resumes=resumes)
         if not remaining.reset_model_parts:

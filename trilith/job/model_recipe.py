@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from msgspec import Struct, structs, to_builtins
 
 from trilith.model.features.slates import InferredSlates  # noqa: TC001  # msgspec reads it
+from trilith.worker.stream.known_records import TrainedRecords  # noqa: TC001  # msgspec reads it
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -97,6 +98,7 @@ class ModelRecipe(Struct, frozen=True):
     generations: The features that were added to a trained bandit (model.bandit.generations).
     removed_inputs: The request columns that earlier versions of the model read, and that servers still accept.
     trained_keep: The share of negatives that the model's odds assume, which its first `negatives.keep` has fixed.
+    trained_before: The records of the models that this one was warm-started from, which its metrics leave out.
 
     The flags below turn on newer behavior. Models from earlier releases lack them, and so train as before.
 
@@ -146,6 +148,7 @@ class ModelRecipe(Struct, frozen=True):
     generations: dict[str, int] | None = None
     removed_inputs: tuple[str, ...] = ()
     trained_keep: float | None = None
+    trained_before: TrainedRecords | None = None
 
 
 @dataclass(frozen=True, slots=True)

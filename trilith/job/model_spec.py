@@ -113,6 +113,7 @@ class ModelSpec:
             return self
         built = self.builder.build(learned, sample)
         train = built.mode.apply_to(self.train) if built.mode else self.train
+        train = replace(train, known_records=built.train.known_records)
         return replace(self, **vars(replace(built, train=train, warnings=self.warnings)))
 
     def with_pinned_encoders(self) -> Self:

@@ -41,11 +41,13 @@ from trilith.job.recipe.training_mode import decide_training_mode
 from trilith.job.schema.compatibility import has_traits, require_compatible, setting_warnings
 from trilith.job.tasks import task_of
 from trilith.model.assembly.assemble import ExampleSpec
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.features.spec import FeatureSpec, describe_features
 from trilith.model.pipeline import find_module_core
 from trilith.model.stages.platt import SCALING
 from trilith.model.stages.tiers import BASE
 from trilith.ps.store.records.definition import Definition
+from trilith.worker.stream.known_records import KnownRecords
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -218,13 +220,15 @@ class JobSpecBuilder:
         shards = make_shards(self.shards, model)
         mode = decide_training_mode(inputs, recipe, features, model, shards, is_local=self.is_local)
         core = find_module_core(model)
+        is_timed = not isinstance(examples.event_time, OffsetClock)
+        known = KnownRecords(recipe.trained_before, bases, is_timed)
         return ModelSpec(
             name=job.name,
             task=task,
             examples=examples,
             make_model=make_model,
             shards=shards,
-            train=mode.apply_to(replace(self.train, metrics=metrics)),
+            train=mode.apply_to(replace(self.train, metrics=metrics, known_records=known)),
             recommend=job.settings.serve.recommend,
             recipe=recipe,
             mode=mode,

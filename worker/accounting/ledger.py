@@ -40,6 +40,7 @@ from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
 from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.heads import metrics_of_each_label
+from trilith.worker.stream.known_records import KnownRecords
 from trilith.worker.stream.reader import LOST
 
 if TYPE_CHECKING:
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from trilith.worker.learning.frozen_model import FrozenModel
     from trilith.worker.metrics.groups import GroupKeys
     from trilith.worker.metrics.progressive import ProgressiveMetrics
+    from trilith.worker.metrics.recent_records import RecentRecords
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import PreparedBatch
 
@@ -96,6 +98,10 @@ class _Predictions(NamedTuple):
             scored = np.where(np.isnan(batch.served), at_training, batch.served)
         return cls(at_training, unshrunk, scored)
 
+    def predicted_rows(self) -> I64:
+        """Return the rows that have a prediction, which in a feed are only the impressions."""
+        return np.flatnonzero(~np.isnan(self.at_training))
+
     def select(self, rows: I64) -> _Predictions:
         return _Predictions(self.at_training[rows], self.unshrunk[rows], self.scored[rows])
 
@@ -130,8 +136,10 @@ class Ledger:
     validating: Whether predictions count in the metrics, which they do only in the first pass over the data.
     positions: The offset counted so far in each partition. Records before it are not counted again.
     event_ts_us: The latest event time. An example is late if it is more than `lateness_us` behind that time.
+    known_records: The records that the model had trained on before. They are not scored, but the guard sees them.
     warn: Reports the warnings that come with batches (PreparedBatch.notes). Each text is reported once.
     recent_batches: If set, it gets each new batch of the first pass, without replayed examples.
+    recent_records: If set, it gets the numbers of each such batch's records and of its quarantined ones.
     passes: The progress of early stopping, which the ledger only saves and restores.
     """
 
@@ -142,6 +150,7 @@ class Ledger:
         *,
         lateness_us: int | None = None,
         max_unusable: float | None = None,
+        known_records: KnownRecords | None = None,
         on_batch: BatchObserver | None = None,
         on_scored: ScoreObserver | None = None,
         frozen: FrozenModel | None = None,
@@ -161,6 +170,7 @@ class Ledger:
         self._warned: set[str] = set()
         self.validating = True
         self.recent_batches: RecentBatches | None = None
+        self.recent_records: RecentRecords | None = None
         self.examples = self.event_ts_us = 0
         self.counters = TrainingCounters()
         self.positions: Positions = {}
@@ -169,6 +179,7 @@ class Ledger:
         self._max_unusable = max_unusable
         self._usability = UsabilityMonitor(max_unusable)
         self._lateness_us = lateness_us
+        self._known_records = known_records or KnownRecords()
         self._on_batch = on_batch
         self._on_scored = on_scored
         self._frozen = frozen
@@ -365,43 +376,88 @@ class Ledger:
 
         batch: The examples of `prepared`, with the event times at which the metrics count them.
         """
-        if self._metrics.retrieval is not None and learned.retrieval is not None:
-            self._metrics.retrieval.update(learned.retrieval, batch.event_ts_us)
+        new_rows = self._known_records.new_rows(prepared.records, prepared.batch.event_ts_us)
+        if new_rows is None:
+            self._add_to_metrics(prepared, learned, batch, labels, predictions, groups)
+        else:
+            self.counters.already_trained += batch.size - len(new_rows)
+            if len(new_rows):
+                records = prepared.records.select_rows(new_rows)
+                self._add_to_metrics(
+                    replace(prepared, records=records, batch=select_rows(prepared.batch, new_rows)),
+                    learned.select(new_rows),
+                    select_rows(batch, new_rows),
+                    labels[new_rows],
+                    predictions.select(new_rows),
+                    self.group_keys(records),
+                )
 
         records = prepared.records
-        observer = self._observer
-        has_only_events = False
+        if learned.labels is None:
+            self._send_to_guard(batch, labels, predictions, learned, records.slate_starts)
+        elif self._on_scored is not None:
+            # _record_impressions() has passed a feed's batch to the guard.
+            rows = predictions.predicted_rows()
+            records = records.select_rows(rows)
+            predictions = predictions.select(rows)
+        if self._on_scored is not None and len(predictions.scored):
+            self._on_scored(records, predictions.scored)
+
+    def _add_to_metrics(
+        self,
+        prepared: PreparedBatch,
+        learned: BatchResult,
+        batch: Batch,
+        labels: F32,
+        predictions: _Predictions,
+        groups: Mapping[str, GroupKeys] | None,
+    ) -> None:
+        """Add examples that are new to the model to the metrics. See _score_batch() for the arguments."""
+        if self._metrics.retrieval is not None and learned.retrieval is not None:
+            self._metrics.retrieval.update(learned.retrieval, batch.event_ts_us)
+        if not self._metrics.spec.has_labels:
+            return
+
+        records = prepared.records
         if learned.labels is not None:
             # A feed predicts only its impressions, so leave its events and catalog updates out of the metrics.
-            rows = np.flatnonzero(~np.isnan(predictions.at_training))
+            rows = predictions.predicted_rows()
             has_only_events = batch.size > 0 and len(rows) == 0
+            if has_only_events:
+                return
             labels = learned.labels[rows]
             batch = replace(select_rows(batch, rows), labels=labels)
             records = records.select_rows(rows)
             groups = self.group_keys(records)
             predictions = predictions.select(rows)
-            observer = None  # _record_impressions() has passed the batch to the guard
 
-        if (
-            not self._metrics.spec.has_labels
-        ):  # a recommender, whose `labels` are the weights of its events
-            self._send_events_to_guard(batch, weights=labels)
-            if observer is not None and learned.retrieval is not None:
-                observer.record_hits(learned.retrieval)
-        elif not has_only_events:
-            slates = records.slate_starts
-            self._record_predictions(predictions, batch, labels, groups, slates)
-            # The frozen model predicts now, so compare it with the live model's current predictions. The served
-            # predictions are older.
-            self._score_frozen_model(batch, labels, predictions.at_training)
-            self._count_shrunk(predictions)
-            if prepared.frozen or self._metrics.frozen_sums.pending:
-                self._record_frozen_check(prepared, labels, predictions.at_training)
-            if observer is not None:
-                observer.observe(batch, predictions.unshrunk, learned.gradients, slates)
+        self._record_predictions(predictions, batch, labels, groups, records.slate_starts)
+        # The frozen model predicts now, so compare it with the live model's current predictions. The served
+        # predictions are older.
+        self._score_frozen_model(batch, labels, predictions.at_training)
+        self._count_shrunk(predictions)
+        if prepared.frozen or self._metrics.frozen_sums.pending:
+            self._record_frozen_check(prepared, labels, predictions.at_training)
 
-        if self._on_scored is not None and batch.size:
-            self._on_scored(records, predictions.scored)
+    def _send_to_guard(
+        self,
+        batch: Batch,
+        labels: F32,
+        predictions: _Predictions,
+        learned: BatchResult,
+        slates: I64,
+    ) -> None:
+        observer = self._observer
+        if observer is None:
+            return
+        if self._metrics.spec.has_labels:
+            observer.observe(batch, predictions.unshrunk, learned.gradients, slates)
+            return
+
+        # A recommender's `labels` are the weights of its events.
+        self._send_events_to_guard(batch, weights=labels)
+        if learned.retrieval is not None:
+            observer.record_hits(learned.retrieval)
 
     def _count_shrunk(self, predictions: _Predictions) -> None:
         """Count, for each label, the predictions that train.floor changed."""
@@ -569,6 +625,11 @@ class Ledger:
             count += sum(pass_number(record.partition) == LABELS for record in rejected)
             count -= prepared.arrivals.label_count
         self._usability.record(count, rejected, learned.dropped)
+
+        if self.recent_records is not None:
+            quarantined = len(rejected) if learned.dropped is None else count
+            reason = learned.dropped or (rejected[-1].reason if rejected else "")
+            self.recent_records.add(count, quarantined, reason)
 
     def _record_event_times(self, event_ts_us: I64) -> None:
         """Advance the event clock, and count the examples that are late relative to the clock at their arrival."""

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.worker.accounting.state import WorkerState
     from trilith.worker.guard.observation import ObservedWindows
+    from trilith.worker.metrics.recent_records import QuarantinedShare
 
 # The time between two regular heartbeats, unless the job is large (cluster.coordinator.pace).
 BEAT_S = 0.25
@@ -86,6 +87,7 @@ class WorkerHeartbeat:
     routing_version: The version of the routing table under which `phase` was reached.
     recent_examples: The assignment's latest examples (model.recent_examples), encoded. Empty if there are none yet.
     behind_s: The time since the worker last reached the end of a live stream, or infinity if it never has.
+    quarantined: The share of its recent records that were quarantined, or None unless those are the majority.
     """
 
     worker: int
@@ -123,6 +125,7 @@ class WorkerHeartbeat:
     )
     recent_examples: bytes = field(default=b"", repr=False)
     behind_s: float = 0.0
+    quarantined: QuarantinedShare | None = None
 
 
 @dataclass(frozen=True, slots=True)

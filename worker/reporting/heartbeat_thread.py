@@ -333,4 +333,5 @@ def build_heartbeat(
         backlog_s=stages.backlog.seconds if is_learning else 0.0,
         behind_s=stages.backlog.behind_s(stages.clock.monotonic_s()),
         unread=unread,
+        quarantined=stages.recent_records.quarantined_majority() if is_learning else None,
     )

@@ -48,7 +48,6 @@ def transform_pass(
         repeat_by_count,
         replay,
         partial(map_stream, lambda batch: batch.mark_already_trained(0)) if number else None,
-        partial(map_stream, _backdate_ingestion_time) if request.is_history else None,
     ]
     for transform in filter(None, transformations):
         stream = transform(stream)
@@ -127,11 +126,3 @@ def check_determinism(
                     reported.add(name)
                     logger.warning("%s", nondeterminism_warning(name))
         yield prepared
-
-
-def _backdate_ingestion_time(prepared: PreparedBatch) -> PreparedBatch:
-    """Use event time as the ingestion time of a historical batch, so that staleness reflects its age."""
-    batch = prepared.batch
-    if batch.size:
-        batch = replace(batch, ingest_us=int(batch.event_ts_us.min()))
-    return replace(prepared, batch=batch)

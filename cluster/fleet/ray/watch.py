@@ -32,6 +32,7 @@ from ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError, Ra
 
 from trilith.base.errors import ArgumentError
 from trilith.base.stopwatch import Stopwatch
+from trilith.cluster.coordinator.reports import Unresponsive
 from trilith.cluster.fleet.ray.actors import kill_hung_actor
 from trilith.cluster.fleet.ray.calls import ray_error_reason
 from trilith.cluster.fleet.ray.exits import exit_causes
@@ -213,7 +214,7 @@ class ActorWatcher:
         late_s = self._polled_s - member.requested_s
         if member.process is None or member.hello_call is None or late_s < _LATE_S:
             return None
-        return f"no response for {late_s:.0f} s"
+        return Unresponsive(f"no response for {late_s:.0f} s")
 
     def unplaced_s(self, member: WatchedActor) -> float:
         """Return how long an actor has had no machine, counted at most from the start of this watcher."""

@@ -9,7 +9,7 @@ import pytest
 from numpy.random import default_rng
 
 from tests.cluster.status_page.synthetic import healthy_job, job_at, unhealthy_job
-from trilith.cluster.coordinator.reports import GuardStatus, ServedModel, Trainer
+from trilith.cluster.coordinator.reports import GuardStatus, ServedModel, Trainer, Unresponsive
 from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.joiner.status import JoinStatus
@@ -19,6 +19,7 @@ from trilith.serving.server.rejections import RecentRejections
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
 from trilith.worker.metrics.progress import HistoryProgress
+from trilith.worker.metrics.recent_records import QuarantinedShare
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -214,19 +215,33 @@ def test_stale_weights_are_not_a_problem_without_new_training() -> None:
     assert "42 s old" in problem.text
 
 
-@pytest.mark.parametrize(
-    ("stage", "lag", "kinds"),
-    [("history", 2, []), ("history", 30, ["weights"]), ("live", 2, ["weights"])],
-)
-def test_an_old_history_is_no_fault_before_the_first_live_record(stage, lag, kinds) -> None:
-    epoch = max(WELL.replicas[0].status.epochs) + lag
+def test_a_hung_server_is_severe_although_other_replicas_serve() -> None:
+    hung_child = [replace(WELL.replicas[0], silent_pids=(71,)), *WELL.replicas[1:]]
+    [problem] = find_problems(replace(WELL, replicas=hung_child))
+    assert (problem.level, "process 71" in problem.text) == ("bad", True)
+
+    for why, level in ((Unresponsive("no response for 2 s"), "bad"), ("it exited", "warning")):
+        [problem] = find_problems(replace(WELL, absent={"replica-0": why}))
+        assert problem.level == level
+
+
+def test_a_worker_that_quarantines_most_records_is_severe() -> None:
+    share = QuarantinedShare(0.9, "the label 'click' is missing")
+    [problem] = find_problems(replace(WELL, workers=[replace(WELL.workers[0], quarantined=share)]))
+    assert problem.level == "bad"
+    assert problem.text == f"90% of the recent records are quarantined: {share.reason}"
+
+
+@pytest.mark.parametrize("stage", ["history", "live"])
+def test_stale_weights_are_a_fault_in_both_stages(stage) -> None:
+    epoch = max(WELL.replicas[0].status.epochs) + 2
     positions = {stage_partition_name(stage, 1, "p"): 10}
     shards = [
         replace(shard, positions=positions, epoch=epoch, standby_epoch=epoch)
         for shard in WELL.status.shards
     ]
     job = with_stale_replicas(replace(WELL, status=replace(WELL.status, shards=shards)))
-    assert [problem.kind for problem in find_problems(job)] == kinds
+    assert [problem.kind for problem in find_problems(job)] == ["weights"]
 
 
 def test_backfilling_job_still_reports_leaderless_shards() -> None:

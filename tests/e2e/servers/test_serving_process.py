@@ -7,6 +7,7 @@ import re
 import signal
 import ssl
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from urllib.request import urlopen
 
@@ -205,3 +206,46 @@ def test_threads_serve_if_the_child_cannot_start(tmp_path, monkeypatch, caplog) 
     assert replica.serving_pid is None
     assert "no more processes" in replica.why_in_threads
     assert replica.why_in_threads in caplog.text
+
+
+def severe_kinds(admin):
+    return {problem.kind for problem in admin.status().problems if problem.level == "bad"}
+
+
+@pytest.mark.parametrize("processes", [None, 2])
+def test_a_stopped_serving_process_makes_the_job_unhealthy_until_it_continues(
+    start, tmp_path, processes
+) -> None:
+    port = free_port()
+    serve = {"listen": f"127.0.0.1:{port}", "processes": processes}
+    process, admin, target = served(start, write_job(tmp_path, serve=serve))
+    assert model_at(target) == "small"
+    family = psutil.Process(process.pid).children(recursive=True)
+    child = next(
+        member
+        for member in reversed(family)
+        if any(c.laddr.port == port and c.status == "LISTEN" for c in member.net_connections())
+    )
+    with admin:
+        child.suspend()
+        try:
+            until(lambda: "replica" in severe_kinds(admin), "the stop is reported")
+        finally:
+            with suppress(psutil.NoSuchProcess):  # it may have been replaced
+                child.resume()
+        until(lambda: not severe_kinds(admin), "the job recovers")
+
+
+def test_a_job_that_quarantines_its_live_records_is_unhealthy(start, tmp_path) -> None:
+    log = tmp_path / "log.csv"
+    log.write_text("user_id,item_id,click\n1,2,1\n1,3,0\n")
+    source = {"format": "csv", "path": "log.csv", "follow": True}
+    _, admin, _ = served(start, write_job(tmp_path, source=source, label={"column": "click"}))
+    with admin:
+        until(lambda: admin.status().examples == 2)
+        with log.open("a") as lines:
+            lines.write("1,2,maybe\n" * 6)
+        until(lambda: "quarantine" in severe_kinds(admin), "the records are reported")
+        with log.open("a") as lines:
+            lines.write("1,2,1\n1,3,0\n" * 6)
+        until(lambda: not severe_kinds(admin), "the job recovers")

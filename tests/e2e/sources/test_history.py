@@ -301,7 +301,7 @@ def test_cluster_job_requires_an_explicit_backfill_cutoff() -> None:
         resolve_job_config(parse_job(text), spread=ProcessCounts(), store="kept")
 
 
-def test_model_age_follows_event_time_during_the_backfill(tmp_path: Path) -> None:
+def test_staleness_follows_the_wall_clock_during_the_backfill(tmp_path: Path) -> None:
     plan, now_us = resolve_plan(load_job(write(tmp_path))), (FIRST_S + 10_000) * 1_000_000
     assert isinstance(plan.source, StagedSource)
     read_us = {}
@@ -309,11 +309,10 @@ def test_model_age_follows_event_time_during_the_backfill(tmp_path: Path) -> Non
         names = plan.source.stage_source(stage).partitions()
         [(_, batches)] = open_stream(plan, ManualClock(now_us), StreamRequest(names, [{}]))
         read_us[stage] = [prepared.batch.ingest_us for prepared in batches if prepared.batch.size]
-    assert read_us["history"][0] == FIRST_S * 1_000_000
-    assert set(read_us["live"]) == {now_us}
+    assert set(read_us["history"]) == set(read_us["live"]) == {now_us}
     name = stage_partition_name("history", now_us, "clicks/0")
     sealed = replace(block(7, sealed_us=now_us), positions={name: 3})
-    assert ShardVersion.from_block(sealed).sealed_us == sealed.event_ts_us
+    assert ShardVersion.from_block(sealed).sealed_us == now_us
     gone_over = replace(
         sealed, positions={name: 3, stage_partition_name("live", now_us, "clicks/0"): 1}
     )

@@ -99,12 +99,10 @@ def test_model_age_is_that_of_its_oldest_shard_and_never_negative():
     assert (ModelVersion(MODEL).newest_event_ts_us, ModelVersion(MODEL).staleness_s(9)) == (0, 0)
 
 
-@pytest.mark.parametrize(
-    ("partition", "sealed_us"), [("history@5/a", 1_000_000), ("live@5/a", 9_000_000)]
-)
-def test_weights_trained_on_historical_data_are_aged_by_event_time(partition, sealed_us):
+@pytest.mark.parametrize("partition", ["history@5/a", "live@5/a"])
+def test_the_age_of_the_weights_does_not_depend_on_that_of_their_events(partition):
     update = replace(block(1, sealed_us=9_000_000), positions={partition: 1})
-    assert ShardVersion.from_block(update).sealed_us == sealed_us
+    assert ShardVersion.from_block(update).sealed_us == 9_000_000
 
 
 def test_staleness_percentiles_cover_the_latest_updates():
@@ -115,21 +113,6 @@ def test_staleness_percentiles_cover_the_latest_updates():
     summary = window.summary()
     assert (summary.blocks, summary.p50_s, summary.p99_s, summary.max_s) == (102, 50, 99, 100)
     assert window.staleness_by_shard() == {0: 100}
-
-
-@pytest.mark.parametrize("first_s", [897, 100], ids=["only live", "with the last of the history"])
-def test_staleness_percentiles_forget_a_backfill_when_live_updates_arrive(first_s):
-    replica = Replica(MODEL, {TABLE: DictStore}, ManualClock(900_000_000))
-    replica.apply(block(1, {1: 1.0}, base=True))
-    history, live = {"history@5/a": 1}, {"history@5/a": 1, "live@5/a": 1}
-    worst_s = []
-    updates = [(history, 0), (live, first_s), (live, 898), (live, 899)]
-    for epoch, (positions, ingest_s) in enumerate(updates, 2):
-        update = block(epoch, {1: 1.0}, ingest_us=ingest_s * 1_000_000)
-        replica.apply(replace(update, positions=positions))
-        worst_s.append(replica.stats().staleness.max_s)
-    assert worst_s == [900, 900 - first_s, 2, 2]
-    assert replica.stats().staleness.blocks == 4
 
 
 def test_staleness_percentiles_are_interpolated_and_follow_each_update():

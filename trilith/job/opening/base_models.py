@@ -18,6 +18,7 @@ from trilith.base.errors import NoCheckpointError, PsError, SpecError
 from trilith.base.formatting import format_timestamp
 from trilith.base.redaction import redact_url
 from trilith.job.opening.checkpoint import Checkpoint
+from trilith.job.recipe.trained_before import checkpoint_records, with_inherited
 from trilith.model.features.pair_counts import PairCount
 from trilith.ps.features import feature_differences
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -25,6 +26,8 @@ from trilith.ps.store.names import BEFORE_CHANGE, HELD_BY, LAST_GOOD
 from trilith.ps.store.opening import open_location
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.base.arrays import F32
     from trilith.base.clock import Clock
     from trilith.job.model_spec import ModelSpec
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from trilith.ps.features import Features
     from trilith.ps.store.manifest import Snapshot
     from trilith.serving.predict.predictor import Predictor
+    from trilith.worker.stream.known_records import TrainedRecords
 
 logger = logging.getLogger(__name__)
 # Operators want to see when the base model changes, although that is no warning.
@@ -40,15 +44,27 @@ logger.setLevel(logging.INFO)
 
 
 class StoredBaseModel:
-    """A frozen base model loaded from a snapshot. `number` is the snapshot's creation time in microseconds."""
+    """A frozen base model loaded from a snapshot. `number` is the snapshot's creation time in microseconds.
 
-    def __init__(self, number: int, predictor: Predictor) -> None:
+    url: Its store. records: The records that it was trained on, for a job with and without event times.
+    """
+
+    def __init__(
+        self, number: int, predictor: Predictor, url: str, records: Mapping[bool, TrainedRecords]
+    ) -> None:
         self.number = number
+        self.url = url
+        self.records = records
         self.layout: FeatureLayout = predictor.spec.layout
         self._predictor = predictor
 
     def logits(self, batch: Batch) -> F32:
         return self._predictor.logits(batch)
+
+
+def _trained_records(checkpoint: Checkpoint, *, is_timed: bool) -> TrainedRecords:
+    records = checkpoint_records(checkpoint.location, checkpoint.manifest, is_timed=is_timed)
+    return with_inherited(records, checkpoint.spec.recipe.trained_before, is_timed=is_timed)
 
 
 # The base models loaded in this process, by store URL and number.
@@ -158,6 +174,14 @@ class StoredBases:
                 self._newest.base = base
             return base
 
+    def trained_records(self, *, is_timed: bool) -> list[TrainedRecords]:
+        """Return the records of each base model that this process has loaded from the store."""
+        # valuerefs() copies the entries at once, so other threads may load models meanwhile.
+        held = (reference() for reference in _HELD.valuerefs())
+        return [
+            base.records[is_timed] for base in held if base is not None and base.url == self.url
+        ]
+
     def _choose_snapshot(self, number: int) -> Snapshot:
         """Return the snapshot with this number, or else the newest compatible one. The number 0 means any.
 
@@ -220,8 +244,11 @@ class StoredBases:
             if held is None:
                 location = open_location(self.url)
                 checkpoint = Checkpoint.of(self.spec, location, snapshot.manifest, logger.warning)
+                records = {
+                    timed: _trained_records(checkpoint, is_timed=timed) for timed in (False, True)
+                }
                 held = _HELD[key] = StoredBaseModel(
-                    snapshot.created_us, checkpoint.predictor(self.clock)
+                    snapshot.created_us, checkpoint.predictor(self.clock), self.url, records
                 )
             return held
 

@@ -21,6 +21,7 @@ from trilith.job.changes.review import Use, review_change
 from trilith.job.model_spec import ModelSpec, TrainedModel, redistribute_shards
 from trilith.job.opening.source_search import SourceSearch
 from trilith.job.plan import JobConfig
+from trilith.job.recipe.trained_before import spec_of_loaded_model
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
@@ -89,6 +90,7 @@ class Checkpoint:
         fitted = ModelSpec.of(spec).with_stored_model(
             TrainedModel(manifest.description, is_loaded=True)
         )
+        fitted = spec_of_loaded_model(fitted, manifest)
 
         search_source = spec.search_source if isinstance(spec, JobConfig) else None
         if source_job is not None:

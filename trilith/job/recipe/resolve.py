@@ -99,6 +99,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         rounds_fractions=rounds_fractions,
         generations=_bandit_generations(inputs, features),
         trained_keep=trained_keep,
+        trained_before=None if stored is None else stored.trained_before,
     )
     return recipe, features
 

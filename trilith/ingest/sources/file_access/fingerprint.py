@@ -48,6 +48,11 @@ class Fingerprint:
     digest: str
     length: int
 
+    @property
+    def first_lines(self) -> str:
+        """The digits that hash only the first two lines, and so stay the same however the file grows."""
+        return self.digest[:_LINES_DIGITS]
+
     def partition_name(self, file: str) -> str:
         """Return the stream partition name for a file, such as "days/monday.csv@0123456789ab"."""
         return f"{file}@{self.digest}" + ("" if self.length == HEAD_BYTES else f"+{self.length}")
