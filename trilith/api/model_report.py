@@ -8,6 +8,7 @@ import pyarrow as pa
 import yaml
 
 from trilith.api.model_keys import model_kind
+from trilith.job.schema.secret_keys import without_secrets
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.page import render_page
@@ -66,7 +67,9 @@ class ModelReport:
             metrics=engine.ledger.metrics,
             final=engine.progress(),
             history=(),
-            job_text=yaml.safe_dump(settings, sort_keys=False, default_flow_style=None),
+            job_text=yaml.safe_dump(
+                without_secrets(settings), sort_keys=False, default_flow_style=None
+            ),
             record_us=clock.step_us if isinstance(clock, OffsetClock) else None,
         )
         shown = {key: metrics[key] for key in metrics if key not in _OF_WORKERS}

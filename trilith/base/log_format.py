@@ -8,6 +8,8 @@ import os
 import sys
 from datetime import UTC, datetime
 
+from trilith.base.terminal_text import escape_controls
+
 VARIABLE = "TRILITH_LOG"
 _FOR_PEOPLE = "%(levelname)s %(name)s: %(message)s"
 
@@ -15,6 +17,13 @@ _FOR_PEOPLE = "%(levelname)s %(name)s: %(message)s"
 def is_json_logging() -> bool:
     """Return whether TRILITH_LOG selects JSON logs."""
     return os.environ.get(VARIABLE, "").lower() == "json"
+
+
+class _PlainFormatter(logging.Formatter):
+    """A formatter that escapes control characters, because child processes write straight to the terminal."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escape_controls(super().format(record))
 
 
 class JsonFormatter(logging.Formatter):
@@ -35,11 +44,11 @@ def format_json_line(level: str, message: str, *, at_s: float, **more: object) -
     """Format a log entry as JSON without a trailing newline. at_s is a Unix timestamp."""
     at = datetime.fromtimestamp(at_s, UTC).isoformat(timespec="milliseconds")
     reported = {"at": at, "level": level, "message": message, **more}
-    return json.dumps(reported, ensure_ascii=False, default=str)
+    return escape_controls(json.dumps(reported, ensure_ascii=False, default=str))
 
 
 def configure_logging() -> None:
     """Log warnings and errors to standard error."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonFormatter() if is_json_logging() else logging.Formatter(_FOR_PEOPLE))
+    handler.setFormatter(JsonFormatter() if is_json_logging() else _PlainFormatter(_FOR_PEOPLE))
     logging.basicConfig(level=logging.WARNING, handlers=[handler])

@@ -28,7 +28,8 @@ _PARAMETER = re.compile(r"([?&;][^=&;?]*=)([^&;]*)")
 _PORT = re.compile(r"[0-9]{0,5}|PORT")
 _WEB = ("http:", "https:")
 _SECRET_NAME = re.compile(
-    r"token|passw|pwd|secret|credential|signature|auth|(?:access|api|private|account)[-_ ]?key",
+    r"token|passw|pwd|secret|credential|signature|auth|webhook|jaas|key\.pem"
+    r"|(?:access|api|private|account)[-_ ]?key",
     re.IGNORECASE,
 )
 # Matches a secret's name with the separator after it, and then the rest of the text.
@@ -76,6 +77,25 @@ def redact_url(url: str) -> str:
         query = HIDDEN if scheme.lower().startswith(_WEB) else query
         return f"{scheme}{location}?{query}"
     return scheme + location + _PARAMETER.sub(rf"\1{HIDDEN}", f"?{query}")
+
+
+def strip_credentials(url: str) -> str:
+    """Remove a URL's password, with its user name, and its query. Return any other string unchanged.
+
+    Unlike a redacted URL, the result can be opened with credentials from the environment:
+
+        sftp://anna:a/b@host/model?sig=abc    sftp://host/model
+        abfs://container@account/model        is unchanged
+    """
+    match = _URL.fullmatch(url)
+    if match is None:
+        return url
+    scheme = match[1]
+    rest = match[2]
+    has_password = ":" in rest.partition("/")[0].partition("@")[0] and "@" in rest
+    location = rest.rpartition("@")[2] if has_password else rest
+    path, _, query = location.partition("?")
+    return scheme + (path if "=" in query else location)  # in a path, ? is a glob wildcard
 
 
 def redact_text(text: str, *secrets: str) -> str:

@@ -90,8 +90,8 @@ def add(
     """Serve another job's model as a challenger, with a share of the requests once it is ready.
 
     The servers keep loading the challenger's updates from its checkpoint store, so its job can run anywhere.
-    Environment variables in its job file are treated as unset, so give --store if the store's URL depends on
-    one.
+    They get a copy of its job file with the values of your environment variables, but without secrets, so
+    they open its store with their own credentials.
 
     \b
     Examples:
@@ -100,18 +100,12 @@ def add(
     """
     from trilith.base.local_path import resolve_local_path
     from trilith.job import load_job
-    from trilith.ps.store.records.serving_record import ModelSource
+    from trilith.job.opening.followed_model import challenger_source
 
     job = load_job(job_file)
     if store and "://" not in store:
         store = str(resolve_local_path(store).absolute())
-    source = ModelSource(
-        name=job.name,
-        text=job_file.read_text(encoding="utf-8"),
-        file=str(job_file),
-        folder=str(job.document.folder.absolute()),
-        store=store,
-    )
+    source = challenger_source(job, store)
 
     client = session.job_client()
     fraction = _parse_share(share)

@@ -67,6 +67,7 @@ class ReportFile:
         """Write the run's HTML report and print its path. `results` comes from run_results()."""
         import yaml
 
+        from trilith.job.schema.secret_keys import without_secrets
         from trilith.model.assembly.event_time import OffsetClock
         from trilith.tools.report.run import Run
         from trilith.tools.report.run_page import build_run_report
@@ -74,7 +75,7 @@ class ReportFile:
         if self._document is None or metrics.is_empty:
             return
 
-        settings = self._document.redact(self._document.root)
+        settings = without_secrets(self._document.redact(self._document.root))
         clock = plan.examples.event_time
         run = Run(
             name=plan.name,

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from trilith.base.private_files import open_private
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -199,7 +200,7 @@ class Quarantine:
 
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            with self._path.open("ab") as file:
+            with open(self._path, "ab", opener=open_private) as file:
                 file.write(data)
         except OSError as error:
             self._record_file_error("write", error)

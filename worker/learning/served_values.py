@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_64_hexdigest
 
+from trilith.base.private_files import PRIVATE_FILE
 from trilith.model.batch import Batch, FidColumn
 from trilith.worker.stream.waiting_folder import SEGMENT_RECORDS
 
@@ -78,7 +79,7 @@ class ServedValues:
                 file.parent.mkdir(parents=True, exist_ok=True)
             self._folder.mark_segment_needed(span.partition, first // SEGMENT_RECORDS)
 
-            with os.fdopen(os.open(file, os.O_RDWR | os.O_CREAT, 0o666), "r+b") as out:
+            with os.fdopen(os.open(file, os.O_RDWR | os.O_CREAT, PRIVATE_FILE), "r+b") as out:
                 file_words = math.ceil(out.seek(0, os.SEEK_END) / _WORD)
                 position = max(SEGMENT_RECORDS, file_words)  # after the index and all earlier rows
                 words = self._encode_batch(

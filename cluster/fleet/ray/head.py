@@ -9,6 +9,8 @@ import threading
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from trilith.base.terminal_text import unescaped
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
@@ -30,7 +32,7 @@ _SHOW_CURSOR = "\x1b[?25h"
 def _exit_process() -> None:
     """Exit at once and without cleanup, because calls that are pending in Ray cannot be waited for."""
     if sys.stderr.isatty():
-        sys.stderr.write(_SHOW_CURSOR)
+        unescaped(sys.stderr).write(_SHOW_CURSOR)
     sys.stderr.flush()
     os._exit(_FAILED_EXIT_CODE)
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Self
 
 from trilith.base.errors import FileMissingError, SpecError, StoreUnavailableError
 from trilith.base.local_path import resolve_local_path
+from trilith.base.private_files import PRIVATE_FILE, PRIVATE_FOLDER
 from trilith.base.system import start_writeback, sync_file, sync_folder
 from trilith.ps.store.location import (
     UNFINISHED,
@@ -317,7 +318,7 @@ def _create_temporary_file(folder: int, name: str) -> tuple[str, int]:
         candidate = reserve_temporary_name(name)
         try:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
-            return candidate, os.open(candidate, flags, 0o666, dir_fd=folder)
+            return candidate, os.open(candidate, flags, PRIVATE_FILE, dir_fd=folder)
         except FileExistsError:  # left by a process with the same PID, possibly on another machine
             release_temporary_name(candidate)
         except BaseException:
@@ -331,7 +332,7 @@ def _create_without_link(folder: int, name: str, data: bytes) -> bool:
     A reader or a crash may expose a half-written file, which its checksum detects.
     """
     try:
-        fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=folder)
+        fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_FILE, dir_fd=folder)
     except FileExistsError:
         return False
     with _DescriptorWriter(fd) as out:
@@ -358,13 +359,13 @@ def _make_root(path: Path) -> None:
     """Create the store's folder and its missing parents, and sync each one's parent so that it survives a crash."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     for folder in reversed(missing):
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(PRIVATE_FOLDER if folder == path else 0o777, exist_ok=True)
         sync_folder(folder.parent)
 
 
 def _make_folder(name: str, parent: int) -> None:
     try:
-        os.mkdir(name, dir_fd=parent)
+        os.mkdir(name, PRIVATE_FOLDER, dir_fd=parent)
     except FileExistsError:
         return
     sync_file(parent)

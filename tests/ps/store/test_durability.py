@@ -86,7 +86,9 @@ def test_other_hard_link_failures_raise_an_error_with_advice(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("has_links", [True, False])
-def test_files_get_the_permissions_that_the_umask_allows(tmp_path, monkeypatch, has_links):
+def test_files_may_be_shared_with_the_group_but_not_with_other_accounts(
+    tmp_path, monkeypatch, has_links
+):
     if not has_links:
         fail(monkeypatch, "link", errno.EPERM)
     before = os.umask(0)
@@ -94,7 +96,7 @@ def test_files_get_the_permissions_that_the_umask_allows(tmp_path, monkeypatch, 
         open_location(str(tmp_path)).create("file", b"")
     finally:
         os.umask(before)
-    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o666
+    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o660
 
 
 def test_short_reads_and_writes_are_continued(tmp_path, monkeypatch):

@@ -7,6 +7,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
+from trilith.base.terminal_text import escape_controls
+
 
 class ConsoleCommand(TyperCommand):
     """A command whose help shows no value for flags."""
@@ -14,6 +16,14 @@ class ConsoleCommand(TyperCommand):
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _hide_flag_types(self.get_params(ctx))
         super().format_help(ctx, formatter)
+
+    def invoke(self, ctx: Any) -> Any:
+        try:
+            return super().invoke(ctx)
+        except typer.BadParameter as error:
+            # typer prints this message with a console of its own, and it may quote the data.
+            error.message = escape_controls(error.message)
+            raise
 
 
 class _ConsoleGroup(TyperGroup):

@@ -1,7 +1,10 @@
-"""Standard output and error streams whose failures never crash a command.
+"""Standard output and error streams whose failures never crash a command, and whose text never controls the terminal.
 
 A closed pipe (`| head -1`), a full disk or a closed terminal only loses the text. Characters that the
 terminal cannot encode are replaced with ASCII.
+
+All text that a command prints passes through these streams, which escape its control characters. Only rich's consoles
+may move the cursor and set colors, and cli.terminal.console escapes the text that they are given.
 """
 
 from __future__ import annotations
@@ -10,14 +13,16 @@ import codecs
 import errno
 import io
 import os
+import re
 import select
 import sys
 from typing import TYPE_CHECKING, TextIO, cast
 
 from trilith.base.redaction import HIDDEN, redact_url
+from trilith.base.terminal_text import escape_controls
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from _typeshed import ReadableBuffer
 
@@ -30,6 +35,8 @@ _ASCII_REPLACEMENTS = {
 }  # fmt: skip
 # These errors mean that the pipe or terminal was closed, which is not a failure.
 _CLOSED_ERRNOS = {errno.EPIPE, errno.EIO}
+# Libraries and tracebacks set colors, which would be unreadable if they were escaped.
+_COLOR = re.compile(r"\x1b\[[0-9;]*m")
 _TOKEN = "--token"  # noqa: S105  # the option's name
 
 
@@ -132,6 +139,29 @@ class _AsciiText(io.TextIOWrapper):
         return len(text)
 
 
+class _EscapingText:
+    """A text stream that escapes control characters, and otherwise behaves like the stream that it wraps."""
+
+    def __init__(self, stream: io.TextIOWrapper) -> None:
+        # A rich console writes to this attribute of its file, if there is one. See also unescaped().
+        self.rich_proxied_file = stream
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.rich_proxied_file, name)
+
+    def write(self, text: str, /) -> int:
+        plain = _COLOR.sub("", text)
+        # A progress line starts or ends with a carriage return. Only one within a text can overwrite part of it.
+        inner = plain.strip("\r")
+        before, _, after = plain.partition(inner) if inner else (plain, "", "")
+        self.rich_proxied_file.write(before + escape_controls(inner) + after)
+        return len(text)
+
+    def writelines(self, lines: Iterable[str], /) -> None:
+        for line in lines:
+            self.write(line)
+
+
 def _wrap_text_stream(original: TextIO, output: _FailSafeOutput) -> TextIO:
     original.flush()
     is_ascii = codecs.lookup(original.encoding).name == "ascii"
@@ -143,7 +173,7 @@ def _wrap_text_stream(original: TextIO, output: _FailSafeOutput) -> TextIO:
         # Like Python, buffer by line on a terminal, for stderr, and with PYTHONUNBUFFERED.
         line_buffering=bool(original.line_buffering or getattr(original, "write_through", False)),
     )
-    return cast("TextIO", text)
+    return cast("TextIO", _EscapingText(text))
 
 
 def _ascii_fallback(error: UnicodeError) -> tuple[str | bytes, int]:

@@ -27,6 +27,7 @@ import numpy as np
 import pyarrow as pa
 from xxhash import xxh3_64_digest
 
+from trilith.base.private_files import PRIVATE_FILE, PRIVATE_FOLDER
 from trilith.ingest.arrow import arrow_array, concat_batches, split_batch, without_view_types
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.database import Database, keys_between
@@ -211,7 +212,7 @@ class JoinStore:
     def __init__(self, folder: Path) -> None:
         """Lock and open the folder. Raises JoinStoreError if it is in use or unusable."""
         try:
-            folder.mkdir(parents=True, exist_ok=True)
+            folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
             self._lock = (folder / "lock").open("w")
         except OSError as error:
             raise JoinStoreError(
@@ -286,7 +287,7 @@ class JoinStore:
         flags = os.O_WRONLY | os.O_CREAT  # truncating the file would wait for the disk
         with (
             suppress(OSError),
-            os.fdopen(os.open(self._folder / _APPENDED, flags, 0o666), "wb") as file,
+            os.fdopen(os.open(self._folder / _APPENDED, flags, PRIVATE_FILE), "wb") as file,
         ):
             file.write(_SEQUENCE.pack(sequence))
 

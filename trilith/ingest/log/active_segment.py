@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 import msgpack
 
 from trilith.base.crash_points import crash_point
+from trilith.base.private_files import PRIVATE_FILE
 from trilith.base.system import sync_file, sync_folder
 from trilith.ingest.log.frame import FrameKind, encode_frame
 from trilith.ingest.log.records import encode_records, encode_schema
@@ -47,7 +48,7 @@ class ActiveSegment:
         self.segment = segment
         self.position = self.durable = position
         self._fd = fd
-        self._index_fd = os.open(segment.index, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+        self._index_fd = os.open(segment.index, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
         self._indexed_at = indexed_at
         # The position of each schema. Comparing with the latest schema is faster than a lookup.
         self._schemas: dict[pa.Schema, int] = {}
@@ -76,7 +77,7 @@ class ActiveSegment:
         segment = segment_at(folder, offset)
         draft = segment.path.with_suffix(NEW_SUFFIX)
         header = encode_segment_header(identity, producers, offset, now_us)
-        fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o644)
+        fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, PRIVATE_FILE)
 
         try:
             crash_point("segment.write")

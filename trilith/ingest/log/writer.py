@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from trilith.base.contexts import CloseOnExit
 from trilith.base.crash_points import crash_point
+from trilith.base.private_files import PRIVATE_FOLDER
 from trilith.base.system import sync_file
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import CorruptSegmentError, LogWriteError, RecordsError, SinkError
@@ -141,7 +142,7 @@ class LogWriter(CloseOnExit):
         self._rejected_until_s = 0.0
 
         try:
-            folder.mkdir(parents=True, exist_ok=True)
+            folder.mkdir(PRIVATE_FOLDER, parents=True, exist_ok=True)
             crash_point("log_open.lease")
             self._lease = LogLease(folder)
         except OSError as error:

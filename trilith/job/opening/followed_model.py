@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import IncompatibleModelError, NoCheckpointError, NoStoreError, SpecError
 from trilith.base.module_calls import runs_module
-from trilith.base.redaction import redact_url
+from trilith.base.redaction import redact_url, strip_credentials
 from trilith.job.errors import JobFileError
 from trilith.job.opening.base import read_base_model_source
 from trilith.job.opening.checkpoint import Checkpoint
@@ -17,12 +17,15 @@ from trilith.job.opening.runtime import resolve_store_section
 from trilith.job.recipe.definition import MODEL_KEYS, model_definition
 from trilith.job.recipe.examples import resolve_value
 from trilith.job.schema.compatibility import require_compatible, setting_warnings
-from trilith.job.schema.job_file import parse_job
+from trilith.job.schema.document import parse_document, render_document
+from trilith.job.schema.job_file import parse_job, validate_job
+from trilith.job.schema.secret_keys import without_secrets
 from trilith.job.tasks import task_of
 from trilith.model.columns.computed import conflicting_source_path
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.records.serving_record import ModelSource
 from trilith.serving.recommend.filters import availability_filters
 from trilith.serving.server.served_models import FollowedModel
 
@@ -31,9 +34,33 @@ if TYPE_CHECKING:
 
     from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.ps.store.records.serving_record import ModelSource
 
 logger = logging.getLogger(__name__)
+
+
+def challenger_source(job: LoadedJob, store: str | None = None) -> ModelSource:
+    """Return the copy of a challenger's job file that the serving job keeps in its store.
+
+    The copy has the values of the file's environment variables, and none of its secrets.
+
+    store: The absolute path or URL of the challenger's store, if it is not the one in its file.
+    """
+    return ModelSource(
+        name=job.name,
+        text=render_document(without_secrets(job.document.root)),
+        file=job.document.file,
+        folder=str(job.document.folder.absolute()),
+        store=store and strip_credentials(store),
+    )
+
+
+def _parse_challenger(source: ModelSource) -> LoadedJob:
+    """Parse a challenger's job file without the servers' environment variables. Raises JobFileError."""
+    document = parse_document(source.text, source.file, Path(source.folder), environment={})
+    # Earlier releases stored the whole file, whose services may break the current rules for tokens.
+    # Its store's URL stays as it is, because the servers may have no other credentials.
+    stores = {name: document.root[name] for name in ("store", "base") if name in document.root}
+    return validate_job(replace(document, root=without_secrets(document.root) | stores), {})
 
 
 def describe_followed_model(
@@ -46,7 +73,7 @@ def describe_followed_model(
 
     The challenger's job file is untrusted, and must not read the host's secrets or run arbitrary code:
 
-    - Its environment variables count as unset.
+    - It gets none of the servers' environment variables. challenger_source() has filled in the operator's.
     - Its computed columns are rejected.
     - Its modules and encoders must be listed by the host, and are loaded from the host's folder.
 
@@ -56,25 +83,29 @@ def describe_followed_model(
 
     Raises SpecError, JobFileError, NoStoreError, NoCheckpointError, IncompatibleModelError or StoreError.
     """
-    job = parse_job(source.text, file=source.file, folder=Path(source.folder), environment={})
+    job = _parse_challenger(source)
     store = resolve_store_section(job, source.store)
     recommend = job.settings.serve.recommend
     if host is not None:
         _warn_of_other_availability(job, host)
 
     is_being_added = not source.added  # a model gets this version number once it is added
-    if host is not None and store is not None and store.url == host_store:
+    shares_store = store is not None and store.url in (
+        host_store,
+        strip_credentials(host_store or ""),
+    )
+    if host is not None and host_store is not None and shares_store:
         # The challenger is the host's own model with different label weights. Compare the two job files only when the
         # challenger is first added. Otherwise a later edit of the host's file could get the challenger rejected.
         if is_being_added:
-            _check_same_model(job, host, store.url)
+            _check_same_model(job, host, host_store)
         settings = job.settings.model_copy(update={"labels": host.settings.labels})
         value = resolve_value(replace(job, settings=settings))
         spec = build_spec(host)
         features = replace(spec.examples.features, value=value)
         return FollowedModel(
             name=job.name,
-            store=store.url,
+            store=host_store,
             features=features,
             make_model=spec.make_model,
             specs=spec.shards,

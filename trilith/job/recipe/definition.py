@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, get_args
 
+from trilith.base.redaction import strip_credentials
 from trilith.base.section import Scope, declared_keys
 from trilith.job.recipe.examples import resolve_event_time
 from trilith.job.recipe.slates import configured_slates
@@ -98,11 +99,12 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
             definition[name] = definition.get(name, {}) | keys
 
     if settings.base is not None:
+        # Copies of the model must not carry the credentials of the base model's store.
         # Resolve the paths, so that they do not depend on the job's folder. The `pop` also moves the key to the end.
         paths = {key: root["base"][key] for key in ("job", "store") if root["base"].get(key)}
         folder = job.document.folder
         definition["base"] = definition.pop("base") | {
-            key: url_or_path(path, folder) for key, path in paths.items()
+            key: strip_credentials(url_or_path(path, folder)) for key, path in paths.items()
         }
     return definition
 

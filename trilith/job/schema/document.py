@@ -277,6 +277,26 @@ def escape_variables(text: str) -> str:
     return text.replace("${", "${LITERAL_DOLLAR:-$}{")
 
 
+def render_document(keys: Mapping[str, Any]) -> str:
+    """Return a YAML text from which parse_document() reads these keys in any environment."""
+    return yaml.dump(keys, Dumper=_LiteralDumper, sort_keys=False, default_flow_style=None)
+
+
+class _LiteralDumper(yaml.SafeDumper):
+    """Quotes every string and escapes its variables, except in keys, which are never expanded."""
+
+    def represent_data(self, data: Any) -> yaml.Node:
+        if isinstance(data, str):
+            return self.represent_scalar(self.DEFAULT_SCALAR_TAG, escape_variables(data), '"')
+        if isinstance(data, dict):
+            pairs = [
+                (self.represent_scalar(self.DEFAULT_SCALAR_TAG, key), self.represent_data(value))
+                for key, value in data.items()
+            ]
+            return yaml.MappingNode(self.DEFAULT_MAPPING_TAG, pairs, flow_style=not pairs)
+        return super().represent_data(data)
+
+
 def url_or_path(text: str, folder: Path) -> str:
     """Return a URL unchanged, or resolve a path relative to the folder. Raises SpecError."""
     if "://" in text or text.startswith("memory:") or is_malformed_credential_url(text):

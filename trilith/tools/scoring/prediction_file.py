@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from trilith.base.terminal_text import unescaped
 from trilith.cluster.errors import RunError
 from trilith.tools.replacing import atomic_replace
 
@@ -95,7 +96,8 @@ def open_predictions(name: str, columns: Mapping[str, pa.DataType]) -> Iterator[
     `name` ends with one of SUFFIXES, or is "-" for CSV on standard output.
     """
     if name == STANDARD_OUTPUT:
-        yield _CsvWriter(sys.stdout, [*columns])
+        # A program that reads the CSV needs the exact IDs.
+        yield _CsvWriter(sys.stdout if sys.stdout.isatty() else unescaped(sys.stdout), [*columns])
         sys.stdout.flush()
         return
     path = Path(name)
