@@ -47,6 +47,10 @@ setup_commands:
     - ~/trilith/venv/bin/pip install --quiet --force-reinstall --no-deps ~/trilith/wheel/trilith-*.whl
     - grep -qs trilith/venv ~/.bashrc || echo 'export PATH=~/trilith/venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
     - grep -qs trilith/ray.env ~/.bashrc || echo '. ~/trilith/ray.env' >> ~/.bashrc
+    # Ray and the job's shards encrypt their traffic. Each machine issues its certificate before it starts Ray.
+    - >-
+        grep -qs trilith/tls ~/.bashrc || echo 'export RAY_USE_TLS=1 RAY_TLS_CA_CERT=$HOME/trilith/tls/ca.crt
+        RAY_TLS_SERVER_CERT=$HOME/trilith/tls/node.crt RAY_TLS_SERVER_KEY=$HOME/trilith/tls/node.key' >> ~/.bashrc
     - trilith --version
 
 # Declare a machine's custom resources in ~/trilith/resources.json on that machine. For example, to place one shard
@@ -57,7 +61,7 @@ setup_commands:
 # `ray stop` stops all Ray processes on a machine, including those of other clusters. If a machine has several
 # networks, add --node-ip-address with the address that the other machines use for it.
 head_start_ray_commands:
-    - ray stop
+    - ray stop; python -m trilith.cluster.fleet.ray.node_tls ~/trilith/tls
     # Save the variables of `ray up` for a manual restart. A new namespace hides earlier clusters in Redis.
     - export RAY_external_storage_namespace=trilith-$(date +%s%N);
       export -p | grep -E '^[a-z -]+ RAY_(external_storage|enable_autoscaler|CLOUD_INSTANCE|NODE_TYPE|OVERRIDE)_' > ~/trilith/head.env
@@ -68,7 +72,7 @@ head_start_ray_commands:
         --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
 
 worker_start_ray_commands:
-    - ray stop
+    - ray stop; python -m trilith.cluster.fleet.ray.node_tls ~/trilith/tls
     - >-
         ulimit -n 65536; . ~/trilith/ray.env;
         RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379

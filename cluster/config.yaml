@@ -13,7 +13,8 @@
 # `trilith serve` starts the job or replaces it, and returns once it serves. A job carries its own Python files, so only
 # the head needs them. To deploy an edit, copy it with `ray rsync-up cluster/config.yaml`, and repeat that command.
 #
-# Create two instance profiles first (docs/guides/cluster.md#permissions-on-aws). Only the head's may start machines.
+# First create a security group and two instance profiles (docs/guides/cluster.md#permissions-on-aws). Only the head's
+# profile may start machines.
 #
 # Ray starts the machines that a job's `cluster` section requires. They share no disk, so the store must be a
 # bucket, and the source a bucket, Kafka, or files in file_mounts. To try a job of the examples folder:
@@ -69,6 +70,9 @@ available_node_types:
             BlockDeviceMappings:
                 - DeviceName: /dev/sda1
                   Ebs: {VolumeSize: 80, VolumeType: gp3}
+            # CHANGE: a group that admits its own members, SSH from your network, and your clients to the job's ports.
+            # Without this key, Ray creates a group that allows SSH from anywhere.
+            SecurityGroupIds: [sg-CHANGE]
             # CHANGE: a profile that can use the bucket of the job's store, and start the other machines.
             IamInstanceProfile: {Name: trilith-head}
 
@@ -131,17 +135,19 @@ setup_commands:
     - ~/trilith/venv/bin/pip install --quiet --force-reinstall --no-deps ~/trilith/wheel/trilith-*.whl
     - grep -qs trilith/venv ~/.bashrc || echo 'export PATH=~/trilith/venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
     - grep -qs trilith/ray.env ~/.bashrc || echo '. ~/trilith/ray.env' >> ~/.bashrc
+    # Ray and the job's shards encrypt their traffic. Each machine issues its certificate before it starts Ray.
+    - >-
+        grep -qs trilith/tls ~/.bashrc || echo 'export RAY_USE_TLS=1 RAY_TLS_CA_CERT=$HOME/trilith/tls/ca.crt
+        RAY_TLS_SERVER_CERT=$HOME/trilith/tls/node.crt RAY_TLS_SERVER_KEY=$HOME/trilith/tls/node.key' >> ~/.bashrc
     - trilith --version
 
 # The autoscaler runs on the head.
 head_setup_commands:
     - ~/trilith/venv/bin/pip install --quiet -c ~/trilith/constraints.txt boto3
 
-# RAY_AUTH_MODE must be the same on every machine and in the shell where you run `ray`. Ray's default
-# security group allows SSH from anywhere and all traffic between the machines. To let clients reach
-# the replicas, open the ports of the job's serve.listen to the clients' network.
+# RAY_AUTH_MODE must be the same on every machine and in the shell where you run `ray`.
 head_start_ray_commands:
-    - ray stop
+    - ray stop; python -m trilith.cluster.fleet.ray.node_tls ~/trilith/tls
     # Save the variables of `ray up` for a manual restart. A new namespace hides earlier clusters in Redis.
     - export RAY_external_storage_namespace=trilith-$(date +%s%N);
       export -p | grep -E '^[a-z -]+ RAY_(external_storage|enable_autoscaler|CLOUD_INSTANCE|NODE_TYPE|OVERRIDE)_' > ~/trilith/head.env
@@ -151,7 +157,7 @@ head_start_ray_commands:
         --autoscaling-config=~/ray_bootstrap_config.yaml --disable-usage-stats
 
 worker_start_ray_commands:
-    - ray stop
+    - ray stop; python -m trilith.cluster.fleet.ray.node_tls ~/trilith/tls
     - >-
         ulimit -n 65536; . ~/trilith/ray.env;
         RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379 --disable-usage-stats

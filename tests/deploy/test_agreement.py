@@ -148,6 +148,22 @@ def test_kustomize_overlay_named_beside_extends_its_base_without_patches() -> No
     assert (beside["resources"], beside.get("patches")) == (["../one"], None)
 
 
+def test_other_pods_reach_only_the_jobs_ports_on_the_ray_cluster() -> None:
+    policy = RAY["NetworkPolicy"]["spec"]
+    members, others = policy["ingress"]
+    assert members == {"from": [{"podSelector": policy["podSelector"]}]}
+    for group in (HEAD, NODES):
+        labels = group["template"]["metadata"]["labels"]
+        assert policy["podSelector"]["matchLabels"].items() <= labels.items()
+
+    plan = plan_of(spread=ProcessCounts())
+    assert plan.serve.tokens
+    assert plan.events.tokens
+    assert {port["port"] for port in others["ports"]} == set(ports_of(plan).values())
+    for port in others["ports"]:
+        assert not port["port"] <= 8070 <= port.get("endPort", port["port"])  # Ray's metrics
+
+
 def test_ray_metrics_port_does_not_conflict_with_job_ports() -> None:
     plan = plan_of(spread=ProcessCounts())
     taken = {

@@ -5,16 +5,16 @@ from __future__ import annotations
 import os
 import shlex
 import subprocess
-from typing import TYPE_CHECKING
+import sys
+from pathlib import Path
 
 import pytest
 import yaml
 
+from tests.base.rpc.test_tls import is_responding, serving
 from tests.conditions import until
 from tests.deploy.recipes import ROOT
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from trilith.base.rpc.tls import Tls
 
 CONFIGS = ["config.yaml", "config.local.yaml"]
 
@@ -80,3 +80,35 @@ def test_a_restarted_head_has_the_variables_of_the_last_ray_up(name: str, tmp_pa
     assert run(start) == first
     run(save, **given)
     assert run(start)["RAY_external_storage_namespace"] != first["RAY_external_storage_namespace"]
+
+
+def test_no_aws_machine_gets_rays_default_security_group() -> None:
+    node_types = config_of("config.yaml")["available_node_types"].values()
+    assert all(node_type["node_config"]["SecurityGroupIds"] for node_type in node_types)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", CONFIGS)
+def test_machines_with_the_same_token_trust_only_each_other(name: str, tmp_path: Path) -> None:
+    config = config_of(name)
+    [setup] = (command for command in config["setup_commands"] if "RAY_USE_TLS" in command)
+
+    def start_machine(machine: str, role: str, token: str) -> Tls:
+        home = tmp_path / machine
+        (home / ".ray").mkdir(parents=True)
+        (home / ".ray/auth_token").write_text(token)
+        first = config[f"{role}_start_ray_commands"][0]
+        script = f"ray() {{ :; }}; {setup}; . ~/.bashrc; {first} && env | grep ^RAY_"
+        environment = {"HOME": str(home), "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+        printed = subprocess.check_output(["/bin/bash", "-c", script], env=environment, text=True)
+        variables = dict(line.split("=", 1) for line in printed.splitlines())
+        assert variables["RAY_USE_TLS"] == "1"
+        files = ("SERVER_CERT", "SERVER_KEY", "CA_CERT")
+        return Tls(*(Path(variables[f"RAY_TLS_{file}"]) for file in files))
+
+    head = start_machine("head", "head", "our-token\n")
+    worker = start_machine("worker", "worker", "our-token")
+    stranger = start_machine("stranger", "worker", "their-token")
+    with serving(head) as address:
+        assert is_responding(address, worker)
+        assert not is_responding(address, Tls(stranger.cert, stranger.key, head.ca))

@@ -164,7 +164,7 @@ def test_invalid_store_section_is_rejected(changes: dict[str, Any], said: list[s
 def test_by_default_the_admin_service_listens_on_loopback() -> None:
     plan = plan_of()
     assert plan.admin == AdminSection("127.0.0.1", 0)
-    assert describe_service(plan.admin) == "127.0.0.1, any free port, no token, no TLS"
+    assert describe_service(plan.admin) == "127.0.0.1, any free port, generated secret, no TLS"
 
 
 def test_admin_service_can_be_disabled() -> None:

@@ -7,6 +7,7 @@ import logging
 import warnings
 
 from trilith.base.errors import ArgumentError
+from trilith.base.terminal_text import escape_controls
 from trilith.base.units import AddressMessage, RoutineMessage, WarningMessage
 from trilith.model.errors import ModelError
 
@@ -29,13 +30,13 @@ def warn(message: str) -> None:
     while frame is not None and frame.f_globals.get("__name__", "").startswith("trilith."):
         level = level + 1
         frame = frame.f_back
-    warnings.warn(message, DataWarning, stacklevel=level)
+    warnings.warn(escape_controls(message), DataWarning, stacklevel=level)
 
 
 def notify_reader(message: str) -> None:
     """Report a message from loading a model, as a warning unless it is routine."""
     if isinstance(message, RoutineMessage):
-        logger.info("%s", message)
+        logger.info("%s", escape_controls(message))
     else:
         warn(message)
 
@@ -45,6 +46,6 @@ def notify_trainer(message: str) -> None:
     if isinstance(message, WarningMessage):
         warn(message)
     elif isinstance(message, RoutineMessage | AddressMessage):
-        logger.info("%s", message)
+        logger.info("%s", escape_controls(message))
     else:
-        logger.warning("%s", message)
+        logger.warning("%s", escape_controls(message))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.redaction import redact_url
 from trilith.base.units import format_duration, format_size
+from trilith.job.schema.operator_sections import AdminSection
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
 from trilith.model.recommender.exposure import ARRIVALS, OUTCOMES, PAGE_ITEMS, VIEWS
@@ -21,7 +22,7 @@ from trilith.ps.state.names import filter_name_tables
 if TYPE_CHECKING:
     from trilith.job.model_spec import ModelSpec
     from trilith.job.plan import JobConfig
-    from trilith.job.schema.operator_sections import AdminSection, StatusPageSection
+    from trilith.job.schema.operator_sections import StatusPageSection
     from trilith.model.features import Feature
     from trilith.model.models.options import ModelOptions
     from trilith.ps.table.spec import SlotPolicy, TableSpec
@@ -204,7 +205,8 @@ def describe_service(service: AdminSection | StatusPageSection | None) -> str:
 
     port = "any free port" if service.port == 0 else f"port {service.port}"
     count = len(service.tokens)
-    tokens = {0: "no token", 1: "token"}.get(count, f"{count} tokens")
+    without_tokens = "generated secret" if isinstance(service, AdminSection) else "no token"
+    tokens = {0: without_tokens, 1: "token"}.get(count, f"{count} tokens")
     tls = "no TLS"
     if service.tls is not None:
         tls = "TLS" if service.tls.ca is None else "mutual TLS"

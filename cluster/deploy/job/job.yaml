@@ -25,7 +25,7 @@ events:
 serve:
   listen: 0.0.0.0:8500
   http: 0.0.0.0:8080
-  metrics: 0.0.0.0:9100
+  metrics: 0.0.0.0:9100    # Prometheus needs one of the tokens below
   tokens: [{file: "${TRILITH_SECRETS:-/run/secrets/trilith}/predict.token"}]
   impressions: {item: item}
   notice: 5s    # time for all load balancers to notice a shutdown

@@ -306,7 +306,10 @@ PAGE_TOKEN = {"file": "page.token", "feedback_only": True}
             DIRECT | with_events_keys(tokens=[PAGE_TOKEN, {"file": "a"}]),
             "the job takes no feedback",
         ),
-        ({"serve": {"tokens": [PAGE_TOKEN]}}, "move the token to events.tokens"),
+        (
+            with_events_keys(tokens=[{"file": "a"}]) | {"serve": {"tokens": [PAGE_TOKEN]}},
+            "move the token to events.tokens",
+        ),
         ({"serve": {"tokens": [{"file": "a"}], "origins": ["https://a.test"]}}, "remove origins"),
         ({"serve": {"origins": ["https://a.test/"]}}, "origins"),
         ({"serve": {"origins": ["null"]}}, "origins"),
@@ -321,7 +324,7 @@ def test_the_job_never_uses_a_feedback_token_itself(tmp_path: Path) -> None:
     plan = plan_of(
         tmp_path, **with_events_keys(tokens=[PAGE_TOKEN, {"file": "a", "calls_per_s": 9}])
     )
-    assert pick_internal_token(plan.events.tokens) == tmp_path / "a"
+    assert pick_internal_token(plan.events.tokens) == (tmp_path / "a",)
 
 
 def test_allowed_origins_are_passed_to_the_server(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from trilith.cli.app import app
 from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.events_service.server import EventsServer
 from trilith.job import parse_job
+from trilith.job.errors import JobFileError
 from trilith.job.opening.followed_model import challenger_source
 from trilith.job.planner import resolve_job_config
 from trilith.job.schema.document import parse_document, render_document
@@ -67,6 +68,20 @@ def test_challengers_copy_is_a_valid_job_without_secrets(keys):
     assert SECRET not in source.text
     assert source.store == "sftp://files.example/other"
     assert parse_job(source.text, environment={}).settings.features == job.settings.features
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"guard": f"https://chat.example/{SECRET}"},
+        {"guard": {"webhook": [f"https://chat.example/{SECRET}"]}},
+        {"source": KAFKA | {"sasl": f"anna:{SECRET}"}},
+    ],
+)
+def test_misplaced_secret_is_not_repeated_in_the_error(keys):
+    with pytest.raises(JobFileError) as rejected:
+        parse_job(job_text("shop", **keys))
+    assert SECRET not in str(rejected.value)
 
 
 def test_rendered_document_has_the_same_keys_in_any_environment():

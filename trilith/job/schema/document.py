@@ -197,6 +197,9 @@ class Document:
             return value
         if isinstance(key, str) and is_secret_name(key):
             return HIDDEN
+        # A webhook's URL or USER:PASSWORD may have been written in place of the section that should hold it.
+        if key in ("guard", "sasl") and isinstance(value, str) and ":" in value:
+            return HIDDEN
         if isinstance(value, dict):
             return {
                 redact_value(str(name)): self.redact(item, name) for name, item in value.items()

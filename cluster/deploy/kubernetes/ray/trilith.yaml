@@ -112,6 +112,23 @@ spec:
             - *tokens
             - *tmp
 ---
+# Only the cluster's own pods reach Ray's ports, because Ray's token travels without encryption.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: shop}
+spec:
+  podSelector:
+    matchLabels: &members {app.kubernetes.io/part-of: shop}
+  policyTypes: [Ingress]
+  ingress:
+    - from: [{podSelector: {matchLabels: *members}}]
+    # The job's ports need tokens. A replica adds its number, which is below 64, to each.
+    - ports:
+        - {port: 8080, endPort: 8143}
+        - {port: 8500, endPort: 8563}
+        - {port: 8600}
+        - {port: 9100, endPort: 9163}
+---
 # A drain evicts one of these pods at a time. The head is not covered, because it would block every drain of its node.
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -18,14 +20,18 @@ from tests.cli.admin.commands import run
 from tests.cluster.admin.job import DEADLINE_S, STATUS, RecordingJob
 from tests.conditions import until
 from tests.e2e.jobs import write_job
-from tests.ports import refusing_address
+from tests.ports import free_port, refusing_address
 from tests.ray_cluster import end_jobs
+from trilith.cli.admin.session import Session
 from trilith.cli.app import app
+from trilith.cli.terminal.access_options import AccessOptions
+from trilith.cluster.admin import secret
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError, AdminUnreachableError
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.cluster.fleet.ray.tunnel import Destination, Tunnel
+from trilith.ps.store.records.lease_record import newest_lease
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -86,13 +92,48 @@ def test_a_detached_job_is_operated_through_ray(address: str, tmp_path: Path) ->
     assert paused.exit_code == 0, paused.output
 
 
+def test_other_accounts_get_the_secret_from_ray_or_the_store_also_after_a_failover(
+    address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = f"127.0.0.1:{free_port()}"
+    job = write_job(
+        tmp_path,
+        store={"url": "kept"},
+        serve={"listen": "127.0.0.1:0"},
+        admin={"listen": admin},
+        cluster={"start_timeout": "5m"},
+    )
+    started = CliRunner().invoke(app, ["serve", str(job), "--cluster", address, "--detach"])
+    assert started.exit_code == 0, started.output
+
+    monkeypatch.setattr(secret, "_FOLDER", str(tmp_path / "another-home"))
+    assert run("status", "-t", admin).exit_code == 4
+    through_ray = run("status", "-t", "small", "--cluster", address)
+    assert through_ray.exit_code == 0, through_ray.output
+
+    with Session(str(tmp_path / "kept"), AccessOptions("admin")) as session:
+        client = session.job_client()
+        client.status()
+        location = session.store().location
+        first = secret.secret_in_store(location, admin)
+        os.kill(newest_lease(location)[1].holder.pid, signal.SIGKILL)
+        until(lambda: secret.secret_in_store(location, admin) not in (None, first))
+
+        def is_responding() -> bool:
+            with suppress(AdminUnreachableError):
+                return client.status().job == "small"
+            return False
+
+        until(is_responding)
+
+
 def test_a_tunnel_carries_calls_beside_a_long_operation_and_follows_the_service(address) -> None:
     old_job = RecordingJob(gate=threading.Event())
     new_job = RecordingJob(state=replace(STATUS, job="moved"))
     with (
         connect_to_cluster(address),
         AdminServer(old_job) as old,
-        AdminServer(new_job) as new,
+        AdminServer(new_job, secret=old.secret) as new,
         ThreadPoolExecutor() as pool,
     ):
         # Ray also lists the machines that earlier tests have ended.
