@@ -53,6 +53,16 @@ class Deletions:
             epochs[column][needs_epoch] = purged_at
         return Deletions(ids, epochs, self.version)
 
+    def merged(self, ids: Mapping[str, U64]) -> Deletions:
+        """Return a copy that also lists these IDs as pending, or this object if it has them all."""
+        added = {}
+        for column, wanted in ids.items():
+            listed = self.ids.get(column)
+            missing = wanted if listed is None else wanted[~is_among(wanted, listed)]
+            if len(missing):
+                added[column] = missing
+        return self.with_ids(added) if added else self
+
     def as_of(self, epoch: int) -> Deletions:
         """Return a copy in which the IDs that were purged after `epoch` are pending, as that checkpoint may hold them."""
         epochs = {

@@ -109,6 +109,33 @@ class Withdrawals:
         changed = reduce(Withdrawals._with_change, changes, self)
         return self if changed is self else replace(changed, version=self.version + 1)
 
+    def merged(self, other: Withdrawals) -> Withdrawals:
+        """Return the next version with the later entries of another job's list, or this object if it has none."""
+        return self.apply([self.later_changes(other)])
+
+    def later_changes(self, other: Withdrawals) -> WithdrawalChange:
+        """Return the entries of another job's list that are later than this list's.
+
+        A tie keeps this list's entry. Otherwise two jobs could reverse each other's entries forever.
+        """
+        _, since_us = self.look_up(other.keys)
+        later = other.selected(other.times_us > since_us)
+        return WithdrawalChange(later.keys, later.is_withdrawn, later.times_us)
+
+    def selected(self, is_kept: Bool) -> Withdrawals:
+        """Return a copy with only the entries in a mask of `keys`."""
+        ended = self.keys[is_kept & ~self.is_withdrawn]
+        return Withdrawals(self.keys[is_kept], self.times_us[is_kept], self.version, ended)
+
+    def without_stock(self) -> Withdrawals:
+        """Return a copy without the entries that only repeat an attribute of a catalog update."""
+        return self.selected(self.keys >> _IDENTITY_BITS != Cause.UNAVAILABLE)
+
+    @property
+    def identities(self) -> I64:
+        """The item of each entry of `keys`."""
+        return self.keys & _IDENTITY_MASK
+
     def _with_change(self, change: WithdrawalChange) -> Withdrawals:
         """Return a copy with this change and the same version, or this object if the change has no effect."""
         # An unlisted key has the time -1. A change without a time follows the listed entry, even if the clock is behind.

@@ -17,7 +17,8 @@ from trilith.ps.net.stored_blocks import StoredBlocks
 from trilith.ps.store.formats.rows import ALL_BUCKETS
 from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.versioned import poll_in_background
-from trilith.ps.store.records.withdrawals import refresh_withdrawals
+from trilith.ps.store.records.withdrawals import read_withdrawals
+from trilith.ps.store.removals.stored import StoredRemovals
 from trilith.serving.background_task import BackgroundTask
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
@@ -458,16 +459,20 @@ class ReplicaProcess:
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
         if self._checkpoints is not None:
-            for read in (self._poll_withdrawals, self._poll_deletions):
-                poll_in_background(partial(read, self._checkpoints), self._ended)
+            stored = StoredRemovals(self._checkpoints)
+            poll_in_background(partial(self._poll_removals, stored), self._ended)
 
-    def _poll_withdrawals(self, store: Location) -> None:
-        if self._polls_store:
-            refresh_withdrawals(store, self.withdrawals)
-
-    def _poll_deletions(self, store: Location) -> None:
-        if self._polls_store:
-            self._stored_deletions = read_deletions(store, self._deletions)
+    def _poll_removals(self, stored: StoredRemovals) -> None:
+        """Read the deletions and withdrawals from the store while no coordinator sends them."""
+        if self.is_behind:
+            # The run that replaces this one may have another store, and then leaves notices in this one.
+            removals = stored.read()
+            self.withdrawals.update(removals.withdrawals)
+            self._stored_deletions = removals.deletions
+        elif self._polls_store:
+            # The coordinator may return, so use only the lists whose versions it has issued.
+            self.withdrawals.update(read_withdrawals(stored.location, self.withdrawals.current))
+            self._stored_deletions = read_deletions(stored.location, self._deletions)
 
     def _listen_when_ready(self) -> None:
         server = self.server

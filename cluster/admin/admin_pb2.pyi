@@ -1111,9 +1111,12 @@ class RollbackRequest(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     SKIPS_FIELD_NUMBER: builtins.int
     DRY_RUN_FIELD_NUMBER: builtins.int
+    LIFT_SKIPS_FIELD_NUMBER: builtins.int
     epoch: builtins.int
     """The epoch of the checkpoint to restore."""
     dry_run: builtins.bool
+    lift_skips: builtins.bool
+    """Whether to train on the ranges that the job has skipped since the checkpoint. Otherwise they stay skipped."""
     @property
     def skips(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Ranges]:
         """Ranges to skip, by partition."""
@@ -1124,8 +1127,9 @@ class RollbackRequest(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         skips: collections.abc.Mapping[builtins.str, Global___Ranges] | None = ...,
         dry_run: builtins.bool = ...,
+        lift_skips: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "epoch", b"epoch", "skips", b"skips"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "epoch", b"epoch", "lift_skips", b"lift_skips", "skips", b"skips"]) -> None: ...
 
 Global___RollbackRequest: typing_extensions.TypeAlias = RollbackRequest
 

@@ -187,10 +187,15 @@ class AdminClient(CloseOnExit):
         response = self._call(self._stub.Prune, request, LONG_S, changes_job=not dry_run)
         return report_from_proto(PruneReport, response)
 
-    def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
-        """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`."""
+    def rollback(
+        self, epoch: int, skips: Skips, *, dry_run: bool, lifts: bool = False
+    ) -> RollbackReport:
+        """Restore a checkpoint and replay the stream from there, leaving out the ranges in `skips`.
+
+        lifts: Whether to train on the ranges that the job has skipped since that checkpoint.
+        """
         encoded = {partition: encode_ranges(ranges) for partition, ranges in skips.items()}
-        request = pb.RollbackRequest(epoch=epoch, skips=encoded, dry_run=dry_run)
+        request = pb.RollbackRequest(epoch=epoch, skips=encoded, dry_run=dry_run, lift_skips=lifts)
         response = self._call(
             self._stub.Rollback, request, LONG_S, changes_job=not dry_run, grows_with_model=True
         )

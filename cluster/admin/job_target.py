@@ -122,6 +122,7 @@ class JobTarget:
 
     def create_snapshot(self, name: str) -> Checkpoint:
         """Create a snapshot. Training pauses while changes since the last checkpoint are saved."""
+        models.require_own_model_live(self._coordinator, "snapshot create")
         return self._run_operation(
             operation_names.snapshot_label(name),
             lambda operation: snapshot.create_snapshot(self._coordinator, name, operation),
@@ -142,18 +143,25 @@ class JobTarget:
 
         return self._run_operation(operation_names.PRUNE, prune, journal.summarize_pruning)
 
-    def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
+    def rollback(
+        self, epoch: int, skips: Skips, *, dry_run: bool, lifts: bool = False
+    ) -> RollbackReport:
         coordinator = self._coordinator
+        models.require_own_model_live(coordinator, "rollback" if skips else "restore")
         if dry_run:
-            return plan_rollback(coordinator, epoch, skips)
-        return self._run_operation(
+            return plan_rollback(coordinator, epoch, skips, lifts=lifts)
+
+        report = self._run_operation(
             operation_names.rollback_label(epoch, skips),
-            lambda operation: roll_back(coordinator, epoch, skips, operation),
+            partial(roll_back, coordinator, epoch, skips, lifts=lifts),
             journal.summarize_rollback,
             needs_lock=True,
             state="rolling back",
-            prepare=lambda operation: prepare_rollback(coordinator, epoch, skips, operation),
+            prepare=partial(prepare_rollback, coordinator, epoch, skips, lifts=lifts),
         )
+        if skips or lifts:
+            coordinator.removals.share()
+        return report
 
     def reshard(self, shards: int, *, dry_run: bool) -> ReshardReport:
         """Change the number of shards. The job keeps running while this waits for cluster capacity."""
@@ -191,6 +199,8 @@ class JobTarget:
 
     def pause(self, what: Pausable) -> None:
         """Pause training after the batches in flight, or pause publishing. This waits briefly for the store."""
+        if what == "training":
+            models.require_own_model_live(self._coordinator, "pause training")
         holds = self._coordinator.holds
         pause = (
             holds.pause
@@ -211,6 +221,7 @@ class JobTarget:
         self._journal.record(f"resume {what}", resume, lambda _: "resumed")
 
     def expire(self, *, dry_run: bool = False) -> Mapping[str, int]:
+        models.require_own_model_live(self._coordinator, "expire")
         if dry_run:
             self._check_running("expire")
             return inspection.expire_rows(self._job, dry_run=True)
@@ -231,6 +242,8 @@ class JobTarget:
             identities = ItemRecords(self._job.plan.examples).identities(items)
         except RecordsError as error:
             raise SpecError(str(error)) from error
+        if not restore:
+            self._coordinator.removals.require_durable("a lasting withdrawal")
         make_change = WithdrawalChange.restore if restore else WithdrawalChange.withdraw
         change = make_change(identities)._replace(now_us=self._job.clock.now_us())
         self._coordinator.change_withdrawals([change], wait=True)
@@ -254,7 +267,7 @@ class JobTarget:
         if not dry_run:
             is_complete = self._journal.record(
                 f"forget {count:,} ID(s) of {feature}",
-                partial(forget, job, ids_by_column, _FORGET_S),
+                partial(forget, job, self._coordinator.removals, ids_by_column, _FORGET_S),
                 lambda is_done: "deleted" if is_done else "saved",
             )
 

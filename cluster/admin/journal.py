@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
-from trilith.ingest.stream.offset_ranges import format_ranges
+from trilith.ps.store.removals.ranges import format_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

@@ -137,7 +137,9 @@ class AdminService(pb_grpc.AdminServicer):
             }
             for partition, ranges in skips.items():
                 _check_ranges(partition, ranges)
-            report = self._target.rollback(request.epoch, skips, dry_run=request.dry_run)
+            report = self._target.rollback(
+                request.epoch, skips, dry_run=request.dry_run, lifts=request.lift_skips
+            )
             return report_to_proto(pb.RollbackReport, report)
 
         return self._run_operation(

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.state.deletions import DeletionList
     from trilith.cluster.coordinator.state.leaders import LeaderRegistry
     from trilith.cluster.coordinator.state.members import Members
+    from trilith.cluster.coordinator.state.skips import SkipList
     from trilith.cluster.coordinator.state.store import JobStore
     from trilith.cluster.coordinator.state.stored_sample import StoredSample
     from trilith.job.plan import Plan
@@ -185,6 +186,7 @@ class CoordinatorContext:
     publishing: Publishing
     lifecycle: Lifecycle
     deletions: DeletionList
+    skips: SkipList
     sample: StoredSample
 
     @property

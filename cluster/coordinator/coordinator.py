@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import threading
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -19,6 +20,13 @@ from trilith.cluster.coordinator.checkpointing.recovery import (
     Recovery,
     adapt_plan_to_checkpoint,
     plan_recovery,
+)
+from trilith.cluster.coordinator.checkpointing.starting_removals import (
+    absent_ids,
+    inherited_removals,
+    resume_without_skipped_records,
+    stored_removals,
+    with_recorded_skips,
 )
 from trilith.cluster.coordinator.context import (
     CoordinatorContext,
@@ -37,6 +45,7 @@ from trilith.cluster.coordinator.partitions.parallelism import Parallelism
 from trilith.cluster.coordinator.partitions.sharing import Sharing
 from trilith.cluster.coordinator.publishing.holds import HoldManager
 from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
+from trilith.cluster.coordinator.publishing.removals import RemovalExchange
 from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
 from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, UNREAD_INTERVALS, Schedule
 from trilith.cluster.coordinator.shards.leadership import LeaderElector
@@ -45,6 +54,7 @@ from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.state.deletions import DeletionList
 from trilith.cluster.coordinator.state.leaders import LeaderRegistry
 from trilith.cluster.coordinator.state.members import Members
+from trilith.cluster.coordinator.state.skips import SkipList
 from trilith.cluster.coordinator.state.store import NoStore
 from trilith.cluster.coordinator.state.stored_sample import StoredSample
 from trilith.cluster.coordinator.stream_state import (
@@ -53,11 +63,10 @@ from trilith.cluster.coordinator.stream_state import (
 )
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
+from trilith.job.opening.removals import source_removals
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.ps.shard.layer_sync import keepable_layers
 from trilith.ps.store.description import describe_model
-from trilith.ps.store.opening import open_location
-from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.stream import current_stream_stage
@@ -74,6 +83,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.removals.notice import Removals
     from trilith.ps.stream import Positions
     from trilith.ps.withdrawals import WithdrawalChange
     from trilith.serving.heartbeat import DesiredReplicaState, ReplicaHeartbeat
@@ -97,12 +107,14 @@ class _StartingPoint(NamedTuple):
     """The open store of a new coordinator, and the state that the job starts from.
 
     plan: The job's plan, adapted to the checkpoint.
+    removals: The removals of the store and of all other jobs that this one can reach.
     messages: The differences from the stored job, to report to the user.
     """
 
     plan: Plan
     store: CheckpointStore | NoStore
     recovery: Recovery
+    removals: Removals
     messages: tuple[str, ...] = ()
     warm_start: WarmStart | None = None
 
@@ -147,7 +159,9 @@ class Coordinator:
         partitions = self._partitions = Partitions(plan.source, notify)
 
         if plan.store is None:
-            start = _StartingPoint(plan, NoStore(), Recovery(plan.shards))
+            start = _StartingPoint(
+                plan, NoStore(), Recovery(plan.shards), source_removals(plan, plan.source)
+            )
         else:
             from trilith.engine.checkpoint_store import CheckpointStore
 
@@ -174,6 +188,7 @@ class Coordinator:
         self.job = _create_context(start, fleet, partitions, clock, notify)
         self.models = ServedModelSet(self.job)
         self.withdrawals = WithdrawalList(self.job)
+        self.removals = RemovalExchange(self.job, self.models, self.withdrawals)
         self.leadership = LeaderElector(self.job)
         self.standbys = Standbys(self.job)
         self.supervisor = Supervisor(self.job, self.leadership, self.standbys)
@@ -238,8 +253,17 @@ class Coordinator:
     ) -> _StartingPoint:
         """Choose the checkpoint to resume from or write the warm start, and adapt the plan to it."""
         with store.open_catalog() as catalog:
+            removals = source_removals(plan, plan.source)
+            removals = removals.merged(stored_removals(plan, catalog, resume_from))
+            removals = with_recorded_skips(removals, catalog)
+            # A successor's shards are running, so they get new ranges as those of any running job do.
+            if not self._is_successor:
+                resume_from = resume_without_skipped_records(catalog, removals, resume_from, notify)
+
             wanted = ResumeSpec() if self._is_successor else resume_from
             adapted = adapt_plan_to_checkpoint(plan, catalog, wanted)
+        if adapted.start is not None:
+            removals = removals.merged(inherited_removals(adapted.start, plan))
         # The stored model can turn shuffling off. The partitions must then come from the adapted plan's source.
         if plan.shuffles and not adapted.plan.shuffles:
             self._partitions.source = adapted.plan.source
@@ -261,22 +285,23 @@ class Coordinator:
             messages += store.track_origin(plan.init_from, is_new=adapted.start is not None)
         if plan.definition is not None and not self._is_successor:
             store.save_definition(plan.definition)
-        return _StartingPoint(plan, store, recovery, messages, adapted.start)
+        return _StartingPoint(plan, store, recovery, removals, messages, adapted.start)
 
     def _restore_state(self, start: _StartingPoint, reset: tuple[str, ...]) -> None:
-        """Load the deleted IDs, the stream's state, the withdrawals and the holds from the store."""
+        """Load the removals, the stream's state and the holds from the store."""
         job = self.job
         recovery = start.recovery
         warm_start = start.warm_start
 
         job.deletions.current = start.store.read_deletions()
-        # A warm start with a URL copies the model of another store, so it inherits that store's deleted IDs.
-        if warm_start is not None and warm_start.url:
-            inherited = read_deletions(open_location(warm_start.url)).ids
-            job.deletions.change(lambda deletions: deletions.with_ids(inherited))
+        self.withdrawals.load()
+        job.skips.load(self.plan.source.offsets_per_record)
+        self.removals.adopt(start.removals)
+        job.ownership.skips = job.skips.current.ranges
         # Deleted IDs that the starting checkpoint may hold must be purged again. Epoch 0 selects all of them.
-        resumed = None if recovery.is_new else recovery.manifest
-        job.deletions.prepare_return_to(0 if resumed is None else resumed.at.epoch)
+        job.deletions.prepare_return_to(recovery.source_epoch)
+        if not self._is_successor and not recovery.source_epoch:
+            job.deletions.mark_absent(absent_ids(start.removals, warm_start))
 
         if recovery.manifest is not None:
             if warm_start is None or recovery.manifest.worker:
@@ -285,9 +310,9 @@ class Coordinator:
             for message in messages:
                 job.notify(message)
 
-        self.withdrawals.load()
         self._partitions.check_history_not_empty()
         self.holds.restore(is_successor=self._is_successor)
+        self.removals.restore()
 
     def _report_on_data(self, warm_start: WarmStart | None) -> None:
         """Log the warnings about the data, and how well imported embeddings match its IDs."""
@@ -505,10 +530,14 @@ class Coordinator:
                 "the job has stopped; try again, or run ps-admin forget on its store"
             )
         model = describe_model(self.job.layout.specs)
-        return forget(self.job, resolve_ids(model, feature, ids, self.plan.definition), _FORGET_S)
+        resolved = resolve_ids(model, feature, ids, self.plan.definition)
+        return forget(self.job, self.removals, resolved, _FORGET_S)
 
     def change_withdrawals(self, changes: Sequence[WithdrawalChange], *, wait: bool) -> None:
+        """Save changes. With `wait`, also wait for the replicas, and pass the changes on to other jobs."""
         self.withdrawals.change(changes, wait=wait)
+        if wait:
+            self.removals.share()
 
     def stop(self, *, to_end: bool = False) -> Manifest | None:
         """Stop the job gracefully, and return its last checkpoint. A second call has no effect.
@@ -569,7 +598,8 @@ class Coordinator:
 
         state = read_worker_state(manifest)
         job.members.reset(state, job.term)
-        job.ownership.skips = dict(manifest.skips)
+        skips = job.skips.current.ranges_after(replace(manifest, positions=positions))
+        job.ownership.skips = dict(manifest.skips) if self._is_successor else skips
         job.ownership.record_positions(manifest.positions)
         self._partitions.uneven = misaligned_in_checkpoint(manifest)
 
@@ -678,6 +708,7 @@ def _create_context(
         publishing=Publishing(),
         lifecycle=Lifecycle(notify),
         deletions=DeletionList(store, plan.examples.features),
+        skips=SkipList(store),
         sample=StoredSample(store, specs[0], clock),
     )
 

@@ -231,6 +231,15 @@ class RollbackReport:
 
 
 @dataclass(frozen=True, slots=True)
+class LiftReport:
+    """The ranges `learned_again` that a stopped job no longer skips, so that it can start from `to_epoch`."""
+
+    dry_run: bool
+    to_epoch: int
+    learned_again: Skips
+
+
+@dataclass(frozen=True, slots=True)
 class ReshardReport:
     """The effect of resharding. `seconds` is how long training was paused.
 

@@ -14,8 +14,8 @@ from trilith.base.errors import PsError
 from trilith.base.metrics import sum_records
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
+from trilith.cluster.coordinator.operations.skip_watch import SkipWatch
 from trilith.cluster.coordinator.pace import seal_interval_s, shard_poll_interval_s
-from trilith.cluster.coordinator.publishing.handover import WithdrawalHandover
 from trilith.cluster.coordinator.status import (
     live_worker_heartbeats,
     replica_heartbeats,
@@ -95,11 +95,7 @@ class RunningJob:
             _delete_verdict(coordinator)
         self.target = JobTarget(coordinator, self._guard)
 
-        self._handover: WithdrawalHandover | None = None
-        if plan.store is not None:
-            self._handover = WithdrawalHandover(
-                coordinator.job, coordinator.models, coordinator.withdrawals
-            )
+        self._skip_watch = SkipWatch(coordinator)
 
         self._incidents = incidents
         self._joining = joining
@@ -164,7 +160,7 @@ class RunningJob:
         job.store.publish_admin_address(admin.address)
 
     def close(self) -> None:
-        """Stop the status page, the admin service and the handover, completing work in flight. Idempotent."""
+        """Stop the status page and the admin service, completing work in flight. Idempotent."""
         page = self._page
         self._page = None
         if page is not None:
@@ -173,16 +169,14 @@ class RunningJob:
         self._admin = None
         if admin is not None:
             admin.stop()
-        if self._handover is not None:
-            self._handover.close()
 
     def mark_training_started(self) -> None:
-        """Mark the start of training: reset the elapsed time, and start the guard and the handover."""
+        """Mark the start of training: reset the elapsed time, and start the guard and the exchange of removals."""
         self._began_s = self.coordinator.job.clock.monotonic_s()
         if self._guard is not None:
             threading.Thread(target=self._guard.run, name="guard", daemon=True).start()
-        if self._handover is not None:
-            self._handover.start()
+        self.coordinator.start_thread("removals", self.coordinator.removals.run)
+        self.coordinator.start_thread("skips", self._skip_watch.run)
 
     def refresh_table_stats(self) -> None:
         """Fetch the leaders' table statistics. An unavailable shard keeps its previous values."""
@@ -279,7 +273,10 @@ class RunningJob:
             logged_share=1.0 if plan.serve.impressions is None else plan.serve.impressions.sample,
             sync_interval_s=seal_interval_s(job.shard_count, plan.serve.sync_interval_s),
             evicts=plan.shards[0].evicts,
-            guard_problems=() if self._guard is None else self._guard.problems(),
+            guard_problems=[
+                *(() if self._guard is None else self._guard.problems()),
+                *self._skip_watch.problems(),
+            ],
         )
 
     def _wanted_standbys(self) -> int:

@@ -9,7 +9,10 @@ commits/e000000000042-g000002.commit           a checkpoint's manifest, written 
 snapshots/NAME.snapshot                        a checkpoint that retention never deletes
 retired/g000000000007.offsets                  the stream offsets of deleted input files
 withdrawals/v00000000008589934592.list         the withdrawn items; the highest version wins
-handover/v00001799067232000000.list            the withdrawals of a job that has promoted this model, until merged
+skips/v00000000008589934592.list               the changes to the skipped ranges; the highest version wins
+removals/KIND-HASH.notice                      the removals of another job
+removals.links                                 the event logs and stores with which the job shares its removals
+handover/v00001799067232000000.list            another job's withdrawals in an earlier format, until merged
 model.definition                               the job keys that concern the model
 model.origin                                   a hash of the init_from that the model started from
 stream.partitions                              where the job began to read a topic
@@ -41,6 +44,9 @@ SNAPSHOTS = "snapshots"
 RETIRED = "retired"
 WITHDRAWALS = "withdrawals"
 HANDOVER = "handover"
+SKIPS = "skips"
+NOTICES = "removals"
+LINKS = "removals.links"
 IDENTITY = "store.identity"
 DEFINITION = "model.definition"
 ORIGIN = "model.origin"
@@ -65,7 +71,8 @@ BEFORE_CHANGE = "before-change-"
 _CURSOR = re.compile(r"e(\d{12})-g(\d{6,})\.(block|merged|base|commit)")
 _LEASE = re.compile(r"g(\d{6,})\.claim")
 _RETIRED = re.compile(rf"{RETIRED}/g\d{{12}}\.offsets")
-_VERSIONED = re.compile(rf"(?:{WITHDRAWALS}|{HANDOVER}|{DELETIONS})/v(\d{{20}})\.list")
+_VERSIONED = re.compile(rf"(?:{WITHDRAWALS}|{HANDOVER}|{DELETIONS}|{SKIPS})/v(\d{{20}})\.list")
+_NOTICE = re.compile(rf"{NOTICES}/[0-9a-f]+-[0-9a-f]+\.notice")
 _SHARD = re.compile(rf"(?:{BLOCKS}|{BASES})/shard-(\d{{4,}})/[^/]+")
 _SNAPSHOT = re.compile(rf"{SNAPSHOTS}/(.+)\.snapshot")
 _SNAPSHOT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -118,6 +125,14 @@ def versioned_record_name(folder: str, version: int) -> str:
 def parse_record_version(name: str) -> int | None:
     match = _VERSIONED.fullmatch(name)
     return int(match[1]) if match else None
+
+
+def notice_name(kind: str, digest: str) -> str:
+    return f"{NOTICES}/{kind}-{digest}.notice"
+
+
+def is_notice_name(name: str) -> bool:
+    return _NOTICE.fullmatch(name) is not None
 
 
 def snapshot_file_name(name: str) -> str:
@@ -179,8 +194,9 @@ def is_store_file(name: str) -> bool:
         VERDICT,
         ADDRESSES,
         RECENT_EXAMPLES,
+        LINKS,
     }
-    if _VERSIONED.fullmatch(name):
+    if _VERSIONED.fullmatch(name) or is_notice_name(name):
         return True
 
     # A name is valid if it can be rebuilt from its parsed parts.

@@ -8,7 +8,7 @@ from trilith.ps.store.formats.envelope import FileKind
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reading.verify import verify_store
 from trilith.ps.store.records.versioned import VersionedRecord
-from trilith.ps.store.records.withdrawals import read_withdrawals, write_handover, write_withdrawals
+from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.withdrawals import Cause, ServedWithdrawals, WithdrawalChange, Withdrawals
 
 
@@ -87,14 +87,4 @@ def test_a_corrupt_file_is_an_error_rather_than_an_empty_list(tmp_path):
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(CorruptFileError, match="repeat the withdrawals"):
         read_withdrawals(location)
-    assert [tmp_path / problem.name for problem in verify_store(location).problems] == [path]
-
-
-def test_verification_reports_a_corrupt_handover(tmp_path):
-    location = open_location(str(tmp_path))
-    write_handover(location, withdrawn(1), now_us=1)
-    assert not verify_store(location).problems
-
-    [path] = (tmp_path / "handover").iterdir()
-    path.write_bytes(path.read_bytes()[:-1])
     assert [tmp_path / problem.name for problem in verify_store(location).problems] == [path]

@@ -11,6 +11,7 @@ from trilith.base.errors import NoCheckpointError, PsError
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import BASES, DELETIONS, MANIFESTS, WITHDRAWALS
 from trilith.ps.store.records.serving_record import read_serving_record
+from trilith.ps.store.removals.ranges import subtract_ranges
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
@@ -201,10 +202,13 @@ class Operator:
             [{}, {"p": ((begin, begin + 5),)}, {"p": ((begin, begin + 9),)}, times]
         )
         self._rollbacks += 1
-        number, self._skips = self._rollbacks, None
+        number, earlier, self._skips = self._rollbacks, self._skips, None
+        lifts = number % 3 != 2
         is_alone = self._active == 1
-        report = target.rollback(checkpoint.epoch, skips, dry_run=False)
+        report = target.rollback(checkpoint.epoch, skips, dry_run=False, lifts=lifts)
         if number == self._rollbacks and is_alone:
+            if not lifts and subtract_ranges(earlier or {}, report.skips):
+                self._cluster.scheduler.fail(DURABLE, f"a rollback forgot the ranges {earlier}")
             self._skips = dict(report.skips)
 
     def _history(self, target: JobTarget) -> None:

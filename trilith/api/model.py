@@ -42,6 +42,7 @@ from trilith.job.recipe.intercept import INTERCEPT
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.spec_builder import build_spec
 from trilith.job.tasks import task_type
+from trilith.ps.store.removals.skips import pack_skip_history, unpack_skip_history
 from trilith.ps.withdrawals import Withdrawals
 from trilith.worker.metrics.assessment import assess_job_quality
 
@@ -150,7 +151,9 @@ class Model:
             opened, self._given, self._folder, self._varies, is_stream_start=is_stream_start
         )
         if self._fitted is not None:
-            fitted.engine.inherit_removals(self._fitted.engine)
+            replaced = self._fitted.engine
+            fitted.engine.inherit_removals(replaced.removal_notice())
+            fitted.engine.stored_withdrawals = replaced.stored_withdrawals
         fitted.train(opened, is_first=True)
         self._fitted = fitted
         self._untrained = None
@@ -559,6 +562,7 @@ class Model:
             "services": self._services,
             "withdrawals": None if fitted is None else astuple(fitted.engine.withdrawals.current),
             "deletions": {} if fitted is None else fitted.engine.deletions.ids,
+            "skips": None if fitted is None else pack_skip_history(fitted.engine.skips),
         }
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
@@ -585,6 +589,8 @@ class Model:
             engine.adopt_deletions(
                 engine.deletions.with_ids(state.get("deletions", {}), purged_at=1)
             )
+            if packed := state.get("skips"):
+                engine.skips = unpack_skip_history(packed)
             self._fitted = Fitted(keys, job, engine, self._given)
 
     @property

@@ -35,7 +35,7 @@ from trilith.job.model_spec import source_columns
 from trilith.job.recipe.definition import DATA_FOLDER, imported_names, model_definition
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.definition import Definition, read_definition
-from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.removals.stored import read_removals
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -63,7 +63,7 @@ def save(engine: Engine, job: LoadedJob, folder: Path, services: str, *, overwri
 
     # The folder may have deletions that the model lacks. They must apply before the model's IDs are staged.
     if (folder / STORE).is_dir():
-        engine.add_deletions(read_deletions(open_location(str(folder / STORE))).ids)
+        engine.add_deletions(read_removals(open_location(str(folder / STORE))).deletions.ids)
 
     folder.mkdir(parents=True, exist_ok=True)
     with deferred_interrupts(), TemporaryDirectory(prefix=".saving-", dir=folder) as temporary:

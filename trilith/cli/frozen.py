@@ -11,21 +11,22 @@ then restarts on the same addresses.
 from __future__ import annotations
 
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
     from trilith.cli.reporter import Reporter
     from trilith.job.opening.checkpoint import Checkpoint
     from trilith.job.opening.replaced_store import ReplacementWatch
     from trilith.job.plan import JobConfig
+    from trilith.ps.store.removals.notice import Removals
+    from trilith.ps.withdrawals import ServedWithdrawals
     from trilith.serving.config import ServingConfig
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.replica.replica import Replica
@@ -168,7 +169,6 @@ class _Loader:
         from trilith.base.clock import SystemClock
         from trilith.job.opening.checkpoint import open_checkpoint
         from trilith.job.opening.replaced_store import ReplacementWatch
-        from trilith.ps.store.records.deletions import follow_deletions
         from trilith.serving.sharded.part import NO_BUCKETS
 
         if self.part is not None:
@@ -189,19 +189,17 @@ class _Loader:
         )
 
         with ExitStack() as resources:
-            # The weights are frozen, but deletions of users and withdrawals of items still take effect.
-            forget = partial(replica.forget, checkpoint.spec.examples.features)
-            resources.enter_context(follow_deletions(lambda: checkpoint.location, forget))
+            withdrawals = resources.enter_context(_following_removals(checkpoint, replica, watch))
             predictor = None
             if self.part is None:
-                predictor = self._prepare_predictor(checkpoint, replica, resources)
+                predictor = self._prepare_predictor(checkpoint, replica, withdrawals, resources)
                 if predictor is None:
                     return None
             epoch = checkpoint.manifest.at.epoch
             return _FrozenModel(epoch, replica, predictor, watch, resources.pop_all())
 
     def load_successor(self, model: _FrozenModel) -> _FrozenModel | None:
-        """Wait until the store has been replaced, and load its new model. Return None if a signal comes first."""
+        """Wait until the model is outdated (see ReplacementWatch), and load the store's new one. Return None if a signal comes first."""
         from trilith.base.errors import TrilithError
 
         reported = ""
@@ -264,25 +262,22 @@ class _Loader:
         return server
 
     def _prepare_predictor(
-        self, checkpoint: Checkpoint, replica: Replica, resources: ExitStack
+        self,
+        checkpoint: Checkpoint,
+        replica: Replica,
+        withdrawals: ServedWithdrawals,
+        resources: ExitStack,
     ) -> Predictor | None:
         """Return a warmed-up predictor, or None if a signal comes before the parts are reachable."""
         from trilith.base.clock import SystemClock
         from trilith.cli.run_setup import run_unless_stopped
-        from trilith.ps.store.records.versioned import poll_in_background
-        from trilith.ps.store.records.withdrawals import refresh_withdrawals
 
         other_parts = None
         if self.addresses:
             other_parts = _connect_parts(replica, self.addresses, self.config)
             resources.callback(other_parts.close)
         predictor = checkpoint.spec.predictor(replica, SystemClock(), other_parts)
-
-        refresh = partial(refresh_withdrawals, checkpoint.location, predictor.withdrawals)
-        refresh()
-        closed = threading.Event()
-        resources.callback(closed.set)
-        poll_in_background(refresh, closed)
+        predictor.withdrawals = withdrawals
 
         if other_parts is None:
             self.reporter.show_step("preparing the model")
@@ -293,6 +288,28 @@ class _Loader:
             self.stop, self.reporter.notify, predictor.warm_up_model
         )
         return predictor if are_reachable else None
+
+
+@contextmanager
+def _following_removals(
+    checkpoint: Checkpoint, replica: Replica, watch: ReplacementWatch
+) -> Iterator[ServedWithdrawals]:
+    """Apply the store's removals to a frozen model within the context, and yield its withdrawals."""
+    from trilith.ps.store.removals.stored import StoredRemovals, follow_removals
+    from trilith.ps.withdrawals import ServedWithdrawals
+
+    features = checkpoint.spec.examples.features
+    withdrawals = ServedWithdrawals()
+
+    def apply(removals: Removals) -> None:
+        replica.forget(features, removals.deletions)
+        withdrawals.update(removals.withdrawals)
+        watch.skips = removals.skips
+
+    stored = StoredRemovals(checkpoint.location)
+    apply(stored.read())
+    with follow_removals(lambda: stored, apply, is_urgent=features.recommended is not None):
+        yield withdrawals
 
 
 def _with_ports_of(server: AnyServer | RowsServer, config: ServingConfig) -> ServingConfig:

@@ -40,6 +40,7 @@ from trilith.ps.store.records.lease import StoreLease
 from trilith.ps.store.records.lease_record import LeaseHolder
 from trilith.ps.store.records.serving_record import read_serving_record, write_serving_record
 from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
+from trilith.ps.store.removals.skips import SkipHistory, read_skip_history, write_skip_history
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.writer import StoreWriter
 from trilith.worker.accounting.state import WorkerState
@@ -389,6 +390,16 @@ class CheckpointStore:
     def deleted_ids(self) -> Mapping[str, U64]:
         """The deleted IDs by column, as they were last read or saved."""
         return self._deletions.ids
+
+    def read_skip_history(self) -> SkipHistory:
+        return read_skip_history(self.location)
+
+    def save_skip_history(self, history: SkipHistory) -> SkipHistory:
+        """Write the history of skipped ranges, and return it as stored. Raises FencedError, StoreUnavailableError."""
+        self._lease.check()
+        stored = write_skip_history(self.location, history, self.term)
+        self._lease.check()  # a successor may have read the previous version
+        return stored
 
     def save_recent_examples(self, sample: RecentExamples) -> None:
         """Replace the store's sample, leaving out `deleted_ids`. Raises FencedError, StoreUnavailableError."""

@@ -22,6 +22,7 @@ from trilith.engine.saved_ids import deleted_identities
 from trilith.ingest.sources.ordering.passes import pass_number, positions_in_all_passes
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
+from trilith.job.opening.removals import model_columns
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.model.recent_examples import RecentExamples
@@ -31,8 +32,10 @@ from trilith.ps.shard.shard import Shard
 from trilith.ps.status import GAP_ADVICE, TableCounter, TableStats
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.reading.deleted_rows import stored_deleted_fids
+from trilith.ps.store.removals.notice import Notice, Removals
+from trilith.ps.store.removals.skips import NO_SKIPS
 from trilith.ps.stream import min_positions, parse_stage_partition
-from trilith.ps.withdrawals import ServedWithdrawals, WithdrawalChange
+from trilith.ps.withdrawals import ServedWithdrawals
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.assigned_stream import AssignedStream
@@ -104,6 +107,8 @@ class Engine:
         self.stored_withdrawals = self.withdrawals.current
         # The deleted IDs of the store that the model came from. Training skips their records.
         self.deletions = NO_DELETIONS
+        # The ranges of records that a rollback has skipped there. This model has trained on none of them.
+        self.skips = NO_SKIPS
         # Compares a new model's import with some data, and returns whether that had enough records.
         self.match_import: Callable[[Plan], bool] | None = None
 
@@ -202,7 +207,7 @@ class Engine:
         source.match_partitions([name for name in positions if pass_number(name) == 0])
 
         stream.assignment = Assignment(
-            generation=0, partitions=tuple(source.partitions()), skips={}
+            generation=0, partitions=tuple(source.partitions()), skips=self.skips.ranges
         )
         settings = replace(self.spec.train, passes=passes)
         # A Plan has the fields of a ModelSpec, and a source.
@@ -270,14 +275,16 @@ class Engine:
         """Adopt further deleted IDs, given by column."""
         self.adopt_deletions(self.deletions.with_ids(ids))
 
-    def inherit_removals(self, replaced: Engine) -> None:
-        """Keep the deletions and withdrawals of the model that this new one replaces."""
-        self.add_deletions(replaced.deletions.ids)
+    def inherit_removals(self, notice: Notice) -> None:
+        """Adopt the removals of a model that this new one replaces or starts from."""
+        removals = notice.removals_for(model_columns(self.spec))
+        self.add_deletions(removals.deletions.ids)
+        self.withdrawals.update(self.withdrawals.current.merged(removals.withdrawals))
+        self.skips = self.skips.merged(removals.skips)
 
-        earlier = replaced.withdrawals.current
-        change = WithdrawalChange(earlier.keys, earlier.is_withdrawn, earlier.times_us)
-        self.withdrawals.update(self.withdrawals.current.apply([change]))
-        self.stored_withdrawals = replaced.stored_withdrawals
+    def removal_notice(self) -> Notice:
+        removals = Removals(self.deletions, self.withdrawals.current, self.skips)
+        return Notice(model_columns(self.spec), removals)
 
     def purge_deleted_ids(self) -> None:
         """Remove the deleted users' histories, pairs and crosses. This is needed only before the model is saved."""

@@ -18,6 +18,7 @@ from trilith.base.units import RoutineMessage
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.engine.engine import Engine
 from trilith.engine.warm_start import StoreStart, plan_warm_start, write_warm_start
+from trilith.job.opening.removals import check_deletions_follow
 from trilith.model.recent_examples import read_intact_examples
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -26,9 +27,8 @@ from trilith.ps.store.lifecycle.retention import prune
 from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.retired import load_retired_offsets
-from trilith.ps.store.records.withdrawals import read_withdrawals
+from trilith.ps.store.removals.stored import read_removals
 from trilith.ps.store.resume import Restorer
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 from trilith.ps.store.writer import WrittenEpoch
@@ -59,12 +59,13 @@ def restore_engine(checkpoint: Checkpoint, clock: Clock) -> Engine:
         positions = load_retired_offsets(location, shard.positions())
         shard.finish_restore(replace(shard.current_header(), positions=positions))
 
-    deletions = read_deletions(location)
+    removals = read_removals(location)
     engine = Engine.from_restored_shards(spec, clock, shards, read_worker_state(manifest))
-    engine.adopt_deletions(deletions.as_of(manifest.at.epoch))
+    engine.adopt_deletions(removals.deletions.as_of(manifest.at.epoch))
     engine.adopt_recent_examples(read_intact_examples(location))
     engine.stored[os.path.realpath(location.url)] = _record_count(manifest)
-    engine.withdrawals.current = engine.stored_withdrawals = read_withdrawals(location)
+    engine.withdrawals.current = engine.stored_withdrawals = removals.withdrawals
+    engine.skips = removals.skips.with_undated(manifest.skips)
     return engine
 
 
@@ -73,6 +74,8 @@ def warm_start_engine(
 ) -> Engine:
     """Return an engine with a new model that starts from the compatible weights of another one."""
     spec, start = plan_warm_start(spec, init_from, ())
+    if isinstance(start, StoreStart):
+        check_deletions_follow(start.url, start.notice, spec)
     # Skip the first line, which only names the source.
     for line in start.reported[1:]:
         notify(line)
@@ -82,13 +85,11 @@ def warm_start_engine(
         memory_bytes = CompactSection().memory_bytes
         manifest = write_warm_start(start, location, Cursor(1, 1), _warnings(notify), memory_bytes)
         shards = _build_restorer(location, notify).restore(manifest, spec.shards)
-        withdrawals = read_withdrawals(location)
 
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
-    engine.withdrawals.current = withdrawals
     if isinstance(start, StoreStart):
-        deletions = read_deletions(open_location(start.url))
-        engine.adopt_deletions(deletions.as_of(start.manifest.at.epoch))
+        engine.adopt_deletions(start.notice.removals.deletions.as_of(start.manifest.at.epoch))
+        engine.inherit_removals(start.notice)
     else:
         for name in init_from.embeddings or ():
             chunks = start.read(name, only_ids=True)
@@ -156,7 +157,10 @@ def save_engine_to_store(
         worker = engine.ledger.state().encode()
         _save_withdrawals(engine, store)
         store.save_recent_examples(engine.recent_examples())
-        written = store.commit(WrittenEpoch(headers, n_bytes, at.epoch, worker, rows=rows))
+        _save_skip_history(engine, store)
+        written = store.commit(
+            WrittenEpoch(headers, n_bytes, at.epoch, worker, engine.skips.ranges, rows)
+        )
         if deletions.ids:
             store.save_deletions(deletions.with_ids(deletions.ids, purged_at=at.epoch))
         store.save_definition(definition)
@@ -200,6 +204,13 @@ def _save_withdrawals(engine: Engine, store: CheckpointStore) -> None:
     if merged is not stored:
         store.save_withdrawals(merged)
     engine.stored_withdrawals = current
+
+
+def _save_skip_history(engine: Engine, store: CheckpointStore) -> None:
+    stored = store.read_skip_history()
+    merged = stored.merged(engine.skips)
+    if merged is not stored:
+        store.save_skip_history(replace(merged, offsets_per_record=engine.skips.offsets_per_record))
 
 
 def _record_count(manifest: Manifest) -> int:

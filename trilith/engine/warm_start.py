@@ -28,13 +28,9 @@ from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.partition_names import read_partition_names, write_partition_names
 from trilith.ps.store.records.retired import load_retired_offsets
-from trilith.ps.store.records.withdrawals import (
-    read_with_handover,
-    read_withdrawals,
-    write_withdrawals,
-)
+from trilith.ps.store.removals.clean import choose_clean
+from trilith.ps.store.removals.stored import StoredRemovals
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.withdrawals import WithdrawalChange
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.heads import new_metrics
 
@@ -46,6 +42,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.removals.notice import Notice
     from trilith.ps.store.settings import InitFromSection
     from trilith.ps.stream import Positions
 
@@ -58,6 +55,7 @@ class StoreStart:
     shards: The specs of the new model's shards.
     reset: The names of the parts that are not copied.
     reported: Log lines that describe what is copied.
+    notice: The other model's removals, which the new one inherits.
     worker: The first worker state if the job resumes the other model's stream, or else empty.
     """
 
@@ -66,6 +64,7 @@ class StoreStart:
     manifest: Manifest
     reset: frozenset[str]
     reported: tuple[str, ...]
+    notice: Notice
     worker: bytes = b""
 
 
@@ -95,6 +94,13 @@ def plan_warm_start(
         if wanted.checkpoint is None
         else catalog.read_by_name_or_epoch(wanted.checkpoint)
     )
+    notice = StoredRemovals(location).read_notice()
+    if manifest is not None:
+        history = notice.removals.skips.with_undated(manifest.skips)
+        notice = replace(notice, removals=replace(notice.removals, skips=history))
+        is_default = wanted.checkpoint is None
+        manifest = choose_clean(location, manifest, history, warnings.append, is_default=is_default)
+
     where = redact_url(location.url)
     if manifest is None or not manifest.has_trained_model:
         raise NoCheckpointError(
@@ -125,7 +131,7 @@ def plan_warm_start(
         *all_differences.messages(),
         *unnamed_item_warnings(fitted.examples.features, manifest, dropped),
     )
-    if withdrawn_count := len(read_withdrawals(location).items):
+    if withdrawn_count := len(notice.removals.withdrawals.items):
         note = f"items that stay withdrawn: {withdrawn_count:,}; to recommend one again, restore it"
         reported = (*reported, note)
 
@@ -157,7 +163,9 @@ def plan_warm_start(
 
         metrics = new_metrics(fitted.train.metrics).to_dict()
         worker = WorkerState(metrics, event_ts_us=manifest.event_ts_us).encode()
-    return fitted, StoreStart(wanted.url, fitted.shards, manifest, dropped, reported, worker)
+    return fitted, StoreStart(
+        wanted.url, fitted.shards, manifest, dropped, reported, notice, worker
+    )
 
 
 def _check_no_waiting_labels(manifest: Manifest, where: str) -> None:
@@ -190,7 +198,6 @@ def write_warm_start(
     progress = ThrottledProgress("copying the source model", notify)
     resumes = bool(start.worker)
     transfer = TransferFilter(other, specs, start.reset, resumes=resumes)
-    _copy_withdrawals(source, location, at.generation)
     if resumes:
         with suppress(FileMissingError):  # only a job that reads Kafka has these names
             write_partition_names(location, read_partition_names(source))
@@ -236,12 +243,3 @@ def write_warm_start(
                 bytes_written=n_bytes,
                 worker=start.worker,
             )
-
-
-def _copy_withdrawals(source: Location, location: Location, term: int) -> None:
-    """Add the source's withdrawals to those of the new store. `term` is the writer's fencing token."""
-    copied = read_with_handover(source)
-    stored = read_withdrawals(location)
-    merged = stored.apply([WithdrawalChange(copied.keys, copied.is_withdrawn, copied.times_us)])
-    if merged is not stored:
-        write_withdrawals(location, merged, term)

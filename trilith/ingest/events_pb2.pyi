@@ -296,6 +296,51 @@ class KeepResponse(google.protobuf.message.Message):
 Global___KeepResponse: typing_extensions.TypeAlias = KeepResponse
 
 @typing.final
+class ExchangeRemovalsRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STREAM_FIELD_NUMBER: builtins.int
+    NOTICE_FIELD_NUMBER: builtins.int
+    KNOWN_DIGEST_FIELD_NUMBER: builtins.int
+    stream: builtins.str
+    notice: builtins.bytes
+    """A notice of removals to add, in Trilith's own format, or nothing."""
+    known_digest: builtins.str
+    """The digest of the previous response."""
+    def __init__(
+        self,
+        *,
+        stream: builtins.str = ...,
+        notice: builtins.bytes = ...,
+        known_digest: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["known_digest", b"known_digest", "notice", b"notice", "stream", b"stream"]) -> None: ...
+
+Global___ExchangeRemovalsRequest: typing_extensions.TypeAlias = ExchangeRemovalsRequest
+
+@typing.final
+class ExchangeRemovalsResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    DIGEST_FIELD_NUMBER: builtins.int
+    NOTICES_FIELD_NUMBER: builtins.int
+    digest: builtins.str
+    """Identifies the stream's current notices."""
+    @property
+    def notices(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+        """Those notices, unless the digest is the known one."""
+
+    def __init__(
+        self,
+        *,
+        digest: builtins.str = ...,
+        notices: collections.abc.Iterable[builtins.bytes] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["digest", b"digest", "notices", b"notices"]) -> None: ...
+
+Global___ExchangeRemovalsResponse: typing_extensions.TypeAlias = ExchangeRemovalsResponse
+
+@typing.final
 class UpdateItemsRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

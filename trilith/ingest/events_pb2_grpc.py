@@ -74,6 +74,11 @@ class EventsStub(object):
                 request_serializer=trilith_dot_worker_dot_events__pb2.KeepRequest.SerializeToString,
                 response_deserializer=trilith_dot_worker_dot_events__pb2.KeepResponse.FromString,
                 _registered_method=True)
+        self.ExchangeRemovals = channel.unary_unary(
+                '/trilith.events.v1.Events/ExchangeRemovals',
+                request_serializer=trilith_dot_worker_dot_events__pb2.ExchangeRemovalsRequest.SerializeToString,
+                response_deserializer=trilith_dot_worker_dot_events__pb2.ExchangeRemovalsResponse.FromString,
+                _registered_method=True)
 
 
 class EventsServicer(object):
@@ -160,6 +165,14 @@ class EventsServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExchangeRemovals(self, request, context):
+        """Reads and adds the removals that all readers of a stream share. A job on a cluster calls this on its own service.
+        Applications use Forget and WithdrawItems instead.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_EventsServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -202,6 +215,11 @@ def add_EventsServicer_to_server(servicer, server):
                     servicer.Keep,
                     request_deserializer=trilith_dot_worker_dot_events__pb2.KeepRequest.FromString,
                     response_serializer=trilith_dot_worker_dot_events__pb2.KeepResponse.SerializeToString,
+            ),
+            'ExchangeRemovals': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExchangeRemovals,
+                    request_deserializer=trilith_dot_worker_dot_events__pb2.ExchangeRemovalsRequest.FromString,
+                    response_serializer=trilith_dot_worker_dot_events__pb2.ExchangeRemovalsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -420,6 +438,33 @@ class Events(object):
             '/trilith.events.v1.Events/Keep',
             trilith_dot_worker_dot_events__pb2.KeepRequest.SerializeToString,
             trilith_dot_worker_dot_events__pb2.KeepResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExchangeRemovals(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.events.v1.Events/ExchangeRemovals',
+            trilith_dot_worker_dot_events__pb2.ExchangeRemovalsRequest.SerializeToString,
+            trilith_dot_worker_dot_events__pb2.ExchangeRemovalsResponse.FromString,
             options,
             channel_credentials,
             insecure,

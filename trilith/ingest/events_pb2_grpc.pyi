@@ -96,7 +96,15 @@ _EventsKeepType = typing_extensions.TypeVar(
     ],
 )
 
-class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _EventsWithdrawItemsType, _EventsRestoreItemsType, _EventsForgetType, _EventsDescribeType, _EventsReadType, _EventsKeepType]):
+_EventsExchangeRemovalsType = typing_extensions.TypeVar(
+    '_EventsExchangeRemovalsType',
+    default=grpc.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.ExchangeRemovalsRequest,
+        trilith.ingest.events_pb2.ExchangeRemovalsResponse,
+    ],
+)
+
+class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _EventsWithdrawItemsType, _EventsRestoreItemsType, _EventsForgetType, _EventsDescribeType, _EventsReadType, _EventsKeepType, _EventsExchangeRemovalsType]):
     @typing.overload
     def __init__(self: EventsStub[
         grpc.UnaryUnaryMultiCallable[
@@ -130,6 +138,10 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
         grpc.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.KeepRequest,
             trilith.ingest.events_pb2.KeepResponse,
+        ],
+        grpc.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.ExchangeRemovalsRequest,
+            trilith.ingest.events_pb2.ExchangeRemovalsResponse,
         ],
     ], channel: grpc.Channel) -> None: ...
 
@@ -166,6 +178,10 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
         grpc.aio.UnaryUnaryMultiCallable[
             trilith.ingest.events_pb2.KeepRequest,
             trilith.ingest.events_pb2.KeepResponse,
+        ],
+        grpc.aio.UnaryUnaryMultiCallable[
+            trilith.ingest.events_pb2.ExchangeRemovalsRequest,
+            trilith.ingest.events_pb2.ExchangeRemovalsResponse,
         ],
     ], channel: grpc.aio.Channel) -> None: ...
 
@@ -224,6 +240,11 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
     Keep: _EventsKeepType
     """Retains a stream's records from the given offsets on, until the same consumer sends new offsets."""
 
+    ExchangeRemovals: _EventsExchangeRemovalsType
+    """Reads and adds the removals that all readers of a stream share. A job on a cluster calls this on its own service.
+    Applications use Forget and WithdrawItems instead.
+    """
+
 EventsAsyncStub: typing_extensions.TypeAlias = EventsStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.AppendRequest,
@@ -256,6 +277,10 @@ EventsAsyncStub: typing_extensions.TypeAlias = EventsStub[
     grpc.aio.UnaryUnaryMultiCallable[
         trilith.ingest.events_pb2.KeepRequest,
         trilith.ingest.events_pb2.KeepResponse,
+    ],
+    grpc.aio.UnaryUnaryMultiCallable[
+        trilith.ingest.events_pb2.ExchangeRemovalsRequest,
+        trilith.ingest.events_pb2.ExchangeRemovalsResponse,
     ],
 ]
 
@@ -354,5 +379,15 @@ class EventsServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[trilith.ingest.events_pb2.KeepResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.KeepResponse]]:
         """Retains a stream's records from the given offsets on, until the same consumer sends new offsets."""
+
+    @abc.abstractmethod
+    def ExchangeRemovals(
+        self,
+        request: trilith.ingest.events_pb2.ExchangeRemovalsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[trilith.ingest.events_pb2.ExchangeRemovalsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ExchangeRemovalsResponse]]:
+        """Reads and adds the removals that all readers of a stream share. A job on a cluster calls this on its own service.
+        Applications use Forget and WithdrawItems instead.
+        """
 
 def add_EventsServicer_to_server(servicer: EventsServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

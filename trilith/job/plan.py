@@ -41,6 +41,7 @@ class Deployment:
     actions: The stream that receives feedback.
     has_separate_joiners: Whether the user starts the joiners, so that the job runs none.
     code_hash: The hash of the user's code that the run has pinned, or "" if it has none (base.job_code).
+    replaced_stores: The stores of the earlier runs whose replicas this run replaces, if it has another store.
     """
 
     serve: ServingConfig = field(default_factory=ServingConfig)
@@ -56,6 +57,7 @@ class Deployment:
     has_separate_joiners: bool = False
     cluster: ClusterSection = field(default_factory=ClusterSection)
     code_hash: str = ""
+    replaced_stores: tuple[str, ...] = ()
 
     @property
     def store_url(self) -> str | None:

@@ -19,7 +19,7 @@ from trilith.ps.store.changes.label_change import kept_labels, redefined_labels,
 from trilith.ps.store.description import ModelDescription
 from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import RECENT_EXAMPLES
-from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.removals.stored import read_removals
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -342,7 +342,7 @@ def read_recent_examples(location: Location) -> RecentExamples:
         sample = RecentExamples.decode(location.read(RECENT_EXAMPLES))
     except FileMissingError:
         return RecentExamples()
-    return sample.without_deleted(read_deletions(location).ids)
+    return sample.without_deleted(read_removals(location).deletions.ids)
 
 
 def read_intact_examples(location: Location) -> RecentExamples:

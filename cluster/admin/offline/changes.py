@@ -24,14 +24,17 @@ from trilith.ps.store.names import (
     LOCK,
     RECENT_EXAMPLES,
     RETIRED,
+    SKIPS,
     WITHDRAWALS,
     manifest_name,
     retired_offset_files,
 )
-from trilith.ps.store.records.deletions import read_deletions, write_deletions
+from trilith.ps.store.records.deletions import write_deletions
 from trilith.ps.store.records.lease import acquire_lease, current_holder
 from trilith.ps.store.records.lease_record import LeaseHolder
-from trilith.ps.store.records.withdrawals import read_with_handover, write_withdrawals
+from trilith.ps.store.records.withdrawals import write_withdrawals
+from trilith.ps.store.removals.skips import write_skip_history
+from trilith.ps.store.removals.stored import read_removals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -66,6 +69,7 @@ _PARTS_OF_A_COPY = (
     f"{RETIRED}/",
     f"{WITHDRAWALS}/",
     f"{DELETIONS}/",
+    f"{SKIPS}/",
 )
 
 
@@ -174,7 +178,7 @@ def export(
     """Copy a checkpoint to a new store, and return the number of files and bytes.
 
     1. Take the destination's lease.
-    2. Copy the checkpoint's files, and the current withdrawals, deletions and recent examples. If the store has deleted
+    2. Copy the checkpoint's files, and the current removals and recent examples. If the store has deleted
        IDs, write each shard as a new base snapshot without them.
     3. Write the manifest.
 
@@ -186,7 +190,8 @@ def export(
 
     _check_destination(source, destination)
     # as_of() marks the IDs whose rows this checkpoint may still hold, so that a job purges them again.
-    deletions = read_deletions(source).as_of(manifest.at.epoch)
+    removals = read_removals(source)
+    deletions = removals.deletions.as_of(manifest.at.epoch)
     names = (
         retired_offset_files(manifest.positions) if deletions.ids else manifest_file_names(manifest)
     )
@@ -195,8 +200,10 @@ def export(
     done = 0
 
     with hold_lease(destination, "snapshot export", above=manifest.at.generation) as lease:  # 1
-        # The copy's lists of withdrawals and deletions start their own sequences of versions.
-        withdrawals = read_with_handover(source)
+        # The copy's lists of removals start their own sequences of versions.
+        if removals.skips.changes:
+            write_skip_history(destination, replace(removals.skips, version=0), lease.fencing_token)
+        withdrawals = removals.withdrawals
         if len(withdrawals.keys):
             write_withdrawals(destination, replace(withdrawals, version=0), lease.fencing_token)
 

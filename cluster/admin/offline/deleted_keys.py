@@ -27,7 +27,7 @@ from trilith.ps.store.merging.erasure import row_files
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
 from trilith.ps.store.reading.deleted_rows import NO_KEYS, stored_deleted_fids
 from trilith.ps.store.records.definition import Definition, read_definition
-from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.removals.stored import read_removals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -55,7 +55,7 @@ class DeletedKeys(NamedTuple):
 
 def keys_to_omit(location: Location, manifest: Manifest, on_progress: Callable[[], None]) -> U64:
     """Return the sorted keys that a copy of a checkpoint must leave out. Raises StoreError."""
-    deletions = read_deletions(location).as_of(manifest.at.epoch)
+    deletions = read_removals(location).deletions.as_of(manifest.at.epoch)
     if not deletions.ids:
         return NO_KEYS
     keys = find_deleted_keys(location, manifest, row_files(manifest.shards), deletions, on_progress)

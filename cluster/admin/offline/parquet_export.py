@@ -34,7 +34,7 @@ from trilith.ps.store.reading.inspection import (
     inspectable_state_tables,
     unexpired_mask,
 )
-from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.removals.stored import read_removals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -109,7 +109,9 @@ def export_parquet(
             f"{destination.url} is not empty: it has {existing[0].name}; give a new folder"
         )
 
-    deleted_fids = stored_deleted_fids(manifest.description.features, read_deletions(source).ids)
+    deleted_fids = stored_deleted_fids(
+        manifest.description.features, read_removals(source).deletions.ids
+    )
     omitted = NO_KEYS
     if len(deleted_fids):
         # Imported lazily, because loading its kernels is too slow for other exports.

@@ -14,13 +14,16 @@ from trilith.base.rpc.addresses import host_of, is_loopback
 from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion
 from trilith.cluster.admin.presence import Presence
 from trilith.cluster.admin.start_notice import read_start
-from trilith.cluster.coordinator.reports import ForgetReport, summarize_checkpoint
+from trilith.cluster.coordinator.reports import ForgetReport, LiftReport, summarize_checkpoint
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
 from trilith.ps.store.location import DEADLINE_S, Location
 from trilith.ps.store.names import IDENTITY, LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.lease_record import active_lease, newest_lease, read_leases
+from trilith.ps.store.removals.clean import choose_clean, with_all_offsets
+from trilith.ps.store.removals.skips import write_skip_history
+from trilith.ps.store.removals.stored import read_removals, share_stored_removals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -152,6 +155,14 @@ class OfflineStore:
 
     def manifest(self, which: str | None) -> Manifest:
         return find_manifest(self.location, which)
+
+    def clean_manifest(self, which: str | None) -> Manifest:
+        """Return a checkpoint that may leave the store, because it has trained on no skipped records."""
+        history = read_removals(self.location).skips
+        manifest = self.manifest(which)
+        return choose_clean(
+            self.location, manifest, history, logger.warning, is_default=which is None
+        )
 
     def verify(self, which: str | None, *, on_progress: OnProgress) -> VerifyReport:
         """Check the integrity of all files, or of one checkpoint's files.
@@ -295,13 +306,15 @@ class OfflineStore:
         is_erased = True
         if not dry_run:
             with hold_lease(location, "forget", above=newest.at.generation) as lease:
-                deletions = read_deletions(location).with_ids(ids_by_column)
+                listed = read_deletions(location).merged(read_removals(location).deletions.ids)
+                deletions = listed.with_ids(ids_by_column)
                 deletions = write_deletions(location, deletions, lease.fencing_token)
                 is_erased = erase_deleted_ids(location, deletions, lease.renew)
                 if is_erased:
                     erased = deletions.as_of(0).with_ids(deletions.ids, purged_at=FIRST_EPOCH)
                     write_deletions(location, erased, lease.fencing_token)
                 lease.check()
+            share_stored_removals(location, socket.gethostname())
 
         checkpoints = [] if is_erased else self.checkpoints()
         remaining = remaining_data(
@@ -319,9 +332,30 @@ class OfflineStore:
         above = CheckpointCatalog(self.location).newest_cursor().generation
         with hold_lease(self.location, "withdraw", above=above) as lease:
             change = change._replace(now_us=self.clock.now_us())
-            withdrawals = read_withdrawals(self.location).apply([change])
+            listed = read_withdrawals(self.location).merged(
+                read_removals(self.location).withdrawals
+            )
+            withdrawals = listed.apply([change])
             write_withdrawals(self.location, withdrawals, lease.fencing_token)
             lease.check()
+        share_stored_removals(self.location, socket.gethostname())
+
+    def lift_skips(self, which: str, *, dry_run: bool) -> LiftReport:
+        """Lift the skipped ranges that a checkpoint has trained on or has not reached, so that a job can start there."""
+        from trilith.cluster.admin.offline.changes import hold_lease
+
+        location = self.location
+        manifest = with_all_offsets(location, self.manifest(which))
+        history = read_removals(location).skips.with_undated(self.manifest(None).skips)
+        lifted = history.liftable_at(manifest)
+        if not dry_run:
+            above = CheckpointCatalog(location).newest_cursor().generation
+            with hold_lease(location, "restore", above=above) as lease:
+                history = history.with_lifted(lifted, self.clock.now_us())
+                write_skip_history(location, history, lease.fencing_token)
+                lease.check()
+            share_stored_removals(location, socket.gethostname())
+        return LiftReport(dry_run, manifest.at.epoch, lifted)
 
     def reshard(self, shards: int, *, dry_run: bool, on_progress: OnProgress) -> ReshardReport:
         """Write a copy of the newest checkpoint with a different number of shards."""
@@ -341,7 +375,7 @@ class OfflineStore:
         """Copy a checkpoint to a new store and verify the copy."""
         from trilith.cluster.admin.offline.changes import export
 
-        manifest = self.manifest(which)
+        manifest = self.clean_manifest(which)
         copy = replace(self, location=open_location(destination, deadline_s=self.deadline_s))
         files, n_bytes = export(
             self.location,
@@ -369,7 +403,7 @@ class OfflineStore:
         """Export a checkpoint as Parquet files. With a job file, also export the model as ONNX."""
         from trilith.cluster.admin.offline.parquet_export import export_parquet
 
-        manifest = self.manifest(which)
+        manifest = self.clean_manifest(which)
         onnx_files = None
         if job is not None:
             from trilith.cluster.admin.offline.onnx_export import build_onnx_files

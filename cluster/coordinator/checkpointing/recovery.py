@@ -10,8 +10,13 @@ from trilith.base import phrases
 from trilith.base.errors import IncompatibleModelError, TrilithError
 from trilith.base.module_calls import keeping_module_process, runs_module
 from trilith.base.units import RoutineMessage
+from trilith.cluster.coordinator.checkpointing.starting_removals import (
+    resume_without_skipped_records,
+    stored_removals,
+)
 from trilith.job.changes.review import Review, Use, review_change
 from trilith.job.model_spec import ModelSpec, TrainedModel
+from trilith.job.opening.removals import check_deletions_follow
 from trilith.job.plan import AnyConfig
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -48,6 +53,7 @@ class Recovery:
     chains: Each shard's checkpoint files.
     newest: The highest model version ever used.
     is_new: The checkpoint is not the store's newest, so it is committed at once and shards must be restored.
+    source_epoch: The epoch of the stored checkpoint before any conversion, or 0 if there is none.
     messages: The notes and warnings about a change of the model.
     """
 
@@ -56,6 +62,7 @@ class Recovery:
     manifest: Manifest | None = None
     newest: int = 0
     is_new: bool = False
+    source_epoch: int = 0
     messages: tuple[str, ...] = ()
 
 
@@ -82,9 +89,11 @@ def adapt_plan_to_checkpoint(
     if stored is None:
         if plan.init_from is None:
             return FittedPlan(plan)
-        from trilith.engine.warm_start import plan_warm_start
+        from trilith.engine.warm_start import StoreStart, plan_warm_start
 
         fitted, start = plan_warm_start(plan, plan.init_from, wanted.reset)
+        if isinstance(start, StoreStart) and not wanted.accepts_change:
+            check_deletions_follow(start.url, start.notice, fitted)
         return FittedPlan(fitted, start.reported, start)
 
     if not wanted.accepts_change:
@@ -129,8 +138,11 @@ def check_plan(
     if plan.store is not None:
         location = open_location(plan.store.url)
         catalog = CheckpointCatalog(location)
+        messages: list[str] = []
+        removals = stored_removals(plan, catalog, wanted)
+        wanted = resume_without_skipped_records(catalog, removals, wanted, messages.append)
         fitted = adapt_plan_to_checkpoint(plan, catalog, wanted)
-        messages = [*fitted.changes]
+        messages += fitted.changes
         memory_bytes = plan.store.compact_after.memory_bytes
         restorer = Restorer(location, catalog, messages.append, memory_bytes)
 
@@ -221,9 +233,11 @@ def plan_recovery(
 
     # The restorer calls review_checkpoint() with the checkpoint that it chooses. An empty store keeps this review.
     review = Review()
+    source_epoch = 0
 
     def review_checkpoint(manifest: Manifest) -> Centering | None:
-        nonlocal review
+        nonlocal review, source_epoch
+        source_epoch = manifest.at.epoch
         _check_rows_fit(store.url, manifest, specs, wanted.reset)
         use = Use.of_training(wanted)
         review = review_change(
@@ -257,6 +271,7 @@ def plan_recovery(
         manifest=review.apply_to(chosen.manifest, plan),
         newest=chosen.newest,
         is_new=is_older or chosen.is_rewritten or review.is_changed,
+        source_epoch=source_epoch,
         messages=tuple(messages),
     )
 

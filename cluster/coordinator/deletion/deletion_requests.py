@@ -96,7 +96,8 @@ def remaining_data(
     what = "shared weights, item counts, neighbors and metrics"
     yield RemainingData("aggregates", what, "you train a new model")
     for name in other_models:
-        yield RemainingData("models", f"the store of {name}", "you run ps-admin forget on it")
+        what = f"the checkpoints of {name}, whose job has received the deletion"
+        yield RemainingData("models", what, "you run ps-admin forget on its stopped job")
     yield RemainingData(
         "models", "earlier exports, reports, copies and base models", "you delete them"
     )

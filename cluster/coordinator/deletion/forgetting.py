@@ -32,17 +32,26 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.publishing.removals import RemovalExchange
 
 _PAUSE_WORKERS_S = 30.0
 _POLL_S = 0.05
 
 
-def forget(job: CoordinatorContext, ids: Mapping[str, U64], wait_s: float) -> bool:
-    """Save a deletion. Return whether the shards and reachable replicas have completed it within `wait_s`."""
+def forget(
+    job: CoordinatorContext, exchange: RemovalExchange, ids: Mapping[str, U64], wait_s: float
+) -> bool:
+    """Save a deletion, and pass it on to other jobs. Raises NoStoreError, JobBusyError or StoreError.
+
+    Returns whether the shards and reachable replicas have completed it within `wait_s`.
+    """
+    exchange.require_durable("a permanent deletion")
     job.deletions.change(lambda deletions: deletions.with_ids(ids))
+    job.fleet.request_heartbeat()
+    exchange.share()
+
     version = job.deletions.current.version
     deadline_s = job.clock.monotonic_s() + wait_s
-    job.fleet.request_heartbeat()
 
     def is_incomplete() -> bool:
         pending = job.deletions.current.pending

@@ -48,9 +48,9 @@ from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.partitions.skip_ranges import skip_ranges_since
 from trilith.cluster.coordinator.reports import GuardStatus, Problem
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
-from trilith.ingest.stream.offset_ranges import subtract_ranges
 from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.ps.store.names import LAST_GOOD
+from trilith.ps.store.removals.ranges import subtract_ranges
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.guard.incident import Incident
 from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED
@@ -394,6 +394,10 @@ class PublishingGuard(StreamWatch):
             return "no checkpoint is known to be good"
         return None
 
+    def _is_served(self) -> bool:
+        """Return whether users get this job's model, so that its rollback binds other jobs. Raises StoreError."""
+        return True
+
     def _hold_publishing(self) -> None:
         job = self._job
         reasons = self._alarm_reasons()
@@ -482,7 +486,9 @@ class PublishingGuard(StreamWatch):
             target = store.manifest_at(good.epoch)
             present = commit_current_state(coordinator, operation)
             skips = skip_ranges_since(store, target, present)
-            report = roll_back(coordinator, good.epoch, skips, operation)
+            report = roll_back(
+                coordinator, good.epoch, skips, operation, is_binding=self._is_served()
+            )
             self._last_rollback = coordinator.rolled_back
 
         self._checkpoints.return_to(good)

@@ -72,6 +72,22 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
     return models
 
 
+def require_own_model_live(coordinator: Coordinator, command: str) -> None:
+    """Raise SpecError if a command that changes or saves the job's own model would miss the live one."""
+    served = coordinator.models
+    name = served.live_model
+    if served.is_trained_here(name):
+        return
+
+    model = served.followed_model(name)
+    store = "ITS-STORE" if model is None else redact_url(model.store)
+    raise SpecError(
+        f"{command} would not reach the live model {name}, which another job trains. While that job runs, "
+        f"use: ps-admin {command} ... -t {store}. To serve this job's model again, run: trilith promote "
+        f"{coordinator.plan.name}"
+    )
+
+
 def _own_trainer_status(coordinator: Coordinator) -> Trainer:
     plan = coordinator.plan
     return Trainer(
@@ -119,6 +135,8 @@ def add_model(
             "or another value"
         )
     _check_request_columns(coordinator, model, new_columns=new_columns)
+    if not model.shares_replica:
+        coordinator.removals.introduce(model)
 
     def with_model_added(record: ServingRecord) -> ServingRecord:
         shares = {**record.shares, model.name: share}

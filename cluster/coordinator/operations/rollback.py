@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
@@ -27,16 +27,17 @@ from trilith.cluster.coordinator.operations.snapshot import (
     await_checkpoint,
     commit_current_state,
 )
-from trilith.cluster.coordinator.partitions.skip_ranges import merge_skip_ranges
+from trilith.cluster.coordinator.partitions.skip_ranges import resolve_skip_ranges
 from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.state.leaders import make_deadline_extender
 from trilith.cluster.coordinator.stream_state import misaligned_in_checkpoint
-from trilith.ingest.stream.offset_ranges import subtract_ranges
 from trilith.job.changes.review import Use, review_change
 from trilith.ps.block.block import Cursor
 from trilith.ps.server.port import LOAD_S
 from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.reading.restore import explain_full_table
+from trilith.ps.store.removals.clean import require_clean, with_all_offsets
+from trilith.ps.store.removals.ranges import subtract_ranges
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.stream import Stage, current_stream_stage
 from trilith.worker.accounting.state import read_worker_state
@@ -51,6 +52,7 @@ if TYPE_CHECKING:
     from trilith.ps.server.port import RollbackResult, ShardPort
     from trilith.ps.store.changes.reset_filter import ResetFilter
     from trilith.ps.store.manifest import Manifest, ShardChain, Skips
+    from trilith.ps.store.removals.skips import SkipHistory
 
 # How long to wait for running leader elections.
 _ELECTIONS_TIMEOUT_S = 60.0
@@ -58,9 +60,29 @@ _ELECTIONS_TIMEOUT_S = 60.0
 _COMMIT_S = 60.0
 _RETRY_S = 0.5
 
+T = TypeVar("T")
+
+
+class _ValidRollback(NamedTuple):
+    """A rollback that has passed its checks.
+
+    skipped, lifted: The changes to the job's history of skipped ranges.
+    all_skips: The ranges that the job leaves out afterward.
+    """
+
+    target: Manifest
+    skipped: Skips
+    lifted: Skips
+    all_skips: Skips
+
 
 def prepare_rollback(
-    coordinator: Coordinator, epoch: int, skips: Skips, reporter: WaitReporter
+    coordinator: Coordinator,
+    epoch: int,
+    skips: Skips,
+    reporter: WaitReporter,
+    *,
+    lifts: bool = False,
 ) -> None:
     """Validate a rollback and wait for the store, without blocking other operations.
 
@@ -68,15 +90,21 @@ def prepare_rollback(
     makes all of them reload.
     """
     reporter.report_waiting("the store")
-    with _validate_rollback(coordinator.job, epoch, skips) as (target, _):
+    with _validate_rollback(coordinator.job, epoch, skips, lifts=lifts) as rollback:
         # A missing leader is no error here, because roll_back() waits until it has been replaced.
         with suppress(ShardUnavailableError, NotLeadingError):
-            _compare_with_checkpoint(coordinator.job, target, reporter)
+            _compare_with_checkpoint(coordinator.job, rollback.target, reporter)
         await_checkpoint(coordinator, reporter)
 
 
 def roll_back(
-    coordinator: Coordinator, epoch: int, skips: Skips, reporter: WaitReporter = NO_REPORTER
+    coordinator: Coordinator,
+    epoch: int,
+    skips: Skips,
+    reporter: WaitReporter = NO_REPORTER,
+    *,
+    lifts: bool = False,
+    is_binding: bool = True,
 ) -> RollbackReport:
     """Roll the model back to a checkpoint, and replay the stream from that checkpoint's offsets.
 
@@ -88,18 +116,22 @@ def roll_back(
        large for one update, the checkpoint has new base snapshots, from which all processes reload.
     6. Revoke the workers' assignments, so that they get new ones.
     7. Publish the new generation, which fences workers with the old skip ranges, and resume the workers.
+    8. Add `skips` to the job's history, so that no later return to an older checkpoint forgets them.
+
+    lifts: Whether to train on the ranges that the job has skipped since the checkpoint.
+    is_binding: Whether the other models that have trained on `skips` must go back too.
 
     Step 5 is the commit point. After a crash or error before it, the shards are restored from step 2, because
     a rolled-back shard may have trained on a range that the job still skips. Canceling is possible before
     step 3. Raises JobBusyError, NoCheckpointError, StoreError, ShardUnavailableError, IncompatibleModelError,
-    or SpecError if the checkpoint has trained on `skips`.
+    or SpecError if the checkpoint has trained on skipped records.
     """
     job = coordinator.job
     with (
-        _validate_rollback(job, epoch, skips, job.notify) as (target, all_skips),
-        _use_checkpoint_layout(coordinator, target, reporter),
+        _validate_rollback(job, epoch, skips, job.notify, lifts=lifts) as rollback,
+        _use_checkpoint_layout(coordinator, rollback.target, reporter),
     ):
-        return _roll_back(coordinator, target, all_skips, reporter)
+        return _roll_back(coordinator, rollback, reporter, is_binding=is_binding)
 
 
 @contextmanager
@@ -134,10 +166,12 @@ def _use_checkpoint_layout(
 
 
 def _roll_back(
-    coordinator: Coordinator, target: Manifest, all_skips: Skips, reporter: WaitReporter
+    coordinator: Coordinator, rollback: _ValidRollback, reporter: WaitReporter, *, is_binding: bool
 ) -> RollbackReport:
-    """Perform the steps of roll_back() for a validated target. `all_skips` replaces the job's skip ranges."""
+    """Perform the steps of roll_back()."""
     job = coordinator.job
+    target = rollback.target
+    all_skips = rollback.all_skips
     learned_again = subtract_ranges(job.ownership.skips, all_skips)
 
     crash_point("rollback.pause")
@@ -167,6 +201,14 @@ def _roll_back(
 
     job.lifecycle.woken.set()
     job.fleet.request_heartbeat()
+
+    def record_change(history: SkipHistory) -> SkipHistory:
+        now_us = job.clock.now_us()
+        history = history.with_lifted(rollback.lifted, now_us)
+        return history.with_skipped(rollback.skipped, now_us, is_binding=is_binding)
+
+    crash_point("rollback.save_skips")
+    _commit(job, lambda: job.skips.change(record_change))
     _wait_for_restores(coordinator, reporter)
 
     return RollbackReport(
@@ -244,13 +286,15 @@ def switch_to_checkpoint(
     return manifest, generation, results
 
 
-def plan_rollback(coordinator: Coordinator, epoch: int, skips: Skips) -> RollbackReport:
+def plan_rollback(
+    coordinator: Coordinator, epoch: int, skips: Skips, *, lifts: bool = False
+) -> RollbackReport:
     """Report what a rollback would change, without performing it. Raises the same errors as roll_back().
 
     This commits a checkpoint while training continues. The shard leaders then compare their rows with the target.
     """
     job = coordinator.job
-    with _validate_rollback(job, epoch, skips) as (target, all_skips):
+    with _validate_rollback(job, epoch, skips, lifts=lifts) as (target, _, _, all_skips):
         coordinator.checkpoints.commit()
         present = job.store.require_store("rollback").require_checkpoint()
         results = _compare_with_checkpoint(job, target, NO_REPORTER)
@@ -283,8 +327,10 @@ def _validate_rollback(
     epoch: int,
     skips: Skips,
     notify: Callable[[str], None] = lambda _: None,
-) -> Iterator[tuple[Manifest, Skips]]:
-    """Validate a rollback, and keep its checkpoint from pruning. Yield it with the ranges to skip.
+    *,
+    lifts: bool,
+) -> Iterator[_ValidRollback]:
+    """Validate a rollback, and keep its checkpoint from pruning.
 
     notify: Receives the comparison of the two models, if another job file or code wrote the checkpoint.
     """
@@ -303,12 +349,19 @@ def _validate_rollback(
             raise NoCheckpointError(
                 f"checkpoint {epoch} is missing files; choose another checkpoint (see ps-admin list)"
             )
-        all_skips = merge_skip_ranges(job.plan, store, target, skips)
+        skipped = resolve_skip_ranges(job.plan, store, target, skips)
+        reached = with_all_offsets(store.location, target)
+        now_us = job.clock.now_us()
+        history = job.skips.current.with_undated(job.ownership.skips)
+        lifted = history.liftable_at(reached) if lifts else {}
+        history = history.with_lifted(lifted, now_us)
+        require_clean(store.location, target, history)
+        all_skips = history.with_skipped(skipped, now_us).ranges_after(reached)
 
         review = review_change(job.plan, store.location, intact, Use.ROLL_BACK)
         for message in review.messages:
             notify(message)
-        yield review.apply_to(target, job.plan), all_skips
+        yield _ValidRollback(review.apply_to(target, job.plan), skipped, lifted, all_skips)
 
 
 def _call_all_leaders(
@@ -409,7 +462,7 @@ def _write_base_snapshots(
             source = intact
 
 
-def _commit(job: CoordinatorContext, commit: Callable[[], Manifest]) -> Manifest:
+def _commit(job: CoordinatorContext, commit: Callable[[], T]) -> T:
     """Commit the rollback, retrying through a brief store outage so that the work is not lost."""
     deadline_s = job.clock.monotonic_s() + _COMMIT_S
     while True:

@@ -43,11 +43,11 @@ class TrainerGuard(PublishingGuard):
         incident = self._guard.incident
         has_bad_records = incident is not None and incident.has_bad_records
         obstacle = super()._rollback_obstacle()
-        if obstacle or has_bad_records or self._is_held_by_serving_job():
+        if obstacle or has_bad_records or self._is_served():
             return obstacle
         return "only the predictions were anomalous, and this is no serving job's live model"
 
-    def _is_held_by_serving_job(self) -> bool:
+    def _is_served(self) -> bool:
         with self._job.store.require_store("the guard").open_catalog() as catalog:
             snapshots = catalog.take_inventory().pins
         return any(name.startswith(HELD_BY) for name in snapshots)

@@ -19,10 +19,10 @@ from trilith.ingest.sources.ordering.passes import (
     skipped_ranges_in_pass,
     strip_pass_suffix,
 )
-from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.ps.store.names import retired_offset_files
 from trilith.ps.store.records.retired import expand_retired_offsets, load_retired_offsets
+from trilith.ps.store.removals.ranges import subtract_ranges, union_ranges
 from trilith.ps.stream import EVENT_TIME, display_name, display_names
 
 if TYPE_CHECKING:
@@ -36,8 +36,10 @@ if TYPE_CHECKING:
 _NAMES_SHOWN = 10
 
 
-def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips) -> Skips:
-    """Return the ranges to skip after a rollback: those stored in `target`, plus `skips`.
+def resolve_skip_ranges(
+    plan: Plan, store: CheckpointStore, target: Manifest, skips: Skips
+) -> Skips:
+    """Return the ranges of a rollback to `target` under the full names of their partitions.
 
     Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
     """
@@ -77,7 +79,7 @@ def merge_skip_ranges(plan: Plan, store: CheckpointStore, target: Manifest, skip
             f"checkpoint {target.at.epoch} has already trained on records that you want to skip, so "
             f"they would stay in the model: {parts}; {advice}"
         )
-    return union_ranges(target.skips, skips)
+    return skips
 
 
 def skip_ranges_since(store: CheckpointStore, good: Manifest, present: Manifest) -> Skips:

@@ -1,4 +1,4 @@
 """Decide which models, versions and items the replicas serve.
 
-Interface: `model_choice`, `holds` and `withdrawals`.
+Interface: `model_choice`, `holds`, `withdrawals` and `removals`.
 """

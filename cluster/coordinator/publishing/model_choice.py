@@ -9,7 +9,10 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import CorruptFileError, ForeignFileError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.publishing.trainers import TrainerMonitors
+from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import ServingRecord
+from trilith.ps.store.removals.clean import unclean_reason
 from trilith.serving.server.served_models import ServedModels
 
 if TYPE_CHECKING:
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.records.serving_record import HeldModels, ModelSource
     from trilith.serving.server.served_models import FollowedModel, ModelsReport
 
-# How often to retry a model that could not be read when the job started.
+# How often to retry a model that could not be read when the job started, or that is withheld.
 _RETRY_S = 10.0
 # How often to look for the new model of a store that has been replaced.
 _RENEW_S = 1.0
@@ -65,6 +68,9 @@ class ServedModelSet:
         self._is_save_uncertain = False
         # This is held while a thread looks for the new models of replaced stores.
         self._renewing = threading.Lock()
+        # Whether a model has become readable or been withheld since the replicas' list was made.
+        self._has_unsent_change = False
+        self._is_retrying = False
         self.faults: dict[str, str] = {}
         self.trainers = TrainerMonitors(job.clock, job.lifecycle.stopped)
 
@@ -96,8 +102,9 @@ class ServedModelSet:
         self.record = self._stored_record
         self._reload_failed_models()
         self._update_desired_models()
+        self._has_unsent_change = False
         if self.faults:
-            threading.Thread(target=self._run_retry_loop, name="models", daemon=True).start()
+            self._start_retries()
 
     def models_for_replica(self, report: ModelsReport) -> ServedModels | None:
         """Return the models that a replica should serve, or None if it reports that it has that list.
@@ -132,6 +139,15 @@ class ServedModelSet:
         with_share = [name for name, share in self.record.shares.items() if share > 0]
         return any(map(self.is_trained_here, (self.live_model, *with_share)))
 
+    @property
+    def stored_names(self) -> list[str]:
+        """The names of the other models that the store lists, even if this run does not serve them."""
+        return [source.name for source in self._stored_record.sources]
+
+    def trained_elsewhere(self) -> list[FollowedModel]:
+        """Return the served models that other jobs train."""
+        return [model for model in self._followed.values() if not model.shares_replica]
+
     def followed_model(self, name: str) -> FollowedModel | None:
         """Return a served model that another job trains, or None for an unreadable or local model."""
         return self._followed.get(name)
@@ -149,6 +165,33 @@ class ServedModelSet:
         if follow is None:
             raise SpecError("this job was not made from a job file, and cannot serve other models")
         return follow(source)
+
+    def _read_if_clean(self, source: ModelSource) -> FollowedModel:
+        """Call read(), and raise SpecError if the model has trained on skipped records."""
+        model = self.read(source)
+        history = self._job.skips.current
+        if history.changes and not model.shares_replica:
+            location = open_location(model.store)
+            newest = CheckpointCatalog(location).newest_intact(warn=lambda _: None)
+            if reason := unclean_reason(location, newest, history):
+                raise SpecError(reason)
+        return model
+
+    def withhold(self, name: str, reason: str) -> None:
+        """Stop serving a model until it has no skipped records. Raises StoreError."""
+        with self._lock:
+            if name not in self._followed:
+                return
+            self._followed = {
+                other: model for other, model in self._followed.items() if other != name
+            }
+            self.faults = {**self.faults, name: reason}
+            self._has_unsent_change = True
+        self._job.notify(f"model {name} is not served: {reason}")
+        try:
+            self._send_changed_models()
+        finally:
+            self._start_retries()
 
     def update_models(
         self,
@@ -239,18 +282,15 @@ class ServedModelSet:
             shares=dict(self.record.shares),
             followed=tuple(self._followed.values()),
         )
-        self.trainers.monitor(
-            model for model in self._followed.values() if not model.shares_replica
-        )
+        self.trainers.monitor(self.trained_elsewhere())
 
-    def _reload_failed_models(self) -> bool:
-        """Retry loading the models that were unreadable, and return whether any attempt succeeded."""
-        has_new = False
+    def _reload_failed_models(self) -> None:
+        """Retry loading the models that were unreadable or withheld."""
         for source in self.record.sources:
             if source.name in self._followed:
                 continue
             try:
-                model = self.read(source)
+                model = self._read_if_clean(source)
             except Exception as error:  # noqa: BLE001  # a job file may be wrong in any way; the job itself goes on
                 if source.name not in self.faults:
                     self._job.notify(f"model {source.name} cannot be served: {error}; trying again")
@@ -261,20 +301,32 @@ class ServedModelSet:
                 self.faults = {
                     name: why for name, why in self.faults.items() if name != source.name
                 }
-            has_new = True
-        return has_new
+                self._has_unsent_change = True
+
+    def _send_changed_models(self) -> None:
+        """Give the unchanged record a new version, which makes the replicas fetch the models. Raises StoreError."""
+        self._has_unsent_change = False
+        try:
+            self.update_models(lambda record: record)
+        except PsError:
+            self._has_unsent_change = True
+            raise
+
+    def _start_retries(self) -> None:
+        with self._lock:
+            if self._is_retrying:
+                return
+            self._is_retrying = True
+        threading.Thread(target=self._run_retry_loop, name="models", daemon=True).start()
 
     def _run_retry_loop(self) -> None:
-        """Retry until every model is readable and the replicas' list includes it, or until the job stops."""
+        """Retry the models that are not served, and update the replicas' list, until the job stops."""
         has_save_failed = False
-        while (self.faults or has_save_failed) and not self._job.lifecycle.stopped.wait(_RETRY_S):
-            has_new = self._reload_failed_models()
-            if not has_new and not has_save_failed:
-                continue
-
+        while not self._job.lifecycle.stopped.wait(_RETRY_S):
+            self._reload_failed_models()
             try:
-                # The record is unchanged, but its new version makes replicas fetch the model that is now readable.
-                self.update_models(lambda record: record)
+                if self._has_unsent_change:
+                    self._send_changed_models()
             except PsError as error:
                 if not has_save_failed:
                     self._job.notify(f"cannot save the list of served models: {error}")

@@ -10,8 +10,9 @@ from trilith.base.errors import JobBusyError
 from trilith.ps.deletions import NO_DELETIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping
 
+    from trilith.base.arrays import U64
     from trilith.cluster.coordinator.state.store import JobStore
     from trilith.model.features import FeatureSpec
     from trilith.ps.deletions import Deletions
@@ -52,6 +53,10 @@ class DeletionList:
     def prepare_return_to(self, epoch: int) -> None:
         """Mark the IDs that a checkpoint may hold as pending. Call this before the job returns to it."""
         self.change(lambda deletions: deletions.as_of(epoch))
+
+    def mark_absent(self, ids: Mapping[str, U64]) -> None:
+        """Record that a new model has never had rows of these IDs, which spares the search for their pairs."""
+        self.change(lambda deletions: deletions.with_ids(ids, purged_at=1))
 
     def send_to(self, leader: ShardPort) -> None:
         """Make a shard's leader remove the deleted IDs' own rows, now and before each later model version.

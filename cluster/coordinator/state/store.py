@@ -12,6 +12,7 @@ from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.ps.block.block import Cursor
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.store.records.serving_record import ServingRecord
+from trilith.ps.store.removals.skips import NO_SKIPS, SkipHistory
 from trilith.ps.withdrawals import Withdrawals
 
 if TYPE_CHECKING:
@@ -75,6 +76,12 @@ class NoStore:
 
     def save_deletions(self, deletions: Deletions) -> Deletions:
         return replace(deletions, version=deletions.version + 1)
+
+    def read_skip_history(self) -> SkipHistory:
+        return NO_SKIPS
+
+    def save_skip_history(self, history: SkipHistory) -> SkipHistory:
+        return history
 
     def read_serving_record(self) -> ServingRecord:
         return ServingRecord()

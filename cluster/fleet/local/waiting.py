@@ -43,7 +43,7 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.lease import current_holder
 from trilith.ps.store.records.serving_record import ServingRecord, read_serving_record
-from trilith.ps.store.records.withdrawals import refresh_withdrawals
+from trilith.ps.store.records.withdrawals import read_withdrawals
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
 from trilith.serving.replica.store_replication import StoreReplication
@@ -312,7 +312,7 @@ class WaitingProcess:
             if stop.wait(_LEASE_POLL_S / 4):
                 break
         for replica in self.replicas:
-            refresh_withdrawals(self._location, replica.withdrawals)
+            replica.withdrawals.update(read_withdrawals(self._location))
             replica.listen()
         return True
 

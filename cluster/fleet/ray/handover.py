@@ -52,11 +52,13 @@ class Replacement:
     added_groups: The placement groups that the command has reserved for the new run.
     awaits_catch_up: Whether the old replicas serve until the new model has caught up with its stream.
     earlier_inputs: The request columns that the old replicas accept, if the new run has another store.
+    earlier_stores: The stores of the old replicas, if they are not the new run's.
     """
 
     added_groups: tuple[str, ...] = ()
     awaits_catch_up: bool = False
     earlier_inputs: tuple[str, ...] = ()
+    earlier_stores: tuple[str, ...] = ()
 
 
 class Handover:

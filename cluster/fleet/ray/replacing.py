@@ -80,11 +80,13 @@ class ReplacementCheck(NamedTuple):
     needs_machines: Whether the new run fits only after the cluster's autoscaler has added machines.
     awaits_catch_up: Whether the old replicas must serve until the new model has caught up with its stream.
     earlier_inputs: The request columns that the old replicas accept, if the new run has another store.
+    earlier_stores: The stores of the old replicas, if they are not the new run's.
     """
 
     needs_machines: bool
     awaits_catch_up: bool = False
     earlier_inputs: tuple[str, ...] = ()
+    earlier_stores: tuple[str, ...] = ()
 
 
 @contextmanager
@@ -184,7 +186,13 @@ def check_replaceable(
     # The replicas of earlier releases do not report their inputs.
     states = [replica.state for replica in old_replicas if replica.state]
     inputs = {name for state in states for name in state.get("inputs", ())}
-    return ReplacementCheck(needs_machines, awaits_catch_up=True, earlier_inputs=tuple(inputs))
+    stores = {state.get("store") for state in states} - {None, plan.store_url}
+    return ReplacementCheck(
+        needs_machines,
+        awaits_catch_up=True,
+        earlier_inputs=tuple(inputs),
+        earlier_stores=tuple(map(str, stores)),
+    )
 
 
 def _describe_store_change(

@@ -155,7 +155,9 @@ class RunStarter:
             kill_witnesses(name)
             if self.events is not None:
                 self._create_events(self.events, run)  # 2
-            replacement = Replacement(added_groups, check.awaits_catch_up, check.earlier_inputs)
+            replacement = Replacement(
+                added_groups, check.awaits_catch_up, check.earlier_inputs, check.earlier_stores
+            )
             coordinator = self._start_coordinator(run, replacement)
             self._wait_for_handover(coordinator, run)  # 3
         except BaseException as error:

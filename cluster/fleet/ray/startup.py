@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import ray
@@ -272,6 +273,7 @@ class RunStartup:
         self.step = "opening the source"
         plan = factory.job.plan(None if factory.events is None else factory.events.address)
         plan = with_earlier_inputs(plan, self._replacement.earlier_inputs)
+        plan = replace(plan, replaced_stores=self._replacement.earlier_stores)
         self.step = f"opening {redact_url(factory.paths.store)}"
         coordinator = Coordinator(  # 3
             plan,

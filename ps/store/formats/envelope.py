@@ -41,6 +41,9 @@ class FileKind(IntEnum):
     GRAPH = 11
     RECENT_EXAMPLES = 12
     VERDICT = 13
+    SKIPS = 20
+    NOTICE = 21
+    LINKS = 22
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

@@ -21,7 +21,7 @@ from trilith.ps.store.formats.rows import (
 )
 from trilith.ps.store.names import block_end_version, block_name
 from trilith.ps.store.reading.deleted_rows import NO_KEYS, stored_deleted_fids, without_keys
-from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.removals.stored import read_removals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -144,7 +144,7 @@ class CheckpointReader:
     @classmethod
     def without_deleted(cls, location: Location, manifest: Manifest) -> Self:
         """Return a reader that leaves out the embeddings, names and statistics of the store's deleted IDs."""
-        ids = read_deletions(location).ids
+        ids = read_removals(location).deletions.ids
         return cls(location, manifest, stored_deleted_fids(manifest.description.features, ids))
 
     def shard_of(self, bucket: int) -> int:

@@ -17,10 +17,13 @@ from trilith.ps.store.names import (
     HANDOVER,
     IDENTITY,
     LEASES,
+    LINKS,
+    NOTICES,
     PARTITIONS,
     RECENT_EXAMPLES,
     RETIRED,
     SERVING,
+    SKIPS,
     VERDICT,
     WITHDRAWALS,
     base_name,
@@ -41,6 +44,9 @@ from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.records.serving_record import check_serving_record
 from trilith.ps.store.records.verdict import check_verdict
 from trilith.ps.store.records.withdrawals import read_handover, read_withdrawals
+from trilith.ps.store.removals.board import NoticeFolder
+from trilith.ps.store.removals.links import check_links
+from trilith.ps.store.removals.skips import read_skip_history
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -184,11 +190,14 @@ class _Verification:
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))
         self._run_check(SERVING, partial(check_serving_record, self.location))
         self._run_check(VERDICT, partial(check_verdict, self.location))
+        self._run_check(LINKS, partial(check_links, self.location))
         self._run_check(RECENT_EXAMPLES, self._check_recent_examples)
         readers: dict[str, Callable[[Location], object]] = {
             WITHDRAWALS: read_withdrawals,
             HANDOVER: read_handover,
             DELETIONS: read_deletions,
+            SKIPS: read_skip_history,
+            NOTICES: lambda location: NoticeFolder(location).notices(),
         }
         for folder, read in readers.items():
             # Only the newest version of these records counts, and it is last in the listing.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import threading
-from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -12,22 +10,18 @@ import numpy as np
 from trilith.ps.deletions import NO_DELETIONS, Deletions
 from trilith.ps.store.formats.envelope import FileKind
 from trilith.ps.store.names import DELETIONS
-from trilith.ps.store.records.versioned import VersionedRecord, poll_in_background
+from trilith.ps.store.records.versioned import VersionedRecord
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from trilith.ps.store.location import Location
 
 _RECORD = VersionedRecord(DELETIONS, FileKind.DELETIONS)
-# Object stores bill each listing, so this is added to the second between two polls.
-_REMOTE_PAUSE_S = 9.0
 # An ID and its epoch are a uint64 each. The epoch is the one from which checkpoints lack the ID's rows, or 0 until then.
 _BYTES_PER_ID = 16
 
 
 def read_deletions(location: Location, known: Deletions = NO_DELETIONS) -> Deletions:
-    """Return the newest deletions, which may be the `known` ones. Raises StoreError."""
+    """Return the job's own newest list, which may be `known`. A reader needs ps.store.removals.stored instead."""
     newer = _RECORD.read_newer(location, known.version)
     if newer is None:
         return known
@@ -51,27 +45,3 @@ def write_deletions(location: Location, deletions: Deletions, term: int) -> Dele
     ]
     version = _RECORD.write(location, [columns], deletions.version + 1, term)
     return replace(deletions, version=version)
-
-
-@contextmanager
-def follow_deletions(
-    store: Callable[[], Location], on_change: Callable[[Deletions], None]
-) -> Iterator[None]:
-    """Poll a store in a thread for the duration of the context, for a process without a coordinator."""
-    stop = threading.Event()
-    known = NO_DELETIONS
-
-    def read() -> None:
-        nonlocal known
-        newest = read_deletions(store(), known)
-        if newest is not known:
-            known = newest
-            on_change(newest)
-        if not store().is_local:
-            stop.wait(_REMOTE_PAUSE_S)
-
-    poll_in_background(read, stop)
-    try:
-        yield
-    finally:
-        stop.set()

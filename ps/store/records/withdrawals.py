@@ -1,4 +1,4 @@
-"""The stored list of a job's withdrawn items, and the list that another job hands over to it."""
+"""The stored list of a job's withdrawn items."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 if TYPE_CHECKING:
     from trilith.ps.block.fields import FieldReader
     from trilith.ps.store.location import Location
-    from trilith.ps.withdrawals import ServedWithdrawals
 
 _RECORD = VersionedRecord(WITHDRAWALS, FileKind.WITHDRAWALS)
-# A job that does not hold the store writes this record, and the holder deletes it once it has merged the list.
+# In an earlier format, a serving job left its list in this record of a promoted model's store.
 _HANDOVER = VersionedRecord(HANDOVER, FileKind.WITHDRAWALS)
 
 
 def read_withdrawals(location: Location, known: Withdrawals | None = None) -> Withdrawals:
-    """Return the newest withdrawals, which may be the `known` ones. Raises StoreError."""
+    """Return the job's own newest list, which may be `known`. A reader needs ps.store.removals.stored instead."""
     known = known or Withdrawals()
     newer = _RECORD.read_newer(location, known.version)
-    return known if newer is None else _decode(*newer)
+    return known if newer is None else decode_withdrawals(*newer)
 
 
-def _decode(version: int, fields: FieldReader) -> Withdrawals:
+def decode_withdrawals(version: int, fields: FieldReader) -> Withdrawals:
+    """Read the fields of encode_withdrawals(). Raises CorruptFileError."""
     changes = [_read_entries(fields, is_withdrawn=True)]
     # The ended withdrawals come last, because earlier releases neither write nor read them.
     if fields.length > 2:
@@ -48,38 +48,16 @@ def _read_entries(fields: FieldReader, *, is_withdrawn: bool) -> WithdrawalChang
     )
 
 
-def refresh_withdrawals(location: Location, served: ServedWithdrawals) -> None:
-    """Serve the store's withdrawals if they are newer. Raises StoreError."""
-    served.update(read_withdrawals(location, served.current))
-
-
 def write_withdrawals(location: Location, withdrawals: Withdrawals, term: int) -> Withdrawals:
     """Store the withdrawals, and return them as stored. `term` is the writer's fencing token. Raises StoreError."""
-    version = _RECORD.write(location, _encode(withdrawals), withdrawals.version, term)
+    version = _RECORD.write(location, encode_withdrawals(withdrawals), withdrawals.version, term)
     return replace(withdrawals, version=version)
-
-
-def write_handover(location: Location, withdrawals: Withdrawals, now_us: int) -> None:
-    """Leave withdrawals in another job's store. Raises StoreError."""
-    # The time is the version, because the lists of different jobs have unrelated versions.
-    _HANDOVER.write(location, _encode(withdrawals), now_us, term=0)
 
 
 def read_handover(location: Location) -> Withdrawals | None:
     """Return the newest withdrawals that another job has left in the store, if any. Raises StoreError."""
     newest = _HANDOVER.read_newer(location, known=0)
-    return None if newest is None else _decode(*newest)
-
-
-def read_with_handover(location: Location) -> Withdrawals:
-    """Return a store's withdrawals with those that its job has not merged yet, for a copy. Raises StoreError."""
-    # A running job saves the merged list before it deletes the handover, so this order misses nothing.
-    received = read_handover(location)
-    withdrawals = read_withdrawals(location)
-    if received is None:
-        return withdrawals
-    change = WithdrawalChange(received.keys, received.is_withdrawn, received.times_us)
-    return withdrawals.apply([change])
+    return None if newest is None else decode_withdrawals(*newest)
 
 
 def delete_handover(location: Location, merged: Withdrawals) -> None:
@@ -87,7 +65,8 @@ def delete_handover(location: Location, merged: Withdrawals) -> None:
     _HANDOVER.delete(location, merged.version)
 
 
-def _encode(withdrawals: Withdrawals) -> list[object]:
+def encode_withdrawals(withdrawals: Withdrawals) -> list[object]:
+    """Return the keys and times of the active withdrawals, and then those of the ended ones."""
     fields: list[object] = []
     for selected in (withdrawals.is_withdrawn, ~withdrawals.is_withdrawn):
         fields.append(withdrawals.keys[selected].astype("<i8").tobytes())

@@ -26,6 +26,7 @@ from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.state.deletions import DeletionList
 from trilith.cluster.coordinator.state.leaders import LeaderRegistry, ShardLeader
 from trilith.cluster.coordinator.state.members import Members
+from trilith.cluster.coordinator.state.skips import SkipList
 from trilith.cluster.coordinator.state.store import NoStore
 from trilith.cluster.coordinator.state.stored_sample import StoredSample
 from trilith.ingest.stream.source import Source
@@ -115,6 +116,7 @@ class Job:
             CodeVersionCheck("code", self.notify),
         )
         self.deletions = DeletionList(self.store, None)
+        self.skips = SkipList(self.store)
         self.sample = StoredSample(self.store, None, clock)
         self.fanout = self.saving = Fanout()
         self.layout = ShardLayout(

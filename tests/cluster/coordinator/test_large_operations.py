@@ -42,7 +42,9 @@ def test_a_large_rollback_takes_effect_with_its_commit(make_world, monkeypatch, 
 
     monkeypatch.setattr(CheckpointStore, "commit", failing)
     with pytest.raises((StoreUnavailableError, JobBusyError)):
-        world.in_background(lambda: world.target.rollback(epoch, {}, dry_run=False)).result()
+        world.in_background(
+            lambda: world.target.rollback(epoch, {}, dry_run=False, lifts=True)
+        ).result()
     assert failed
     world.wait_for_leaders()
     world.finish_and_check({} if failure == "dies after" else SKIPS)

@@ -77,7 +77,9 @@ def test_shards_reverted_by_a_failed_rollback_are_restored(
             "save", leader, die, when=lambda: leader.program.hello().rolled_back_at > before
         )
     with pytest.raises((ShardUnavailableError, JobBusyError)):
-        world.in_background(lambda: world.target.rollback(epoch, {}, dry_run=False)).result()
+        world.in_background(
+            lambda: world.target.rollback(epoch, {}, dry_run=False, lifts=True)
+        ).result()
     cluster.network.isolated.clear()
     world.wait_for_leaders()
     world.finish_and_check(SKIPS)

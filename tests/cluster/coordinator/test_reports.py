@@ -172,8 +172,8 @@ def test_a_dry_run_predicts_a_rollback(started):
     world.target.rollback(good.epoch, {"p": ((12, 14),)}, dry_run=False)
     world.train_to(20)
     skips = {"p": ((13, 15),)}
-    planned = world.target.rollback(good.epoch, skips, dry_run=True)
-    done = timed(world, lambda: world.target.rollback(good.epoch, skips, dry_run=False))
+    planned = world.target.rollback(good.epoch, skips, dry_run=True, lifts=True)
+    done = timed(world, lambda: world.target.rollback(good.epoch, skips, dry_run=False, lifts=True))
     assert (done.dry_run, done.to_epoch, done.positions) == (False, good.epoch, {"p": 10})
     assert (done.rows_removed, done.skips, done.learned_again) == (8, skips, {"p": ((12, 13),)})
     assert planned == replace(done, dry_run=True, seconds=0.0, epoch=planned.epoch)

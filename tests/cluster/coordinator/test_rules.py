@@ -31,7 +31,10 @@ from trilith.cluster.coordinator.operations import (
     snapshot,
 )
 from trilith.cluster.coordinator.operations.retirement import OffsetRetirement
-from trilith.cluster.coordinator.partitions.skip_ranges import merge_skip_ranges, skip_ranges_since
+from trilith.cluster.coordinator.partitions.skip_ranges import (
+    resolve_skip_ranges,
+    skip_ranges_since,
+)
 from trilith.cluster.coordinator.publishing.holds import HoldManager
 from trilith.cluster.coordinator.reports import Operation
 from trilith.cluster.coordinator.shards.leadership import LeaderElector
@@ -80,14 +83,14 @@ def skipped_ranges(names, target, skips, passes=1, event_time=None):
         require_checkpoint=lambda: target,
         open_catalog=lambda: nullcontext(Mock(take_inventory=Inventory)),
     )
-    return merge_skip_ranges(job.plan, store, target, skips)
+    return resolve_skip_ranges(job.plan, store, target, skips)
 
 
 def test_skip_range_accepts_a_file_name_unless_it_is_ambiguous():
     first, second, other = "a.csv@aaaaaaaaaaaa", "a.csv@bbbbbbbbbbbb", "b.csv@cccccccccccc"
     target, ranges = checkpoint({"deleted": 1}, skips={other: ((7, 8),)}), ((1, 2),)
     found = skipped_ranges([first, other], target, {"a.csv": ranges, "deleted": ranges})
-    assert found == {first: ranges, "deleted": ranges, other: ((7, 8),)}
+    assert found == {first: ranges, "deleted": ranges}
     with pytest.raises(
         SpecError, match=f"several partitions 'a.csv'; choose from {first}, {second}$"
     ):
@@ -361,7 +364,7 @@ def test_rollback_requires_a_matching_model_and_saved_worker_state(
         store.without_damage = lambda manifest, _: manifest
         store.location = open_location(str(tmp_path))
         job.plan = Mock(shards=job.layout.specs)
-        monkeypatch.setattr(rollback, "merge_skip_ranges", lambda *_: {})
+        monkeypatch.setattr(rollback, "resolve_skip_ranges", lambda *_: {})
     with pytest.raises(error):
         rollback.plan_rollback(Mock(job=job), 1, {})
 

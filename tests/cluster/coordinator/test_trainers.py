@@ -330,7 +330,7 @@ def test_challenger_needs_its_own_store_and_no_new_required_columns(
     choice.read.return_value = SimpleNamespace(
         name="new", store=store, features=columns, shares_replica=False
     )
-    coordinator = SimpleNamespace(job=job, plan=job.plan, models=choice)
+    coordinator = SimpleNamespace(job=job, plan=job.plan, models=choice, removals=Mock())
     with pytest.raises(SpecError, match=why) if why else nullcontext():
         models.add_model(coordinator, None, 0.0, new_columns=new_columns)
     assert choice.update_models.called == (why is None)

@@ -177,7 +177,7 @@ def test_rollback_discards_later_updates_and_skips_the_given_ranges(
     job.learn(SEVERAL)
     job.check(job.target.create_snapshot("without"), skips)
     # It can be taken back: then the range is learned from again.
-    again = job.target.rollback(good.epoch, {}, dry_run=False)
+    again = job.target.rollback(good.epoch, {}, dry_run=False, lifts=True)
     assert again.learned_again == skips
     job.learn(SEVERAL)
     later = job.target.create_snapshot("with")

@@ -17,8 +17,8 @@ from tests.worker.streams import (
     reader_of,
     timed_source,
 )
-from trilith.ingest.stream.offset_ranges import subtract_ranges, union_ranges
 from trilith.model.assembly.label_delay import LabelDelay
+from trilith.ps.store.removals.ranges import subtract_ranges, union_ranges
 from trilith.ps.stream import EVENT_TIME
 from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.transformations import drop_skipped_records

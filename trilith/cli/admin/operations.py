@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.cluster.admin.client import AdminClient
     from trilith.cluster.coordinator.reports import (
         FailoverReport,
+        LiftReport,
         Pausable,
         ReshardReport,
         RollbackReport,
@@ -48,6 +49,12 @@ class Activity(Enum):
 ActivityArgument = Annotated[
     Activity, typer.Argument(metavar="training|publishing", help="The activity to pause or resume.")
 ]
+LiftSkips = Annotated[
+    bool,
+    typer.Option(
+        "--lift-skips", help="Train on the ranges that were skipped since the checkpoint."
+    ),
+]
 
 
 @session_command
@@ -71,6 +78,7 @@ def rollback(
             "exclusive). Repeatable.",
         ),
     ] = None,
+    lift_skips: LiftSkips = False,
     yes: Yes = False,
     dry_run: DryRun = False,
 ) -> None:
@@ -79,9 +87,9 @@ def rollback(
     The job restores the checkpoint, updates the serving replicas, and replays the stream without the given
     ranges. The command shows a dry run and asks for confirmation first.
 
-    Ranges must start at or after the checkpoint's stream positions, or after its event time. Ranges skipped by
-    an earlier rollback stay skipped only if the checkpoint records them or you give them again. The job saves
-    a checkpoint first, which you can restore to undo the rollback. To skip nothing, use restore.
+    Ranges must start at or after the checkpoint's stream positions, or after its event time. They stay skipped
+    for every model of the same data until you lift them. The job saves a checkpoint first. To undo the rollback,
+    restore that checkpoint with --lift-skips.
 
     \b
     Examples:
@@ -92,47 +100,72 @@ def rollback(
     """
     if not skip and not skip_time:
         raise SpecError("there is nothing to skip; pass --skip or --skip-time, or use restore")
-    _roll_back(
-        session, which, parse_skip_ranges(skip or (), skip_time or ()), yes=yes, dry_run=dry_run
-    )
+    skips = parse_skip_ranges(skip or (), skip_time or ())
+    _roll_back(session, which, skips, lifts=lift_skips, yes=yes, dry_run=dry_run)
 
 
 @session_command
 def restore(
-    session: Session, which: CheckpointArgument, yes: Yes = False, dry_run: DryRun = False
+    session: Session,
+    which: CheckpointArgument,
+    lift_skips: LiftSkips = False,
+    yes: Yes = False,
+    dry_run: DryRun = False,
 ) -> None:
     """Roll a running job back to a checkpoint, and replay the stream from there.
 
-    Unlike rollback, this command skips no data. To start a stopped job from a checkpoint, run trilith train
-    JOB.yaml --from EPOCH.
+    Unlike rollback, this command skips no further data. To start a stopped job from a checkpoint, run trilith
+    train JOB.yaml --from EPOCH. For a stopped job, --lift-skips only lifts the ranges.
 
     \b
     Examples:
       ps-admin restore 1100 --dry-run
       ps-admin restore before-launch --yes
+      ps-admin restore 1100 --lift-skips
     """
     if session.running_job_client() is None and not session.presence().is_temporary:
+        if lift_skips:
+            _lift_skips_in_store(session, which, yes=yes, dry_run=dry_run)
+            return
         epoch = which if which.isdigit() else session.store().manifest(which).at.epoch
         raise NoRunningJobError(
             f"{session.presence().reason}, or trilith train JOB.yaml --from {epoch} to "
             "start it from this checkpoint"
         )
-    _roll_back(session, which, {}, yes=yes, dry_run=dry_run)
+    _roll_back(session, which, {}, lifts=lift_skips, yes=yes, dry_run=dry_run)
 
 
-def _roll_back(session: Session, which: str, skips: Skips, *, yes: bool, dry_run: bool) -> None:
+def _lift_skips_in_store(session: Session, which: str, *, yes: bool, dry_run: bool) -> None:
+    from trilith.cli.admin import screen
+
+    def describe(report: LiftReport) -> str:
+        verb = "would lift" if report.dry_run else "lifted"
+        return (
+            f"{verb} {screen.format_skips(report.learned_again, ()) or 'nothing'}\n"
+            f"to start the job from this checkpoint, run trilith train JOB.yaml --from {report.to_epoch}"
+        )
+
+    def lift(is_dry_run: bool) -> LiftReport:
+        return session.store().lift_skips(which, dry_run=is_dry_run)
+
+    run_confirmed(session, lift, describe, "Lift these ranges?", yes=yes, dry_run=dry_run)
+
+
+def _roll_back(
+    session: Session, which: str, skips: Skips, *, lifts: bool, yes: bool, dry_run: bool
+) -> None:
     job = session.job_client()
     epoch = _resolve_epoch(job, which)
 
     def apply_rollback(is_dry_run: bool) -> RollbackReport:
         if is_dry_run:
             with show_progress("comparing"):
-                return job.rollback(epoch, skips, dry_run=True)
+                return job.rollback(epoch, skips, dry_run=True, lifts=lifts)
         return run_operation(
             job,
             operation_names.rollback_label(epoch, skips),
             f"rolling back to epoch {epoch}",
-            lambda: job.rollback(epoch, skips, dry_run=False),
+            lambda: job.rollback(epoch, skips, dry_run=False, lifts=lifts),
         )
 
     run_confirmed(

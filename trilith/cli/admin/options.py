@@ -15,7 +15,7 @@ from trilith.base.units import parse_duration, parse_size, timestamp_us
 from trilith.cli.admin.exit_codes import exit_on_error
 from trilith.cli.admin.session import Session
 from trilith.cli.terminal.access_options import OPTIONS, AccessOptions, with_parameters
-from trilith.ingest.stream.offset_ranges import union_ranges
+from trilith.ps.store.removals.ranges import union_ranges
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
 from trilith.base.formatting import UNKNOWN, format_elapsed, format_timestamp
-from trilith.ingest.stream.offset_ranges import format_ranges
+from trilith.ps.store.removals.ranges import format_ranges
 from trilith.ps.stream import display_name, display_names
 
 if TYPE_CHECKING:

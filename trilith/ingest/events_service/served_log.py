@@ -19,11 +19,13 @@ from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SinkError, SourceError
 from trilith.ingest.events_service.connection import failure_reason
 from trilith.ingest.events_service.log_feed import LogFeed
+from trilith.ingest.events_service.served_board import ServedLogBoard
 from trilith.ingest.sources.log_names import EventLogSource, parse_log_partition
 from trilith.ingest.stream.events import EventChunk, chunks_for_lost_range, idle_marker_chunk
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
+    from pathlib import Path
 
     from trilith.ingest.events_service.connection import EventsAddress
     from trilith.ingest.events_service.log_feed import ReceivedRecords
@@ -54,11 +56,13 @@ class ServedLogSource(EventLogSource):
         begin: Literal["beginning", "end"] = "beginning",
         skip_lost: bool = False,
         away_s: float = _AWAY_S,
+        folder: Path | None = None,
     ) -> None:
         """Connect to the events service. See LogSource for `columns`, `follow`, `begin` and `skip_lost`.
 
         away_s: How long this and later calls wait for an unreachable service. They raise SourceError after
             that time, or if the service rejects the request.
+        folder: The stream's path on the service's machine, if the reading job owns that service.
         """
         self._address = address
         self._stream = stream
@@ -67,6 +71,7 @@ class ServedLogSource(EventLogSource):
         self._begin = begin
         self._skip_lost = skip_lost
         self._away_s = away_s
+        self._folder = folder
 
         self._stub: Any = pb_grpc.EventsStub(address.open_channel())
         self._is_reported = False  # whether the current failure to list the logs was logged
@@ -107,6 +112,11 @@ class ServedLogSource(EventLogSource):
                 f"could not tell the events service at {self._address.target} which records of "
                 f"{self._stream} are still needed: {failure_reason(error)}"
             ) from error
+
+    def removal_boards(self) -> Sequence[ServedLogBoard]:
+        if self._folder is None:
+            return []
+        return [ServedLogBoard(self._stub, self._address, self._folder)]
 
     def known_columns(self) -> list[str]:
         """Return the columns of recent records, if there are any. Raises SourceError."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest.arrow import serialize, split_batch
 from trilith.ingest.errors import RecordsError, StreamNameError
+from trilith.ingest.events_service.served_board import BoardHost
 from trilith.ingest.log.records import MOST_COLUMNS
 from trilith.ingest.log.retention import commit_offset
 from trilith.ingest.log.streams import is_stream_name
@@ -29,6 +30,7 @@ class ServedStreams:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self._boards = BoardHost(folder)
 
     def describe(self, request: pb.DescribeRequest) -> pb.DescribeResponse:
         """Describe a stream's logs, creating the stream if it is new.
@@ -90,6 +92,12 @@ class ServedStreams:
         for log in self._open_source(request.stream).logs():
             if log.identity in request.offsets:
                 commit_offset(log.folder, request.consumer, request.offsets[log.identity])
+
+    def exchange_removals(self, request: pb.ExchangeRemovalsRequest) -> pb.ExchangeRemovalsResponse:
+        """Post a notice for the readers of a stream, and return all notices. See BoardHost.exchange()."""
+        if not is_stream_name(request.stream):
+            raise StreamNameError(request.stream)
+        return self._boards.exchange(request)
 
     def _open_source(
         self, stream: str, columns: Sequence[str] = (), *, skip_lost: bool = False

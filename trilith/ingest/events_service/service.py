@@ -181,6 +181,13 @@ class EventsService(pb_grpc.EventsServicer):
             self._served.retain_from(request)
             return pb.KeepResponse()
 
+    def ExchangeRemovals(  # noqa: N802
+        self, request: pb.ExchangeRemovalsRequest, context: grpc.ServicerContext
+    ) -> pb.ExchangeRemovalsResponse:
+        with self._request_scope(context):
+            self._require_catalog()  # only a job's own service takes removals
+            return self._served.exchange_removals(request)
+
     @contextmanager
     def _request_scope(
         self, context: grpc.ServicerContext, *, appends: bool = False

@@ -17,7 +17,7 @@ exactly there may still get actions. Both watermarks reach AFTER_ALL once the st
 from __future__ import annotations
 
 import logging
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -46,7 +46,7 @@ from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, SettingsEra
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.ps.deletions import NO_DELETIONS
-from trilith.ps.store.records.deletions import follow_deletions
+from trilith.ps.store.removals.stored import StoredRemovals, follow_removals
 
 if TYPE_CHECKING:
     import threading
@@ -231,7 +231,14 @@ class JoinerProcess(CloseOnExit):
         Raises SourceError, SinkError or JoinStoreError. A restart resumes from the last commit.
         """
         store = self._plan.store
-        with nullcontext() if store is None else follow_deletions(store, self.forget):
+        with ExitStack() as following:
+            if store is not None:
+                following.enter_context(
+                    follow_removals(
+                        lambda: StoredRemovals(store()),
+                        lambda removals: self.forget(removals.deletions),
+                    )
+                )
             while not stop.is_set() and self.process_next_chunk():
                 if tell is not None:
                     tell()

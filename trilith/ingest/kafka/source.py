@@ -104,6 +104,7 @@ class KafkaTopicSource(Source):
         self.is_live = view.follow
         self._schemas: SchemaCache | None = None
         self._payload = self._open_payload_decoder()
+        self.offsets_per_record = self._payload.stride
         # Partitions whose next message waits for its schema.
         self._held_partitions: set[str] = set()
         self._consumer = TopicConsumer(topic)

@@ -94,6 +94,7 @@ class NegativeSampler(WrappedSource):
         self._spec = spec
         # The number of output offsets that each input record takes.
         self._record_offsets = 1 + spec.per_record
+        self.offsets_per_record *= self._record_offsets
         self._warns = warns
 
     def preview(self, partition: str) -> Iterator[EventChunk]:

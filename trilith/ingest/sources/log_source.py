@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 import time
 from typing import TYPE_CHECKING, Literal
@@ -18,6 +19,8 @@ from trilith.ingest.sources.log_names import EventLogSource, parse_log_partition
 from trilith.ingest.sources.log_partition import LogPartition, LogReadSettings
 from trilith.ingest.sources.nested.stored_columns import column_names, find_column
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, idle_marker_chunk
+from trilith.ps.store.removals.board import LocalLogBoard
+from trilith.ps.store.removals.links import LogLink
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -86,6 +89,7 @@ class LogSource(EventLogSource):
         skip_lost: bool = False,
         chunk_rows: int = DEFAULT_CHUNK_ROWS,
         is_timed: bool = False,
+        owns_all_streams: bool = False,
         pause: Callable[[float], object] = time.sleep,
     ) -> None:
         """Open the logs. Raises SourceError if there is none or one cannot be opened.
@@ -93,8 +97,10 @@ class LogSource(EventLogSource):
         columns: The columns to read, such as "user.id", or None for all. For further options, see LogReadSettings.
         follow: Wait for new records, and create the log if it does not exist.
         begin: Where to start in a log that has not been read before.
+        owns_all_streams: Whether the reading job receives the events of all streams in the parent folder.
         """
         self._path = path
+        self._owns_all_streams = owns_all_streams
         self._view = LogReadSettings(
             None if columns is None else tuple(columns), skip_lost, chunk_rows, is_timed
         )
@@ -135,6 +141,10 @@ class LogSource(EventLogSource):
         for partition, offset in positions.items():
             log, first = self._locate_partition(partition, offset)
             commit_offset(log.folder, consumer, first + offset)
+
+    def removal_boards(self) -> Sequence[LocalLogBoard]:
+        link = LogLink(self._path.resolve(), socket.gethostname(), self._owns_all_streams)
+        return [LocalLogBoard(link)]
 
     def known_columns(self) -> list[str]:
         """Return the columns of recent records, if there are any. Raises SourceError."""

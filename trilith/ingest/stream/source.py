@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk
     from trilith.ingest.stream.skimming import Skim
+    from trilith.ps.store.removals.board import EventLogBoard
 
 # More records than any partition has.
 BEYOND = 1 << 60
@@ -58,12 +59,14 @@ class Source(ABC):
     may_grow: Whether producers may still append records, as to an event log, even if read() does not wait for them.
     has_retention: Whether the source deletes old records. See retain_from().
     needs_saved_names: Whether partition names depend on when the source was opened. See keep_starts().
+    offsets_per_record: How many offsets each record or message of the underlying stream takes.
     """
 
     is_live = False
     may_grow = False
     has_retention = False
     needs_saved_names = False
+    offsets_per_record = 1
 
     @abstractmethod
     def partitions(self) -> Sequence[str]:
@@ -115,6 +118,10 @@ class Source(ABC):
         Raises ingest.errors.SinkError or OSError.
         """
 
+    def removal_boards(self) -> Sequence[EventLogBoard]:
+        """Return the places where the readers of this source share their removals. Only event logs have one."""
+        return ()
+
     def wait(self, timeout_s: float) -> None:
         """Block until a live source may have new records, or for at most `timeout_s` seconds."""
 
@@ -150,6 +157,7 @@ class WrappedSource(Source):
         self.may_grow = source.may_grow
         self.has_retention = source.has_retention
         self.needs_saved_names = source.needs_saved_names
+        self.offsets_per_record = source.offsets_per_record
 
     def partitions(self) -> Sequence[str]:
         return self._source.partitions()
@@ -185,6 +193,11 @@ class WrappedSource(Source):
 
     def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         self._source.retain_from(consumer, self._offsets_in(self._source, positions))
+
+    def removal_boards(self) -> Sequence[EventLogBoard]:
+        return [
+            board for source in (self._source, *self._others) for board in source.removal_boards()
+        ]
 
     def wait(self, timeout_s: float) -> None:
         self._source.wait(timeout_s)

@@ -34,9 +34,9 @@ from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reading.restore import adapt_block, reslice_dense
 from trilith.ps.store.reading.whole_shard import read_shard_pieces
-from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.serving_record import HeldModels, read_serving_record
-from trilith.ps.store.records.withdrawals import read_withdrawals
+from trilith.ps.store.removals.clean import choose_clean
+from trilith.ps.store.removals.stored import read_removals
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.sharded.part import NO_BUCKETS
 
@@ -114,7 +114,7 @@ class Checkpoint:
     def predictor(self, clock: Clock) -> Predictor:
         """Read the weights, and return their predictor. Raises IncompatibleModelError or StoreError."""
         predictor = self.spec.predictor(self.read_replica(clock), clock)
-        predictor.withdrawals.update(read_withdrawals(self.location))
+        predictor.withdrawals.update(read_removals(self.location).withdrawals)
         return predictor
 
     def read_replica(
@@ -138,7 +138,7 @@ class Checkpoint:
         source = self.manifest
         specs = self.shard_specs()
         damaged: set[str] = set()
-        replica.forget(self.spec.examples.features, read_deletions(location))
+        replica.forget(self.spec.examples.features, read_removals(location).deletions)
 
         while True:
             try:
@@ -170,7 +170,7 @@ def open_checkpoint(
     """Choose a checkpoint of the store at `url`, and fit a job's spec to it. No weights are read yet.
 
     version: A model version or a snapshot name. None means the newest checkpoint, or the last good one
-        while the anomaly guard has paused publishing.
+        while the anomaly guard has paused publishing. No checkpoint that has trained on skipped records is used.
     is_served: Whether the default checkpoint also obeys an operator's pause of publishing.
     source_job: See Checkpoint.of().
 
@@ -179,6 +179,7 @@ def open_checkpoint(
     if url is None:
         raise NoStoreError("reading a model")
     location = open_location(url)
+    is_default = version is None
 
     if is_served and version is None:
         held = _read_held_models(location, notify)
@@ -193,6 +194,8 @@ def open_checkpoint(
             "is used; choose another with --epoch"
         )
     manifest = find_manifest(location, version, notify)
+    history = read_removals(location).skips
+    manifest = choose_clean(location, manifest, history, notify, is_default=is_default)
     return Checkpoint.of(spec, location, manifest, notify, source_job)
 
 

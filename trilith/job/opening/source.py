@@ -382,7 +382,12 @@ def _open_log(
             problem = f"{path} holds no log yet; start this job with `trilith serve`, which receives its events"
             raise SourceError(Path(path).name, 0, problem)
         source = LogSource(
-            Path(path), names, follow=follow, begin=section.begin, skip_lost=skip_lost
+            Path(path),
+            names,
+            follow=follow,
+            begin=section.begin,
+            skip_lost=skip_lost,
+            owns_all_streams=is_received,
         )
     else:
         from trilith.ingest.events_service.served_log import ServedLogSource
@@ -394,6 +399,7 @@ def _open_log(
             follow=follow,
             begin=section.begin,
             skip_lost=skip_lost,
+            folder=Path(os.path.normpath(path)),
         )
     _check_columns(job, columns, source.known_columns())
     return source

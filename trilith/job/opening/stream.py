@@ -12,6 +12,7 @@ Terms:
 from __future__ import annotations
 
 from contextlib import closing, suppress
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,6 +37,8 @@ from trilith.job.recipe.training_mode import batch_size_schedule
 from trilith.model.assembly.assemble import concat_batches
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.pipeline import Pipeline
+from trilith.ps.store.removals.matching import ranges_in_partitions
+from trilith.ps.store.removals.ranges import union_ranges
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.batching import OffsetSizes, batches_per_read
 from trilith.worker.stream.counts import Counting
@@ -84,6 +87,12 @@ def open_stream(
     """Yield each remaining pass over the data as (pass number, training batches). `unread` collects read errors."""
     if unread is not None:
         unread.clear()
+
+    # The ranges may come from another job, which has other names for the same partitions.
+    matched = ranges_in_partitions(
+        request.skips, request.partitions, plan.source.offsets_per_record
+    )
+    request = replace(request, skips=union_ranges(request.skips, matched))
 
     _, stage = source_for_partitions(plan.source, request.partitions)
     has_counts = _may_have_count_weights(plan)

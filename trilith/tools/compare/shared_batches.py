@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import thread_cpu_s
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.source import Source
+from trilith.job.opening.removals import source_removals
 from trilith.job.opening.stream import open_stream
 from trilith.model.features.lookup import LookupBuilder
 from trilith.worker.stream.batching import batches_per_read
@@ -55,6 +56,8 @@ class SharedTrialStream:
     with_lookups: bool
 
     def read(self, clock: Clock, request: StreamRequest) -> Iterator[PreparedBatch | None]:
+        removals = source_removals(self.plan, self.plan.source)
+        request = replace(request, skips=removals.skips.ranges, deletions=removals.deletions)
         lookups = LookupBuilder(self.plan.examples.features.layout.tables)
         for _, batches in open_stream(self.plan, clock, request):
             for prepared in batches:

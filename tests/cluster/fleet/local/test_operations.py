@@ -42,7 +42,7 @@ def test_operator_actions_are_logged(tmp_path: Path) -> None:
             early = nth_checkpoint(run, 2).epoch
             target.rollback(early, {}, dry_run=True)
             target.rollback(early, {"synthetic-0": ((2_000, 2_100),)}, dry_run=False)
-            target.rollback(early, {}, dry_run=False)
+            target.rollback(early, {}, dry_run=False, lifts=True)
             target.create_snapshot("monday")
             target.reshard(3, dry_run=False)
             target.failover(1)

@@ -238,7 +238,7 @@ def test_records_trained_on_in_an_earlier_pass_cannot_be_skipped(tmp_path: Path)
         raise run.errors[18]
 
 
-def test_skip_is_undone_by_rolling_back_before_it(tmp_path: Path) -> None:
+def test_skip_is_undone_by_lifting_it(tmp_path: Path) -> None:
     """To a point at which the range had been learned, or from which it is read again."""
     job = Job("counting", shards=2, store=tmp_path / "store")
     whole = Operated(replace(job, store=None)).run_to_end()
@@ -248,12 +248,12 @@ def test_skip_is_undone_by_rolling_back_before_it(tmp_path: Path) -> None:
         try:
             good = last_good_checkpoint(run)
             first = run.target.rollback(good, dict(BAD), dry_run=False)
-            dry = run.target.rollback(good, {}, dry_run=True)
-            before = run.target.rollback(good, {}, dry_run=False)
+            dry = run.target.rollback(good, {}, dry_run=True, lifts=True)
+            before = run.target.rollback(good, {}, dry_run=False, lifts=True)
             again = run.target.rollback(good, dict(BAD), dry_run=False)
             # What left the range out may be gone back to with it.
             after = run.target.rollback(again.epoch, dict(BAD), dry_run=False)
-            learned = run.target.rollback(first.from_epoch, {}, dry_run=False)
+            learned = run.target.rollback(first.from_epoch, {}, dry_run=False, lifts=True)
         finally:
             run.target.resume("training")
         return [dry, before, after, learned]

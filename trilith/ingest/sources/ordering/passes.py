@@ -9,8 +9,8 @@ import re
 from itertools import count
 from typing import TYPE_CHECKING
 
-from trilith.ingest.stream.offset_ranges import union_ranges
 from trilith.ingest.stream.source import WrappedSource
+from trilith.ps.store.removals.ranges import union_ranges
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -41,6 +41,11 @@ def subtract_ranges(skips: Skips, other: Skips) -> Skips:
     return union_ranges({partition: tuple(ranges) for partition, ranges in remaining.items()})
 
 
+def intersect_ranges(skips: Skips, other: Skips) -> Skips:
+    """Return the sorted parts of `skips` that `other` covers."""
+    return subtract_ranges(skips, subtract_ranges(skips, other))
+
+
 def format_ranges(skips: Skips, titles: Mapping[str, str]) -> str:
     """Format ranges on one line. `titles` has the display names of partitions, if they differ.
 

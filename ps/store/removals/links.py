@@ -1,0 +1,83 @@
+"""A store's record of the event logs and other stores with which its job shares removals.
+
+With this record, a reader or a command finds them while the job is stopped.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from trilith.base.errors import CorruptFileError, FileMissingError
+from trilith.ps.block.fields import FieldReader
+from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
+from trilith.ps.store.names import LINKS
+from trilith.ps.store.removals.columns import ModelColumns
+
+if TYPE_CHECKING:
+    from trilith.ps.store.location import Location
+
+
+class LogLink(NamedTuple):
+    """An event log that a job reads.
+
+    folder: The absolute path of its stream.
+    host: The machine that has this folder, or "" if the job reads it through an events service.
+    owns_all_streams: Whether the job receives the events of all streams in the parent folder.
+    """
+
+    folder: Path
+    host: str
+    owns_all_streams: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Links:
+    """A job's columns, its event logs, and the name and store URL of each other model that it serves."""
+
+    columns: ModelColumns
+    logs: tuple[LogLink, ...] = ()
+    stores: tuple[tuple[str, str], ...] = ()
+
+
+def read_links(location: Location) -> Links | None:
+    """Return a store's links, or None if it has none. Raises StoreError.
+
+    A corrupt file counts as missing, because the job's next start writes it again.
+    """
+    try:
+        return check_links(location)
+    except CorruptFileError:
+        return None
+
+
+def check_links(location: Location) -> Links | None:
+    """Read the links like read_links(), but raise CorruptFileError for a corrupt file."""
+    try:
+        payload = decode_record(FileKind.LINKS, location.read(LINKS), LINKS)
+    except FileMissingError:
+        return None
+
+    fields = FieldReader(LINKS, payload, "links")
+    columns = ModelColumns.decode(fields.read_nested("columns"))
+    logs = tuple(
+        LogLink(Path(os.fsdecode(log.read_bytes())), log.read_str(), log.read_bool())
+        for log in fields.read_entries("log", 3)
+    )
+    stores = tuple(
+        (store.read_str(), os.fsdecode(store.read_bytes()))
+        for store in fields.read_entries("store", 2)
+    )
+    return Links(columns, logs, stores)
+
+
+def write_links(location: Location, links: Links) -> None:
+    """Atomically replace a store's links. Raises StoreUnavailableError."""
+    fields: list[object] = [
+        links.columns.encode(),
+        [[os.fsencode(log.folder), log.host, log.owns_all_streams] for log in links.logs],
+        [[name, os.fsencode(url)] for name, url in links.stores],
+    ]
+    location.write(LINKS, [encode_record(FileKind.LINKS, fields)])

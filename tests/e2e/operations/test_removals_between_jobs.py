@@ -1,0 +1,278 @@
+"""Jobs on the same data obey each other's removals while they run, and a call that cannot reach one fails."""
+
+import shutil
+from contextlib import suppress
+from dataclasses import replace
+
+import pyarrow as pa
+import pytest
+
+import trilith
+from tests.cli.admin.commands import run as ps_admin
+from tests.conditions import DEADLINE_S, until
+from tests.e2e.operations.test_removals_hold import (
+    BAD,
+    DELETED,
+    GOOD,
+    LATER,
+    POISON,
+    WITHDRAWN,
+    Job,
+    append,
+    check_server,
+    copy_records,
+    frozen,
+    wait_for_training,
+)
+from tests.e2e.serving import serving
+from tests.ports import free_port
+from trilith.base.clock import SystemClock
+from trilith.base.errors import (
+    IncompatibleModelError,
+    NoStoreError,
+    SpecError,
+    StoreError,
+    TemporaryError,
+)
+from trilith.cluster.coordinator.publishing import model_choice
+from trilith.ingest.log.writer import LogWriter
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
+from trilith.ps.store.records.serving_record import ModelSource
+from trilith.serving.client import PredictClient
+
+pytestmark = pytest.mark.system
+
+SKIP = f"clicks:{BAD.start}-{BAD.stop}"
+
+
+def trained_jobs(folder, *, shares_log):
+    """Return two jobs that have trained on all records, with a checkpoint before the bad ones."""
+    live = Job("live", folder / "live", folder / "events" / "clicks")
+    log = live.log if shares_log else folder / "copy" / "clicks"
+    other = Job("other", folder / "other", log)
+    for records in (GOOD, range(BAD.start, LATER.stop)):
+        append(live.log, records)
+        if not shares_log:
+            copy_records(live.log, log)
+        live.train()
+        other.train()
+    return live, other
+
+
+def good_epoch(job):
+    return max(c.epoch for c in job.checkpoints() if GOOD.stop in c.positions.values())
+
+
+def admin(job, *arguments, exit_code=0):
+    result = ps_admin(*arguments, "--yes", "-t", job.store)
+    assert result.exit_code == exit_code, result.output
+    return " ".join(result.output.split())
+
+
+def add_model(run, job, share):
+    file = job.write()
+    source = ModelSource("", file.read_text(), file.name, str(file.parent))
+    run.target.add_model(source, share, new_columns=True)
+    until(lambda: all(model.ready for model in run.target.models()), "both models are ready")
+
+
+def predict_poison(run):
+    with PredictClient(run.addresses, timeout_s=DEADLINE_S) as client:
+        return client.predict({"user": "u1"}, [{"item": POISON}])
+
+
+def knows_poison(run):
+    return not any(predict_poison(run).unknown_fids.values())
+
+
+def test_a_running_reader_of_the_log_adopts_all_removals_and_a_lift(tmp_path):
+    live, other = trained_jobs(tmp_path, shares_log=True)
+    with live.served() as first, other.served() as second:
+        admin(live, "forget", "user", DELETED)
+        first.target.withdraw([WITHDRAWN])
+        admin(live, "rollback", good_epoch(live), "--skip", SKIP)
+        until(lambda: not knows_poison(second), "the other job has rolled back")
+        wait_for_training(second)
+        check_server(second.addresses, other)
+
+        admin(live, "restore", good_epoch(live), "--lift-skips")
+        until(lambda: knows_poison(first), "the job has trained on the range")
+        until(lambda: not second.coordinator.job.skips.current.ranges, "the lift has arrived")
+
+
+def test_a_restore_keeps_the_ranges_unless_it_lifts_them(tmp_path):
+    live, _ = trained_jobs(tmp_path, shares_log=True)
+    bad = live.checkpoints()[-1].epoch
+    with live.served() as run:
+        admin(live, "rollback", good_epoch(live), "--skip", SKIP)
+        assert "no longer skipped" not in admin(live, "restore", good_epoch(live))
+        wait_for_training(run)
+        assert "--lift-skips" in admin(live, "restore", bad, exit_code=2)
+        until(lambda: not knows_poison(run), "the replica has rolled back")
+
+        assert f"no longer skipped: {SKIP}" in admin(live, "restore", bad, "--lift-skips")
+        until(lambda: knows_poison(run), "the rollback is undone")
+    assert trilith.load(live.write()).embeddings("user").num_rows == 8
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_model_without_a_clean_checkpoint_is_reported_and_not_started_again(tmp_path, is_running):
+    live, _ = trained_jobs(tmp_path, shares_log=True)
+    late = Job("late", tmp_path / "late", live.log)
+    late.train()
+
+    def skip():
+        with live.served():
+            admin(live, "rollback", good_epoch(live), "--skip", SKIP)
+
+    if is_running:
+        with late.served() as run:
+            skip()
+            until(
+                lambda: any(
+                    "no checkpoint precedes" in p.text for p in run.target.status().problems
+                ),
+                "it is unhealthy",
+            )
+    else:
+        skip()
+    for use in (late.train, lambda: trilith.load(late.write())):
+        with pytest.raises(SpecError, match="train a new model in another store"):
+            use()
+
+    assert f"lifted {SKIP}" in admin(late, "restore", late.checkpoints()[-1].epoch, "--lift-skips")
+    late.train()
+
+
+def test_a_challenger_gets_no_traffic_while_it_contains_skipped_records(tmp_path, monkeypatch):
+    monkeypatch.setattr(model_choice, "_RETRY_S", 0.1)
+    live, other = trained_jobs(tmp_path, shares_log=False)
+    with live.served() as run:
+        add_model(run, other, 1.0)
+        admin(live, "rollback", good_epoch(live), "--skip", SKIP)
+        until(lambda: predict_poison(run).model == "live", "the challenger is withheld")
+        with pytest.raises(SpecError, match="that a rollback has skipped"):
+            run.target.promote("other", max_behind_s=1e9)
+
+        other.train()
+        until(lambda: predict_poison(run).model == "other", "the challenger is back")
+        assert not knows_poison(run)
+
+
+def test_an_operation_that_would_miss_the_promoted_model_names_the_command_that_works(tmp_path):
+    live, other = trained_jobs(tmp_path, shares_log=False)
+    with live.served() as run, other.served():
+        add_model(run, other, 0.0)
+        run.target.promote("other", max_behind_s=1e9)
+        commands = [
+            ("rollback", good_epoch(live), "--skip", SKIP, "--yes"),
+            ("restore", good_epoch(live), "--yes"),
+        ]
+        for command in [*commands, ("pause", "training"), ("expire",), ("snapshot", "create", "x")]:
+            result = ps_admin(*command, "-t", live.store)
+            assert result.exit_code == 2
+            assert f"-t {other.store}" in " ".join(result.output.split())
+
+        admin(other, "forget", "user", DELETED)
+        admin(other, "rollback", good_epoch(other), "--skip", SKIP)
+        until(lambda: not knows_poison(run), "users get a clean model")
+        until(lambda: run.target.status().skips, "the serving job has rolled back too")
+        assert run.coordinator.job.deletions.current.ids.keys() == {"user"}
+
+
+def test_a_deletion_in_a_stopped_job_reaches_its_challenger_or_fails(tmp_path):
+    live, other = trained_jobs(tmp_path, shares_log=False)
+    with live.served() as run:
+        add_model(run, other, 0.0)
+        (other.store / "removals").touch()  # no folder can have this name now
+        with pytest.raises(StoreError, match="has not reached the other jobs"):
+            run.target.forget("user", ["u1"])
+    assert "has not reached" in admin(live, "forget", "user", DELETED, exit_code=1)
+
+    (other.store / "removals").unlink()
+    admin(live, "forget", "user", DELETED)
+    assert trilith.load(other.write()).embeddings("user").num_rows == 6
+
+
+def test_a_frozen_server_leaves_a_checkpoint_whose_records_are_skipped_later(tmp_path):
+    live, other = trained_jobs(tmp_path, shares_log=True)
+    with frozen(other) as address, PredictClient(address, timeout_s=DEADLINE_S) as client:
+
+        def unknown_ids():
+            with suppress(TemporaryError):
+                return sum(client.predict({"user": "u1"}, [{"item": POISON}]).unknown_fids.values())
+
+        until(lambda: unknown_ids() == 0, "it serves the newest checkpoint")
+        with live.served():
+            admin(live, "rollback", good_epoch(live), "--skip", SKIP)
+        until(lambda: unknown_ids() == 1, "it serves the earlier one")
+
+
+def test_a_job_that_could_not_remember_a_removal_rejects_it(tmp_path):
+    (tmp_path / "log.csv").write_text("user,item,click\n" + "ada,i1,1\nbob,i2,0\n" * 50)
+    job = Job("shop", tmp_path / "shop", tmp_path)
+    file = job.write(source={"format": "csv", "path": "log.csv"}, store=None)
+    with serving(resolve_plan(load_job(file), follow=True)) as run:
+        for remove in (
+            lambda: run.target.forget("user", ["ada"]),
+            lambda: run.target.withdraw(["i1"]),
+        ):
+            with pytest.raises(NoStoreError):
+                remove()
+
+
+def test_small_integer_ids_follow_a_feature_name_and_are_never_guessed(tmp_path):
+    old = Job("old", tmp_path / "old", tmp_path / "events" / "clicks")
+    users = [number % 4 for number in range(80)]
+    records = {
+        "user": users,
+        "uid": users,
+        "item": ["i1", "i2"] * 40,
+        "click": [0, 1, 1, 0, 0] * 16,
+    }
+    writer = LogWriter(old.log, SystemClock())
+    writer.append(
+        pa.RecordBatch.from_pydict(records | {"event_ts_us": [1_700_000_000 * 10**6] * 80})
+    )
+    writer.close()
+    old.train()
+    admin(old, "forget", "user", "2")
+    shutil.rmtree(old.log / "removals")
+
+    new = Job("new", tmp_path / "new", old.log, user="uid", column="uid")
+    with pytest.raises(IncompatibleModelError, match="keep the name of its feature"):
+        new.train(init_from={"store": str(old.store)})
+    new = replace(new, user="user")
+    new.train(init_from={"store": str(old.store)})
+    assert trilith.load(new.write()).embeddings("user").num_rows == 3
+
+
+@pytest.mark.ray
+def test_a_job_on_a_cluster_shares_removals_through_its_events_service(tmp_path, cluster):
+    from tests.cluster.fleet.ray.test_deploy import deployed, wait_until_serving
+    from trilith.cluster.fleet.ray.shipping import JobText
+    from trilith.job.opening.runtime import ProcessCounts
+
+    live, other = trained_jobs(tmp_path, shares_log=True)
+    address = f"127.0.0.1:{free_port()}"
+    serve = {"listen": address, "recommend": {"item": "item"}}
+    events = {"path": "events", "listen": f"127.0.0.1:{free_port()}"}
+    text = JobText.read(live.write(serve=serve, events=events), spread=ProcessCounts(), serve=True)
+    with deployed(cluster, text) as run:
+        wait_until_serving(run)
+        admin(live, "forget", "user", DELETED)
+        with other.served() as reader:
+            reader.target.withdraw([WITHDRAWN])
+            admin(other, "rollback", good_epoch(other), "--skip", SKIP)
+            wait_for_training(reader)
+            check_server(reader.addresses, other)
+
+        def is_clean():
+            with suppress(AssertionError):
+                check_server(address, live)
+                return True
+            return False
+
+        until(is_clean, "the job on the cluster has rolled back")
+        run.finish()
