@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import CorruptFileError, FileMissingError, StoreError
 from trilith.base.redaction import redact_url
+from trilith.ps.store.backends.local import LocalLocation
 from trilith.ps.store.formats.envelope import CHECKSUM_BYTES
 from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.manifest import decode_manifest
@@ -79,7 +80,9 @@ class Lineage:
 
     def _is_relinked(self) -> bool:
         # A local store resolves its links when it is opened.
-        return self._location.is_local and open_unchecked(self._url).url != self._location.url
+        if not isinstance(self._location, LocalLocation):
+            return False
+        return open_unchecked(self._url).url != self._location.url
 
     def _is_continued(self, seen: _Seen, newest: Manifest | None) -> bool:
         name = manifest_name(seen.at)
