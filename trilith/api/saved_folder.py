@@ -29,6 +29,7 @@ from trilith.api.errors import warn
 from trilith.api.saved_job import EMPTY, HEADER, render_job_file, source_folder
 from trilith.base.errors import SpecError, StoreError
 from trilith.base.interrupts import deferred_interrupts
+from trilith.base.private_files import PRIVATE_FOLDER
 from trilith.engine.saved_ids import IDS, JOB, MANIFEST, MARK, STORE, ids_file_name
 from trilith.engine.storing import save_engine_to_store
 from trilith.job.model_spec import source_columns
@@ -143,6 +144,7 @@ def _install_files(
     deletes_old_ids: bool,
 ) -> None:
     """Move the staged files into the folder, and record which files now belong to save()."""
+    (folder / IDS).mkdir(PRIVATE_FOLDER, exist_ok=True)
     for name in staged:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (stage / name).replace(folder / name)
@@ -155,7 +157,6 @@ def _install_files(
                 (folder / name).unlink()
             del owned[name]
 
-    (folder / IDS).mkdir(exist_ok=True)
     _write_file_manifest(folder, stage, owned.items())
 
 

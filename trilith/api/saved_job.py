@@ -12,7 +12,7 @@ import yaml
 from trilith.base.errors import SpecError
 from trilith.engine.saved_ids import MARK
 from trilith.job.recipe.definition import DATA_FOLDER, runtime_keys
-from trilith.job.schema.document import escape_variables
+from trilith.job.schema.document import escape_variables, referenced_variables
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -107,6 +107,10 @@ def read_service_sections(file: Path) -> str:
     # The job in another folder must share neither the impression log nor the store of this one.
     kept.get("serve", {}).pop("impressions", None)
     kept.get("store", {}).pop("url", None)
+    # A webhook's URL is a secret, so it follows the model only as a variable.
+    webhook = kept.get("guard", {}).get("webhook")
+    if webhook is not None and not referenced_variables(str(webhook.value)):
+        del kept["guard"]["webhook"]
 
     # Only the source that save() wrote keeps its `follow` key.
     source: Any = old.get("source")

@@ -16,6 +16,7 @@ from tests.e2e.jobs import write_job
 from tests.e2e.processes import start_with_descriptors
 from tests.faults.closed_loop import wait_ready
 from tests.ports import free_port
+from trilith.api.saved_job import read_service_sections
 from trilith.cli.app import app
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.errors import AdminError
@@ -103,3 +104,13 @@ def test_token_grants_access_to_one_service_and_no_secret_leaks(tmp_path: Path) 
     assert len(list((tmp_path / "kept").rglob("*"))) > 1
     assert job.find_leaked_secrets(*job.hidden) == job.hidden
     assert job.find_leaked_secrets(tmp_path, *outputs) == []
+
+
+@pytest.mark.parametrize(
+    ("url", "is_kept"), [("https://hooks.example/T0KEN", False), ("${HOOK}", True)]
+)
+def test_a_webhook_follows_a_loaded_model_only_as_a_variable(tmp_path, url, is_kept):
+    file = tmp_path / "job.yaml"
+    file.write_text(f"guard:\n  window: 1m\n  webhook: {url}\n")
+    sections = read_service_sections(file)
+    assert ("window" in sections, url in sections) == (True, is_kept)
