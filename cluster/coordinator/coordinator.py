@@ -19,6 +19,7 @@ from trilith.cluster.coordinator.checkpointing.last_checkpoint import LastCheckp
 from trilith.cluster.coordinator.checkpointing.recovery import (
     Recovery,
     adapt_plan_to_checkpoint,
+    check_start_reaches_live_model,
     plan_recovery,
 )
 from trilith.cluster.coordinator.checkpointing.starting_removals import (
@@ -258,6 +259,7 @@ class Coordinator:
             removals = with_recorded_skips(removals, catalog)
             # A successor's shards are running, so they get new ranges as those of any running job do.
             if not self._is_successor:
+                check_start_reaches_live_model(store.location, resume_from)
                 resume_from = resume_without_skipped_records(catalog, removals, resume_from, notify)
 
             wanted = ResumeSpec() if self._is_successor else resume_from

@@ -15,9 +15,11 @@ from trilith.cli.terminal.access_options import AccessOptions, with_access_optio
 from trilith.job.opening.formats import FORMATS_TEXT
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     import pyarrow as pa
+
+    from trilith.ps.store.removals.notice import Notice
 
 
 _HELP = """Append to, inspect and serve the event streams that jobs train on.
@@ -260,6 +262,19 @@ def _describe_streams(folder: Path) -> dict[str, dict[str, Any]]:
     return streams
 
 
+def _visible_records(records: pa.RecordBatch, notices: Sequence[Notice]) -> list[dict[str, Any]]:
+    """Return the records that have none of the deleted IDs in the notices of their log."""
+    from trilith.model.columns.packed import unpack_columns
+
+    for notice in notices:
+        if deleted := notice.removals.deletions.ids:
+            from trilith.model.deleted_ids import deleted_record_mask
+
+            records = records.filter(~deleted_record_mask(records, deleted))
+    visible: list[dict[str, Any]] = unpack_columns(records).to_pylist()
+    return visible
+
+
 @events_app.command()
 def tail(
     path: Annotated[Path, typer.Argument(metavar="STREAM", help="The folder of the stream.")],
@@ -270,7 +285,7 @@ def tail(
         bool, typer.Option("--follow", "-f", help="Keep printing new records until Ctrl-C.")
     ] = False,
 ) -> None:
-    """Print the newest records of a stream as JSON lines.
+    """Print the newest records of a stream as JSON lines, without those of deleted users.
 
     \b
     Examples:
@@ -279,7 +294,6 @@ def tail(
     """
     with exit_on_error(str(path)):
         from trilith.ingest.sources.log_source import LogSource
-        from trilith.model.columns.packed import unpack_columns
 
         # Open without following first, because following would create a missing log.
         source = LogSource(path, follow=False)
@@ -290,11 +304,14 @@ def tail(
             for name in source.partitions()
         }
 
+        [board] = source.removal_boards()
+
         # A reader that follows its partition yields an idle marker when it has caught up, and continues afterward.
         while True:
+            notices = board.notices()
             for reader in readers.values():
                 for chunk in takewhile(lambda chunk: not chunk.is_idle_marker, reader):
-                    for record in unpack_columns(chunk.columns).to_pylist():
+                    for record in _visible_records(chunk.columns, notices):
                         typer.echo(json.dumps(record, default=str, ensure_ascii=False))
             if not follow:
                 return

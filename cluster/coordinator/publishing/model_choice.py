@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.store.records.serving_record import HeldModels, ModelSource
+    from trilith.ps.store.removals.skips import SkipHistory
     from trilith.serving.server.served_models import FollowedModel, ModelsReport
 
 # How often to retry a model that could not be read when the job started, or that is withheld.
@@ -44,6 +45,16 @@ def check_multi_model_support(job: CoordinatorContext) -> None:
             "serving several models requires serve.parts: 1, because each server needs all embeddings "
             "of the other model; remove serve.parts"
         )
+
+
+def withholding_reason(model: FollowedModel, history: SkipHistory) -> str | None:
+    """Return why another job's model may not be served, or None if it may. Raises StoreError."""
+    if model.shares_replica or not history.changes:
+        return None
+    location = open_location(model.store)
+    return unclean_reason(
+        location, CheckpointCatalog(location).newest_intact(warn=lambda _: None), history
+    )
 
 
 class ServedModelSet:
@@ -166,17 +177,6 @@ class ServedModelSet:
             raise SpecError("this job was not made from a job file, and cannot serve other models")
         return follow(source)
 
-    def _read_if_clean(self, source: ModelSource) -> FollowedModel:
-        """Call read(), and raise SpecError if the model has trained on skipped records."""
-        model = self.read(source)
-        history = self._job.skips.current
-        if history.changes and not model.shares_replica:
-            location = open_location(model.store)
-            newest = CheckpointCatalog(location).newest_intact(warn=lambda _: None)
-            if reason := unclean_reason(location, newest, history):
-                raise SpecError(reason)
-        return model
-
     def withhold(self, name: str, reason: str) -> None:
         """Stop serving a model until it has no skipped records. Raises StoreError."""
         with self._lock:
@@ -290,7 +290,9 @@ class ServedModelSet:
             if source.name in self._followed:
                 continue
             try:
-                model = self._read_if_clean(source)
+                model = self.read(source)
+                if reason := withholding_reason(model, self._job.skips.current):
+                    raise SpecError(reason)  # noqa: TRY301  # it is reported like any other fault
             except Exception as error:  # noqa: BLE001  # a job file may be wrong in any way; the job itself goes on
                 if source.name not in self.faults:
                     self._job.notify(f"model {source.name} cannot be served: {error}; trying again")

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
     from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
+    from trilith.ps.deletions import Deletions
     from trilith.ps.store.location import Location
     from trilith.ps.store.removals.board import Board
     from trilith.serving.server.served_models import FollowedModel
@@ -113,6 +114,8 @@ class RemovalExchange:
         self._lock = threading.Lock()
         self._served: dict[str, _ServedStore] = {}
         self._links: Links | None = None
+        # The list of deleted IDs that was last matched with each other model's columns.
+        self._renamed_for: dict[ModelColumns, Deletions] = {}
 
     @property
     def current(self) -> Removals:
@@ -254,11 +257,12 @@ class RemovalExchange:
 
     def _follow_renamed_columns(self, models: Sequence[FollowedModel]) -> None:
         """List the deleted IDs under the columns of the other served models too, because the replicas apply one list."""
-        own = Notice(self._columns, Removals(self._job.deletions.current))
+        deletions = self._job.deletions.current
         for model in models:
             columns = ModelColumns.of(model.specs[0].features)
-            if not self._columns.names <= columns.names:
-                self.adopt(own.removals_for(columns))
+            if self._renamed_for.get(columns) is not deletions:
+                self.adopt(Notice(self._columns, Removals(deletions)).removals_for(columns))
+                self._renamed_for[columns] = deletions
 
     def _update_links(self) -> None:
         """Follow the stores of the served models, and record them with the job's event logs. Raises StoreError."""

@@ -23,6 +23,7 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.cluster.admin.errors import AdminStartError
+from trilith.cluster.coordinator.publishing.model_choice import withholding_reason
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.job_processes import make_replica, stop_replicas
 from trilith.ingest.events_service.relay import EventsRelay
@@ -44,6 +45,7 @@ from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.lease import current_holder
 from trilith.ps.store.records.serving_record import ServingRecord, read_serving_record
 from trilith.ps.store.records.withdrawals import read_withdrawals
+from trilith.ps.store.removals.skips import read_skip_history
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import DesiredReplicaState
 from trilith.serving.replica.store_replication import StoreReplication
@@ -377,6 +379,9 @@ class WaitingProcess:
             followed: list[FollowedModel] = [
                 replace(plan.follow_model(source), added=source.added) for source in record.sources
             ]
+            if record.held is None:  # otherwise the replicas serve pinned checkpoints
+                history = read_skip_history(self._location)
+                followed = [model for model in followed if not withholding_reason(model, history)]
         except (PsError, ClusterError, ModelError) as error:
             self._notify_if_changed("models", f"cannot load the list of served models yet: {error}")
             return

@@ -177,7 +177,8 @@ def test_a_deleted_user_is_a_stranger(tmp_path, name):
     assert sampled_users(job) == [user for user in users if user != value_identity(ADA)]
     np.testing.assert_equal(responses(job, ADA, BOB), [stranger, bob])
     shown = repr(trilith.load(tmp_path / "store").metrics)
-    assert (ADA in shown, BOB in shown) == (False, name != "next item")
+    # The base model has trained on the same records, so the metrics leave them out.
+    assert (ADA in shown, BOB in shown) == (False, name not in ("next item", "on a base"))
     if name == "exported":
         assert export(job, "--format", "onnx", "--job", job).exit_code == 0
         exported = exported_predict(job)([{"user": ADA, "item": f"i{n}"} for n in range(8)])

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pyarrow as pa
 import pytest
+from typer.testing import CliRunner
 
 import trilith
 from tests.cli.admin.commands import run as ps_admin
@@ -34,6 +35,7 @@ from trilith.base.errors import (
     StoreError,
     TemporaryError,
 )
+from trilith.cli.app import app
 from trilith.cluster.coordinator.publishing import model_choice
 from trilith.ingest.log.writer import LogWriter
 from trilith.job import load_job
@@ -179,6 +181,15 @@ def test_an_operation_that_would_miss_the_promoted_model_names_the_command_that_
         until(lambda: not knows_poison(run), "users get a clean model")
         until(lambda: run.target.status().skips, "the serving job has rolled back too")
         assert run.coordinator.job.deletions.current.ids.keys() == {"user"}
+    with pytest.raises(SpecError, match="--from would not reach the live model other"):
+        live.train(good_epoch(live))
+
+
+def test_the_tail_of_a_log_hides_a_deleted_user(tmp_path):
+    live, _ = trained_jobs(tmp_path, shares_log=True)
+    admin(live, "forget", "user", DELETED)
+    lines = CliRunner().invoke(app, ["events", "tail", str(live.log), "-n", "10"]).output
+    assert (len(lines.splitlines()), DELETED in lines) == (8, False)
 
 
 def test_a_deletion_in_a_stopped_job_reaches_its_challenger_or_fails(tmp_path):
