@@ -32,7 +32,7 @@ from trilith.engine.checkpoint_store import without_deleted_groups
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import diagnose, training_setup
 from trilith.ps.status import GAP_ADVICE, TableStats
-from trilith.ps.store.names import VERDICT
+from trilith.ps.store.records.verdict import delete_normal_verdict
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.counters import TrainingCounters
@@ -490,9 +490,9 @@ def _max_or_none(seconds: Iterable[float | None]) -> float | None:
 
 
 def _delete_verdict(coordinator: Coordinator) -> None:
-    """Delete the verdict of an earlier run's guard, which a job without a guard would never update."""
+    """Delete the verdict of an earlier run's guard, which a job without a guard would never update. An alarm stays."""
     job = coordinator.job
     try:
-        job.store.require_store("the guard").location.delete([VERDICT])
+        delete_normal_verdict(job.store.require_store("the guard").location)
     except PsError as error:
         job.notify(f"{phrases.GUARD_PREFIX} cannot delete the verdict of an earlier run: {error}")

@@ -187,7 +187,7 @@ def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartb
     # until all ready replicas have reverted.
     epoch = 0 if status.guard is None else status.guard.epoch
     if epoch and is_own_model_live(status):
-        return f"replicas serve model version {epoch:,} until the data is normal again"
+        return f"replicas serve model version {epoch:,} until the hold ends"
 
     served: set[str] = set()
     for replica in replicas:
@@ -198,10 +198,10 @@ def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartb
                 served |= {f"{model.name} at version {version:,}" for version in versions}
 
     if not served:
-        return "updates resume when the data is normal again"
+        return "updates resume when the hold ends"
     text = f"replicas serve {summarize_reasons(sorted(served), ', ')}"
     if epoch:
-        return f"{text} until the data is normal again"
+        return f"{text} until the hold ends"
     return f"{text}; they have not all reverted, so they may serve updates from bad data"
 
 

@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING
 from trilith.base.backoff import RetryDelays
 from trilith.base.errors import ForeignBlockError, NoCheckpointError, PsError
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.lineage import StoreReplacedError
 from trilith.serving.replica.follower import Follower
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
     from trilith.ps.block.block import Block
     from trilith.ps.net.stored_blocks import StoredBlocks
+    from trilith.ps.store.lifecycle.held_model import StoreHold
     from trilith.serving.replica.replica import Replica
 
 logger = logging.getLogger(__name__)
@@ -31,11 +33,20 @@ class StoreReplication:
     """Keeps a replica up to date from another job's checkpoint store, without writing to the store.
 
     stored: A reader of the model's snapshots and incremental updates in that store.
+    read_hold: Returns the hold of that job's own guard, if it has one. Raises StoreError.
     """
 
-    def __init__(self, replica: Replica, stored: StoredBlocks, *, poll_s: float = _POLL_S) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        stored: StoredBlocks,
+        *,
+        read_hold: Callable[[], StoreHold | None] = lambda: None,
+        poll_s: float = _POLL_S,
+    ) -> None:
         self._replica = replica
         self._stored = stored
+        self._read_hold = read_hold
         self._poll_s = poll_s
         self._follower = Follower(replica, _StoreReceiver(replica, stored))
         self._stopped = threading.Event()
@@ -68,7 +79,7 @@ class StoreReplication:
         If the shard count has changed, the new set replaces the old one shard by shard.
         """
         replica = self._replica
-        publishing, checkpoint = self._desired_state
+        publishing, checkpoint = self._state_to_serve()
         replica.is_held = not publishing
         if not publishing:
             if checkpoint is not None and checkpoint != replica.held_at:
@@ -103,6 +114,15 @@ class StoreReplication:
                 "the shards were read from different checkpoints, so their layers are not served; "
                 "check the store for damaged files"
             )
+
+    def _state_to_serve(self) -> tuple[bool, Cursor | None]:
+        """Return the desired state, restricted by any hold of the job that trains the model. Raises StoreError."""
+        publishing, checkpoint = self._desired_state
+        hold = self._read_hold()
+        if hold is None:
+            return publishing, checkpoint
+        checkpoints = [at for at in (checkpoint, hold.last_good) if at is not None]
+        return False, min(checkpoints, key=age_sort_key, default=None)
 
     def _load_all_shards(self, shards: int) -> None:
         """Replace all shards with their newest snapshots, which may come from different checkpoints."""

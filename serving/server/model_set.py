@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.ps.net.stored_blocks import StoredBlocks
+from trilith.ps.store.lifecycle.held_model import read_store_hold
 from trilith.ps.store.lineage import Lineage
 from trilith.ps.store.opening import open_location
 from trilith.serving.background_task import BackgroundTask
@@ -194,7 +195,9 @@ class ModelSet:
             clock=self._clock,
             lineage=Lineage(location, model.store),
         )
-        followed.replication = StoreReplication(replica, stored)
+        followed.replication = StoreReplication(
+            replica, stored, read_hold=partial(read_store_hold, location)
+        )
         replica.when_ready(partial(self._warm_up_and_serve, followed))
         self._apply_pinned_checkpoint(followed, wanted)
         followed.replication.start()

@@ -24,6 +24,7 @@ from trilith.ps.store.changes.compatibility import find_incompatibilities, score
 from trilith.ps.store.changes.module_change import module_change
 from trilith.ps.store.changes.transfer import TransferFilter, transfer_differences
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.lifecycle.held_model import default_version, warn_if_held
 from trilith.ps.store.merging.reshard import reshard_bases
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.partition_names import read_partition_names, write_partition_names
@@ -89,13 +90,15 @@ def plan_warm_start(
     location = open_location(wanted.url)
     catalog = CheckpointCatalog(location)
     warnings: list[str] = []
+    version = wanted.checkpoint or default_version(location, warnings.append)
     manifest = (
         catalog.newest_intact(warn=warnings.append)
-        if wanted.checkpoint is None
-        else catalog.read_by_name_or_epoch(wanted.checkpoint)
+        if version is None
+        else catalog.read_by_name_or_epoch(version)
     )
     notice = StoredRemovals(location).read_notice()
     if manifest is not None:
+        warn_if_held(location, manifest.at, warnings.append)
         history = notice.removals.skips.with_undated(manifest.skips)
         notice = replace(notice, removals=replace(notice.removals, skips=history))
         is_default = wanted.checkpoint is None

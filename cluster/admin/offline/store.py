@@ -17,6 +17,7 @@ from trilith.cluster.admin.start_notice import read_start
 from trilith.cluster.coordinator.reports import ForgetReport, LiftReport, summarize_checkpoint
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
+from trilith.ps.store.lifecycle.held_model import default_version, warn_if_held
 from trilith.ps.store.location import DEADLINE_S, Location
 from trilith.ps.store.names import IDENTITY, LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
@@ -159,7 +160,8 @@ class OfflineStore:
     def clean_manifest(self, which: str | None) -> Manifest:
         """Return a checkpoint that may leave the store, because it has trained on no skipped records."""
         history = read_removals(self.location).skips
-        manifest = self.manifest(which)
+        manifest = self.manifest(which or default_version(self.location, logger.warning))
+        warn_if_held(self.location, manifest.at, logger.warning)
         return choose_clean(
             self.location, manifest, history, logger.warning, is_default=which is None
         )

@@ -90,8 +90,8 @@ class PublishingGuard(StreamWatch):
         self._has_own_alarm = False
         # This is set once the guard has found that it cannot roll back a tainted model.
         self._awaited_decision: Problem | None = None
-        # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
-        self._unchecked = range(0)
+        # The ranges that a job without a store has skipped in place of a rollback. An acceptance lifts them.
+        self._skipped_in_next_run: Skips = {}
         # The checkpoint of the latest rollback that _follow_rollback() has handled.
         self._last_rollback = coordinator.rolled_back
         self._restore_state()
@@ -159,7 +159,12 @@ class PublishingGuard(StreamWatch):
         return tuple(reason for reason in reasons if not is_live_model_reason(reason))
 
     def _accept_data(self) -> None:
-        if self._job.publishing.hold is not None:
+        job = self._job
+        if skips := self._skipped_in_next_run:
+            job.skips.change(lambda history: history.with_lifted(skips, job.clock.now_us()))
+            self._skipped_in_next_run = {}
+
+        if job.publishing.hold is not None:
             self._guard.accept_as_normal()
             self._live_model.overrule_alarm()
             self._release_hold("an operator resumed it")
@@ -173,6 +178,8 @@ class PublishingGuard(StreamWatch):
 
         own_reasons = self._own_reasons()
         self._has_own_alarm |= bool(own_reasons)
+        if self._guard.is_tainted and not self._guard.is_rollback_due:
+            self._awaited_decision = None  # the data is bad again, so report anew once it is normal
         self._record_earlier_skips()
 
         # A restart recognizes this job's own alarm by the hold's reasons.
@@ -204,37 +211,6 @@ class PublishingGuard(StreamWatch):
                 self._good_until_us = round(number * self._plan.window_s * 1e6)
             # If the end of an acceptance were lost, the guard would accept bad data after a restart.
             self._save_baseline(at_once=self._guard.accepted != accepted_before)
-
-    def _report_unchecked_windows(self) -> None:
-        """Log that the job reads too quickly for the guard's checks. Once they resume, log the unchecked time range.
-
-        `_windows` collects the skipped guard windows in a range, which this method clears once it is reported or
-        ignored. Checks have resumed if the range has stopped growing and a later guard window has closed.
-        """
-        previously_skipped = self._unchecked
-        skipped = self._windows.skipped
-        is_suspension_logged = bool(previously_skipped)
-
-        if not is_suspension_logged:
-            # Do not report a single skipped guard window, which a worker's restart can cause. Also report nothing
-            # while the guard is warming up, because it checks nothing then.
-            if len(skipped) > 1 and self._guard.is_ready(skipped.start):
-                self._job.notify(
-                    f"{phrases.GUARD_PREFIX} checks are suspended, because event time advances faster than the guard can follow"
-                )
-            else:
-                skipped = range(0)
-        elif skipped == previously_skipped and self._latest_window >= skipped.stop:
-            begin, end = (
-                datetime.fromtimestamp(number * self._plan.window_s, UTC).isoformat()
-                for number in (skipped.start, skipped.stop)
-            )
-            self._job.notify(
-                f"{phrases.GUARD_PREFIX} checks have resumed; if the unchecked events were bad, roll back with "
-                f"--skip-time {begin}/{end}"
-            )
-            skipped = range(0)
-        self._unchecked = self._windows.skipped = skipped
 
     def _served_epoch(self) -> int:
         """Return the epoch of the last good checkpoint once all ready replicas have reverted to it, and 0 until then."""
@@ -368,7 +344,13 @@ class PublishingGuard(StreamWatch):
 
         # End the hold only if the guard has a baseline. A restart can lose it, and the guard then raises no alarms.
         can_judge = guard.is_ready(self._latest_window) or not self._has_own_alarm
-        if can_judge and not self._alarm_reasons():
+        if not can_judge or self._alarm_reasons():
+            return
+
+        # The job that trains the live model may not have followed this job's rollback yet.
+        if reason := self._live_model.unclean_reason():
+            self._warn_once(reason, "publishing stays held: ")
+        else:
             self._release_hold("the data is normal again")
 
     def _roll_back_or_ask_operator(self) -> None:
@@ -381,8 +363,24 @@ class PublishingGuard(StreamWatch):
             advice = "accept the data with ps-admin resume publishing"
             if self._job.plan.store is not None:
                 advice = f"remove the data with ps-admin rollback and --skip, or {advice}"
+            elif self._skip_in_next_run():
+                advice = f"restart the job, which then trains without the data, or {advice}"
             self._awaited_decision = Problem("bad", f"Publishing stays held: {text}", advice)
             self._report_event("held", f"publishing stays held: {text}; {advice}")
+
+    def _skip_in_next_run(self) -> bool:
+        """Record the incident's event times in the event log of a job without a store, and return whether it has one.
+
+        The next run trains on the whole log again, too quickly for the guard to catch the same data.
+        """
+        job = self._job
+        if self._plan.on_alarm == "hold" or not job.plan.source.removal_boards():
+            return False
+        end_us = round((self._latest_window + 1) * self._plan.window_s * 1e6)
+        skips: Skips = {EVENT_TIME: ((self._good_until_us, end_us),)}
+        job.skips.change(lambda history: history.with_skipped(skips, job.clock.now_us()))
+        self._skipped_in_next_run = skips
+        return True
 
     def _rollback_obstacle(self) -> str | None:
         """Return why the guard must leave the rollback to an operator, or None. Raises StoreError."""

@@ -10,8 +10,10 @@ from typing import TYPE_CHECKING
 
 from trilith.base import phrases
 from trilith.base.errors import PsError
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.verdict import accept_verdict
+from trilith.ps.store.removals.clean import unclean_reason
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
@@ -71,6 +73,17 @@ class LiveModelWatch:
         verdict = self._verdict
         return verdict.good_until_us if verdict is not None and self.alarm_reasons() else 0
 
+    def unclean_reason(self) -> str | None:
+        """Return how the other job's model still contains skipped records, or None. Raises StoreError."""
+        models = self._coordinator.models
+        model = models.followed_model(models.live_model)
+        if model is None or model.shares_replica:
+            return None
+        location = open_location(model.store)
+        newest = CheckpointCatalog(location).newest_intact(warn=lambda _: None)
+        reason = unclean_reason(location, newest, self._coordinator.job.skips.current)
+        return None if reason is None else f"{_REASON_PREFIX}{model.name}: {reason}"
+
     def overrule_alarm(self) -> None:
         """Ignore the other job's current alarm, but not a later one."""
         if self._verdict is not None:
@@ -78,10 +91,7 @@ class LiveModelWatch:
 
     def pass_on_acceptance(self) -> None:
         """Accept the current alarms of all served models, so that their jobs do not remove the accepted data."""
-        models = self._coordinator.models
-        for model in map(models.followed_model, models.names):
-            if model is None or model.shares_replica:
-                continue
+        for model in self._coordinator.models.trained_elsewhere():
             try:
                 accept_verdict(open_location(model.store))
             except PsError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from contextlib import suppress
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from trilith.base import phrases
@@ -63,6 +64,8 @@ class StreamWatch(ABC):
         self._latest_window = -1
         # The event time at which the latest normal guard window began, or 0 before the first.
         self._good_until_us = 0
+        # The guard windows that were skipped up to the previous step(), because the job read them too quickly.
+        self._unchecked = range(0)
         self._saved_verdict: GuardVerdict | None = None
         self._acceptance_requested = threading.Event()
 
@@ -154,6 +157,37 @@ class StreamWatch(ABC):
         # If workers take turns, return no heartbeats until all have sent statistics. Otherwise the guard would mistake
         # a missing worker's batches for a drop in traffic.
         return {} if awaited else live
+
+    def _report_unchecked_windows(self) -> None:
+        """Log that the job reads too quickly for the guard's checks. Once they resume, log the unchecked time range.
+
+        `_windows` collects the skipped guard windows in a range, which this method clears once it is reported or
+        ignored. Checks have resumed if the range has stopped growing and a later guard window has closed.
+        """
+        previously_skipped = self._unchecked
+        skipped = self._windows.skipped
+        is_suspension_logged = bool(previously_skipped)
+
+        if not is_suspension_logged:
+            # Do not report a single skipped guard window, which a worker's restart can cause. Also report nothing
+            # while the guard is warming up, because it checks nothing then.
+            if len(skipped) > 1 and self._guard.is_ready(skipped.start):
+                self._job.notify(
+                    f"{phrases.GUARD_PREFIX} checks are suspended, because event time advances faster than the guard can follow"
+                )
+            else:
+                skipped = range(0)
+        elif skipped == previously_skipped and self._latest_window >= skipped.stop:
+            begin, end = (
+                datetime.fromtimestamp(number * self._plan.window_s, UTC).isoformat()
+                for number in (skipped.start, skipped.stop)
+            )
+            self._job.notify(
+                f"{phrases.GUARD_PREFIX} checks have resumed; if the unchecked events were bad, roll back with "
+                f"--skip-time {begin}/{end}"
+            )
+            skipped = range(0)
+        self._unchecked = self._windows.skipped = skipped
 
     def _warn_once(self, error: str, context: str = "") -> None:
         """Log an error, unless it has already been logged since the guard last saved its baseline."""

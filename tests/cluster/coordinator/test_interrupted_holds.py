@@ -106,9 +106,9 @@ class GuardedJob:
     def fail_rollback(self, *, after_commit):
         roll_back = guard.roll_back
 
-        def fail(*arguments):
+        def fail(*arguments, **options):
             if after_commit:
-                roll_back(*arguments)
+                roll_back(*arguments, **options)
             raise StoreUnavailableError("store", "it is down")
 
         with pytest.MonkeyPatch.context() as patch:

@@ -9,6 +9,7 @@ import pytest
 
 from tests.simulation.challenger import NAME, SOURCE
 from trilith.cli.admin.verdict import verdict_exit_code
+from trilith.cluster.coordinator.operations import live_model
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 from trilith.cluster.fleet.running_job import RunningJob
@@ -148,6 +149,21 @@ def test_a_missing_verdict_is_not_reported_while_the_guard_warms_up(world):
     assert not any("does not check it yet" in message for message in world.messages)
 
 
+def test_a_hold_lasts_until_the_live_model_is_free_of_the_skipped_records(
+    world, warmed_up, monkeypatch
+):
+    window = warmed_up(world, PublishingGuard(world.coordinator, SETTINGS))
+    promote(world, ALARM)
+    assert window() is not None
+    judge(world, GuardVerdict())
+
+    with monkeypatch.context() as patch:
+        patch.setattr(live_model, "unclean_reason", lambda *_: "its checkpoint 3 has bad records")
+        assert None not in [window(), window()]
+    assert sum("its checkpoint 3 has bad records" in message for message in world.messages) == 1
+    assert window() is None
+
+
 def test_resuming_accepts_the_alarm_of_a_challenger_too(world, warmed_up):
     guard = PublishingGuard(world.coordinator, SETTINGS)
     window = warmed_up(world, guard)
@@ -170,15 +186,15 @@ def test_a_guard_that_lost_its_baseline_keeps_only_an_alarm(make_world, stored, 
     assert read_verdict(world.cluster.store) == kept
 
 
-@pytest.mark.parametrize("stored", [GuardVerdict(), ALARM])
-def test_a_job_without_a_guard_deletes_the_verdict_of_an_earlier_run(make_world, stored):
+@pytest.mark.parametrize(("stored", "kept"), [(GuardVerdict(), None), (ALARM, ALARM)])
+def test_a_job_without_a_guard_keeps_only_an_alarm(make_world, stored, kept):
     world = make_world(lengths={"p": 80})
     world.stream.limit = 10
     world.start()
     write_verdict(world.cluster.store, stored)
 
     RunningJob(world.coordinator, IncidentLog(world.scheduler))
-    assert read_verdict(world.cluster.store) is None
+    assert read_verdict(world.cluster.store) == kept
 
 
 @pytest.fixture

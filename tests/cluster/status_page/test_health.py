@@ -66,7 +66,7 @@ def test_alarm_shows_three_reasons_and_the_replica_versions() -> None:
     assert found.text.endswith("updates: a; b; c; and 2 more")
     assert found.advice.startswith("replicas serve new at version 160; they have not all reverted")
     found = alarm(47, epochs=(9, 8), checkpoint=Cursor(9, 1))
-    assert found.advice == "replicas serve new at version 9 until the data is normal again"
+    assert found.advice == "replicas serve new at version 9 until the hold ends"
 
 
 def with_stale_replicas(job: JobSnapshot) -> JobSnapshot:

@@ -21,6 +21,7 @@ from trilith.ingest.sources.staged import StagedSource
 from trilith.ingest.stream.events import idle_marker_chunk
 from trilith.ingest.stream.source import Source
 from trilith.job.opening.checkpoint import open_checkpoint
+from trilith.ps.stream import EVENT_TIME
 from trilith.serving.client import PredictClient
 from trilith.worker.guard import observer
 from trilith.worker.guard.settings import GuardSection
@@ -209,9 +210,10 @@ def test_served_model_is_frozen_during_bad_data_and_after_a_restart(tmp_path: Pa
     assert open_checkpoint(plan, plan.store_url, None, messages.append).manifest.at.epoch > epoch
 
 
-def test_a_job_without_a_store_holds_until_an_operator_accepts_the_data() -> None:
+def test_a_job_without_a_store_holds_until_an_operator_accepts_the_data(monkeypatch) -> None:
     source = Followed()
     with running(replace(plan_of(Job("logistic", source=source)), guard=GUARD)) as run:
+        monkeypatch.setattr(source, "removal_boards", lambda: ["an event log"])
         learn(run, source, BAD)
         until(lambda: guard_of(run).state == "watching", "the guard has warmed up")
         learn(run, source, GOOD)
@@ -219,8 +221,15 @@ def test_a_job_without_a_store_holds_until_an_operator_accepts_the_data() -> Non
         learn_until_left_to_operator(run, source)
         assert guard_of(run).state == "holding"
 
+        # The next run would leave the bad data out.
+        skips = run.coordinator.job.skips
+        [(begin_us, end_us)] = skips.current.ranges[EVENT_TIME]
+        assert begin_us <= CLICKS.start_us + BAD * 1_000_000
+        assert end_us >= CLICKS.start_us + GOOD * 1_000_000
+
         run.target.resume("publishing")
         until(lambda: guard_of(run).state == "watching", "the hold ends")
+        assert skips.current.ranges == {}
 
 
 def test_bad_data_is_rolled_back_even_if_good_data_follows_at_once(tmp_path: Path) -> None:

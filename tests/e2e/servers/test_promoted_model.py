@@ -143,6 +143,30 @@ def test_a_broken_column_that_only_the_promoted_model_reads_rolls_it_back(tmp_pa
         assert begin <= 20 * WINDOW_S < 24 * WINDOW_S <= end
 
 
+def test_a_challengers_own_alarm_reverts_only_that_challenger(tmp_path, monkeypatch):
+    for budget in ("_PER_S", "_MOST_SAVED", "_SAMPLED"):
+        monkeypatch.setattr(observer, budget, 1_000_000)
+    good_us = append(tmp_path, range(17))
+    old = job(tmp_path, "old", ["item"])
+    new = job(tmp_path, "new", ["item", "device"])
+
+    with training(plan_of(new, tmp_path)) as trainer, serving(plan_of(old, tmp_path)) as run:
+        catalog = wait_for_checkpoint(tmp_path / "new", good_us)
+        run.target.add_model(new, 0.1, new_columns=True)
+        until(lambda: is_ready(run.target, "new"))
+        wait_for_checkpoint(tmp_path / "new", append(tmp_path, range(17, 20)))
+        until(lambda: read_verdict(catalog.location), "the trainer's guard has a baseline")
+        append(tmp_path, range(20, 24), has_device=False)
+
+        def is_reverted():
+            [replica] = run.coordinator.job.members.replica_heartbeats()
+            served = {model.name: model.checkpoint for model in replica.models.models}
+            return served["new"] and served["new"] == trainer.coordinator.job.publishing.checkpoint
+
+        until(is_reverted, "the challenger is served at its last good checkpoint")
+        assert run.coordinator.job.publishing.is_enabled
+
+
 def recommended(port):
     with trilith.Client(f"127.0.0.1:{port}") as client:
         return set(client.recommend({"device": 1}, 30).items)

@@ -280,8 +280,8 @@ def failover(
 def pause(session: Session, what: ActivityArgument) -> None:
     """Pause training, or pause publishing updates to replicas. Serving continues.
 
-    A pause lasts until you run ps-admin resume. In contrast, a hold by the data guard ends by itself when the
-    data returns to normal.
+    A pause lasts until you run ps-admin resume. In contrast, a hold by the data guard ends by itself once the
+    data is normal again and a rollback has removed the bad data.
 
     \b
     Examples:

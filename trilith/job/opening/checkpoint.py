@@ -29,8 +29,7 @@ from trilith.ps.store.changes.compatibility import find_incompatibilities
 from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.formats.rows import ALL_BUCKETS
-from trilith.ps.store.lifecycle.snapshots import is_publishing_paused
-from trilith.ps.store.names import LAST_GOOD
+from trilith.ps.store.lifecycle.held_model import default_version, warn_if_held
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reading.restore import adapt_block, reslice_dense
 from trilith.ps.store.reading.whole_shard import read_shard_pieces
@@ -187,13 +186,8 @@ def open_checkpoint(
             version = str(held.checkpoint.epoch)
             notify("publishing is paused, so its checkpoint is used; choose another with --epoch")
 
-    if version is None and is_publishing_paused(location):
-        version = LAST_GOOD
-        notify(
-            "the job's guard found anomalous data and paused publishing, so the last good checkpoint "
-            "is used; choose another with --epoch"
-        )
-    manifest = find_manifest(location, version, notify)
+    manifest = find_manifest(location, version or default_version(location, notify), notify)
+    warn_if_held(location, manifest.at, notify)
     history = read_removals(location).skips
     manifest = choose_clean(location, manifest, history, notify, is_default=is_default)
     return Checkpoint.of(spec, location, manifest, notify, source_job)
