@@ -15,6 +15,7 @@ import typer
 from trilith.base.priority import allow_process_renice
 from trilith.base.rpc.listening import raise_open_file_limit
 from trilith.base.switching import SWITCH_INTERVAL_S
+from trilith.base.thread_limit import record_thread_limit
 from trilith.cli.exit_codes import EXIT_CODES
 from trilith.cli.json_output import JsonResultsCommand
 from trilith.cli.terminal.console_app import ConsoleCommand, make_console_app, tidy_help
@@ -125,6 +126,7 @@ _BLAS_THREADS = ("OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "OMP_NUM_THREADS")
 
 def main() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    record_thread_limit(os.environ)
     for name in _BLAS_THREADS:
         os.environ.setdefault(name, "1")
     raise_open_file_limit()

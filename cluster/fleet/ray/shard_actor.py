@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+import psutil
 import ray
 
 from trilith.base.collector import skip_needless_collections
 from trilith.base.log_format import configure_logging
 from trilith.base.module_calls import delegate_module_calls
 from trilith.base.switching import SWITCH_INTERVAL_S
+from trilith.base.thread_limit import record_thread_limit
 from trilith.ps.actor import ShardActor
 from trilith.ps.server.warmup import warm_up
 
@@ -34,9 +38,17 @@ class JobShardActor(ShardActor):
 
 
 def set_up_process(actor: object) -> None:
-    """Set up an actor's process: its name, thread switch interval, garbage collection and logging."""
+    """Set up an actor's process: its name, threads, garbage collection and logging."""
     # Ray names a process after its actor class. Make ps show ray::clicks.shard-0.1, not ray::JobShardActor.
     type(actor).__name__ = ray.get_runtime_context().get_actor_name() or type(actor).__name__
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    record_thread_limit(_node_environment())
     skip_needless_collections()
     configure_logging()
+
+
+def _node_environment() -> dict[str, str]:
+    """Return the environment with which Ray was started on this machine. An actor's own includes Ray's defaults."""
+    with suppress(psutil.Error):
+        return psutil.Process(os.getppid()).environ()
+    return {}

@@ -1,8 +1,7 @@
-"""Choose the device and the threads that run a PyTorch module (docs/guides/pytorch.md#train-on-gpus)."""
+"""Choose the device that runs a PyTorch module (docs/guides/pytorch.md#train-on-gpus)."""
 
 from __future__ import annotations
 
-import os
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -10,9 +9,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from trilith.model.model import Model
-
-# The threads of OpenMP do not survive a fork.
-_FIRST_PROCESS = os.getpid()
 
 
 class Placement(NamedTuple):
@@ -58,8 +54,3 @@ _placement: ContextVar[Placement] = ContextVar("placement")
 def current_placement() -> Placement:
     """Return the placement of the model that this thread is creating."""
     return _placement.get(Placement())
-
-
-def allowed_threads(wanted: int) -> int:
-    """Return how many threads PyTorch may use. A forked process always gets one."""
-    return wanted if os.getpid() == _FIRST_PROCESS else 1

@@ -16,7 +16,6 @@ import numpy as np
 from xxhash import xxh3_64_intdigest
 
 from trilith.base.arrays import as_kernel_input
-from trilith.base.machine import available_cpus
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
@@ -24,7 +23,7 @@ from trilith.model.model import BUFFER, DenseShape, ModuleCore
 from trilith.model.models.pytorch.arrays import InputArrays, examples_agree, history_rows
 from trilith.model.models.pytorch.batch_norm import streaming_batch_norm
 from trilith.model.models.pytorch.checks import validate_spec
-from trilith.model.models.pytorch.device import allowed_threads, current_placement
+from trilith.model.models.pytorch.device import current_placement
 from trilith.model.models.pytorch.device_layers import DEVICE_OPTIMIZERS, DeviceLayers, DeviceTensor
 from trilith.model.models.pytorch.export import Runtime, inputs_by_name
 from trilith.model.models.pytorch.inputs import ModuleInputs, ModuleItems
@@ -44,6 +43,7 @@ from trilith.model.models.pytorch.runtimes import (
     start_runtime,
     store_graph,
 )
+from trilith.model.models.pytorch.threads import torch_threads
 from trilith.model.models.pytorch.towers import Tower, build_towers
 from trilith.model.models.pytorch.untrainable import describe_untrainable
 from trilith.model.models.pytorch.variables import ModuleVariables
@@ -108,7 +108,8 @@ class ModuleModel(ModuleCore):
         self._options = options
         self._has_heads = has_heads
         self._torch = import_torch()
-        self._set_thread_count(1)
+        self._threads = torch_threads(self._torch)
+        self._threads.use(1)
 
         # The second spec is for requests whose candidates share a context. It is None without encode_context().
         self._spec, self._shared_spec = validate_spec(spec)
@@ -120,7 +121,6 @@ class ModuleModel(ModuleCore):
         }
         self.variables = ModuleVariables(self._spec, self._weights.initial, self._buffers)
 
-        self._cpu_count = available_cpus()
         self._placement = current_placement()
         # Only training chooses the device, so a model that only predicts uses no GPU.
         self._device: Any = None
@@ -147,7 +147,7 @@ class ModuleModel(ModuleCore):
 
     def prepare_to_serve(self) -> None:
         if self._options.served_by == "onnx":
-            self._set_thread_count(1)
+            self._threads.use(1)
             for spec in filter(None, (self._spec, self._shared_spec)):
                 start_runtime(spec)
 
@@ -327,7 +327,7 @@ class ModuleModel(ModuleCore):
         self._choose_device()
 
         useful_threads = max(batch.size * self._weights.size // _WORK_OF_A_THREAD, 1)
-        self._set_thread_count(self._options.threads or min(useful_threads, self._cpu_count))
+        self._threads.use(self._options.threads or min(useful_threads, self._threads.most))
 
         # A single example has no variance, so a module that keeps its own statistics trains on it in eval() mode.
         self._load_state(state, training=batch.size > 1 or not self._spec.has_own_statistics)
@@ -430,7 +430,7 @@ class ModuleModel(ModuleCore):
         self, method: _Method, state: Arrays, chunks: Iterable[Arrays], *, is_synthetic: bool
     ) -> F32:
         """Run a method in PyTorch, and return the results of all chunks."""
-        self._set_thread_count(1)
+        self._threads.use(1)
         self._load_state(state, training=False)
         with self._torch.no_grad(), self._weights.guard():
             parts = [
@@ -448,7 +448,7 @@ class ModuleModel(ModuleCore):
     def _chunk_size(self, method: _Method, state: Arrays) -> int:
         """Return the number of examples to predict in one pass."""
         if method.chunk_size is None:
-            self._set_thread_count(1)
+            self._threads.use(1)
             self._load_state(state, training=False)
             with self._torch.no_grad(), self._weights.guard():
                 method.chunk_size = measure_chunk_size(
@@ -470,12 +470,6 @@ class ModuleModel(ModuleCore):
 
     def _to_tensor(self, array: Any) -> Any:
         return self._torch.from_numpy(as_kernel_input(array)).to(self._device or "cpu")
-
-    def _set_thread_count(self, threads: int) -> None:
-        """Set the number of PyTorch threads for the calling thread."""
-        threads = allowed_threads(threads)
-        if self._torch.get_num_threads() != threads:
-            self._torch.set_num_threads(threads)
 
 
 def _add_missing_context(

@@ -25,6 +25,7 @@ from trilith.model.errors import FeatureError, ModelOptionsError
 from trilith.model.extras import import_extra
 from trilith.model.models.pytorch.context import ContextInputs, Sharing
 from trilith.model.models.pytorch.inputs import ModuleInputs, ModuleShapes
+from trilith.model.models.pytorch.threads import torch_threads
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -52,7 +53,7 @@ def import_torch() -> Any:
 
 def import_class(path: str, folder: Path) -> Any:
     """Import a module's class. Raises FeatureError or MissingExtraError."""
-    import_torch()
+    torch_threads(import_torch())  # this notices if the module's file limits the threads
     exclude_imports_from_collections()  # collecting PyTorch's objects would delay the exit by a second
     return import_function(path, folder)
 

@@ -50,7 +50,7 @@ class PyTorchModel(ModelOptions):
     )
     threads: int | None = key(
         "Number of PyTorch threads per worker. If null, it is chosen from the batch and model size, up "
-        "to the number of CPU cores.",
+        "to the number of CPU cores, and to any limit from OMP_NUM_THREADS or torch.set_num_threads().",
         4,
         ge=1,
         le=1_024,
