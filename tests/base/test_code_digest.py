@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from trilith.base.code_digest import code_digest, container_digest
+from trilith.base.code_digest import code_digest, container_digest, covers_objects
 
 CODE = """
 from functools import cache
@@ -139,3 +139,84 @@ def test_containers_that_all_refer_to_each_other_have_a_digest(monkeypatch) -> N
 
     edited = NEIGHBORS.replace('"size": number', '"size": number + 1')
     assert digest_of(edited, monkeypatch, container_digest) != digest
+
+
+OBJECTS = """
+import re
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import pyarrow as pa
+
+EDGES = np.array([1.0, 2.0])
+TABLES = {"names": np.array(["a", None]), "prices": pa.array([3]), "scale": lambda x: x * 4}
+WORD = re.compile("[a-z]+")
+UNUSED = np.array([5])
+counts, totals = np.ones(2), np.zeros(2)
+
+@dataclass
+class Settings:
+    limit: int
+    calls: int = 0
+
+    def clip(self, x):
+        self.calls += 1
+        return min(x, self.limit)
+
+def scaler(factor):
+    return lambda x: x * factor
+
+SETTINGS = Settings(6)
+scale = scaler(7)
+rounded = partial(round, ndigits=8)
+
+def Ranker(x):
+    counts[0] += 1
+    np.add.at(totals, 0, 1)
+    return EDGES, TABLES, WORD, SETTINGS.clip(x), scale(x), rounded(x)
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_edit"),
+    [
+        ("2.0]", "2.5]", True),
+        ("[1.0, 2.0]", "[[1.0, 2.0]]", True),
+        ('"a"', '"b"', True),
+        ("[3]", "[9]", True),
+        ("x * 4", "x * 9", True),
+        ("a-z", "A-Z", True),
+        ("Settings(6)", "Settings(9)", True),
+        ("min(x", "max(x", True),
+        ("scaler(7)", "scaler(9)", True),
+        ("ndigits=8", "ndigits=9", True),
+        ("[5]", "[9]", False),
+        ("np.ones(2)", "np.ones(9)", False),
+        ("2.0]", "2.0000000000000004]", False),
+    ],
+)
+def test_a_digest_covers_arrays_objects_and_closures(monkeypatch, old, new, is_edit) -> None:
+    assert old in OBJECTS
+    edited = digest_of(OBJECTS.replace(old, new), monkeypatch, container_digest)
+    assert (edited != digest_of(OBJECTS, monkeypatch, container_digest)) == is_edit
+    assert covers_objects(edited)
+
+
+def test_a_digest_of_plain_containers_is_that_of_earlier_releases(monkeypatch) -> None:
+    assert digest_of(CONTAINERS, monkeypatch, container_digest) == "ee227112f21785ed"
+
+
+def test_running_code_that_changes_arrays_and_objects_keeps_its_digest(monkeypatch) -> None:
+    digest = digest_of(OBJECTS, monkeypatch, container_digest)
+    sys.modules["notebook_cell"].Ranker(1)
+    assert container_digest("notebook_cell:Ranker") == digest
+
+
+@pytest.mark.parametrize("edit", ["EDGES[0] = 3", "TABLES['new'] = 1"])
+def test_an_edit_in_place_gives_the_digest_of_a_new_process(monkeypatch, edit) -> None:
+    expected = digest_of(OBJECTS + edit, monkeypatch, container_digest)
+    assert digest_of(OBJECTS, monkeypatch, container_digest) != expected
+
+    exec(edit, vars(sys.modules["notebook_cell"]))  # noqa: S102
+    assert container_digest("notebook_cell:Ranker") == expected

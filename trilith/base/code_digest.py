@@ -8,12 +8,24 @@ from __future__ import annotations
 import dis
 import inspect
 import sys
-from collections import defaultdict
+from contextlib import suppress
 from operator import attrgetter
 from pathlib import PurePath
-from types import CodeType, FunctionType, MappingProxyType, ModuleType
+from types import CodeType, FunctionType, ModuleType
+from typing import NamedTuple
 
 from xxhash import xxh3_64_hexdigest
+
+from trilith.base.code_mutations import Mutations
+from trilith.base.contents_hash import (
+    CONTAINERS,
+    Contents,
+    has_contents,
+    hash_contents,
+    is_array,
+    is_blank,
+    is_constant,
+)
 
 # Line breaks decide whether these instructions occur, so the digest omits them. It also omits the targets of jumps,
 # which they shift.
@@ -21,19 +33,24 @@ _PADDING = ("NOP", "EXTENDED_ARG")
 _JUMPS = {*dis.hasjrel, *dis.hasjabs}
 _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR")
 
-_CONTAINERS = (dict, MappingProxyType, list, tuple, set, frozenset)
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
-_NAME_LOADS = ("LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD")
-_ITEM_ASSIGNMENTS = ("STORE_SUBSCR", "DELETE_SUBSCR")
-_MUTATING_METHODS = {
-    *("append", "extend", "insert", "remove", "pop", "clear", "sort", "reverse"),
-    *("add", "discard", "update", "setdefault", "popitem"),
-}
-# Containers may refer to each other in cycles, so a hash covers only this many levels.
-_MOST_LEVELS = 16
-# The hash of each container's contents when this process first saw it, by the container's id(). Each entry also holds
-# its container, so that no other object can get that ID.
-_first_contents: dict[int, tuple[object, str]] = {}
+
+# A digest has this prefix if it covers more than containers of numbers and strings.
+_WITH_OBJECTS = "objects:"
+# A job needs its digests about ten times as it starts, so a larger value is hashed only once.
+_MOST_REREAD_ENTRIES = 100_000
+
+
+class _FirstContents(NamedTuple):
+    """A value, with its hash when this process first saw it. If `is_frozen`, that hash stays valid."""
+
+    value: object
+    contents: Contents
+    is_frozen: bool
+
+
+# By the value's id(). Each entry holds its value, so that no other object can get that ID.
+_first_contents: dict[int, _FirstContents] = {}
 
 
 def code_digest(name: str) -> str | None:
@@ -46,13 +63,18 @@ def code_digest(name: str) -> str | None:
 
 
 def container_digest(name: str) -> str | None:
-    """Return a hash of the dictionaries, lists and sets that MODULE:NAME reads, or None if it reads none.
+    """Return a hash of the containers, arrays, closures and objects that MODULE:NAME reads, or None if there are none.
 
     Running the code must not change the hash, although a container may be a cache or a log. So the hash omits the
-    containers that the code visibly changes. Code can also change one through another name, so each of the others
-    counts with the contents that it had at this function's first call. Make that call right after the import.
+    values that the code visibly changes. If the code may change one through another name, the others count with the
+    contents that they had at this function's first call. Make that call right after the import.
     """
     return _walk(name).container_digest()
+
+
+def covers_objects(digest: str) -> bool:
+    """Return whether a result of container_digest() covers values that earlier releases did not read."""
+    return digest.startswith(_WITH_OBJECTS)
 
 
 def _walk(name: str) -> _Walker:
@@ -77,10 +99,11 @@ class _Walker:
         self._constants: list[tuple[str, str]] = []  # each one's name and text
         # The code assigns these names, so their values are state, such as a counter.
         self._assigned: set[str] = set()
-        self._containers: list[tuple[str, object]] = []  # each one's name and value
+        self._data: list[tuple[str, object]] = []  # each one's name and value
+        self._closures: list[tuple[str, object]] = []  # each variable's name and value
         self._global_names: set[str] = set()  # the names that the code reads as global variables
-        # The code changes the contents of the containers with these names, so they are state too.
-        self._mutated: set[str] = set()
+        # The code changes the contents of these values, so they are state too.
+        self._mutations = Mutations()
 
     def digest(self) -> str | None:
         if not self._instructions:
@@ -89,34 +112,53 @@ class _Walker:
         return xxh3_64_hexdigest(ascii([self._instructions, constants]).encode())
 
     def container_digest(self) -> str | None:
-        state = self._assigned | self._mutated
-        contents = [
-            (name, _hash_first_contents(container))
-            for name, container in self._containers
-            if name not in state and not name.startswith("__")
+        may_be_state = self._mutations.may_use_alias
+        hashed = [
+            (name, _hash_setting(value, self, may_be_state=may_be_state))
+            for name, value in self._settings()
         ]
-        return xxh3_64_hexdigest(ascii(contents).encode()) if contents else None
+        if not hashed:
+            return None
+
+        texts = [(name, contents.digest) for name, contents in hashed]
+        digest = xxh3_64_hexdigest(ascii(texts).encode())
+        has_objects = self._closures or any(contents.has_objects for _, contents in hashed)
+        return _WITH_OBJECTS + digest if has_objects else digest
+
+    def is_own(self, value: object) -> bool:
+        return isinstance(value, type | FunctionType) and self._is_own(value.__module__ or "")
+
+    def describe(self, value: object) -> object:
+        walker = _Walker(self._package)
+        walker.visit("", value)
+        return [walker.digest(), walker._settings()]
+
+    def _settings(self) -> list[tuple[str, object]]:
+        """Return the name and value of all data that the code reads and does not visibly change."""
+
+        def is_state(name: str, value: object) -> bool:
+            is_changed = name in self._assigned or self._mutations.changes(name, value)
+            return is_changed or name.startswith("__")
+
+        return [entry for entry in (*self._data, *self._closures) if not is_state(*entry)]
 
     def visit(self, name: str, value: object) -> None:
         """Record a constant, or walk a class or function of the user. `name` is "" for a base class or a default."""
-        if _is_constant(value):
+        if is_constant(value):
             if not name.startswith("__"):
                 self._constants.append((name, _describe_constant(value)))
             return
-        if isinstance(value, _CONTAINERS):
-            self._containers.append((name, value))
-            return
-
         value = _undecorated(value)
-        if not isinstance(value, type | FunctionType) or value in self._visited:
+        if has_contents(value, self):
+            self._data.append((name, value))
             return
-        if not self._is_own(value.__module__ or ""):
+        if not self.is_own(value) or value in self._visited:
             return
 
         self._visited.add(value)
         if isinstance(value, type):
             self._visit_class(value)
-        else:
+        elif isinstance(value, FunctionType):
             self._visit_function(value)
 
     def _visit_class(self, cls: type) -> None:
@@ -130,13 +172,19 @@ class _Walker:
         for default in (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()):
             self.visit("", default)
 
+        cells = function.__closure__ or ()
+        for name, cell in zip(function.__code__.co_freevars, cells, strict=True):
+            with suppress(ValueError):  # the variable has no value yet
+                if not name.startswith("__"):  # super() needs the variable __class__
+                    self._closures.append((name, cell.cell_contents))
+
         for name in names:
             if name not in function.__globals__:
                 continue  # it names an attribute or a built-in function
 
             value = function.__globals__[name]
-            is_container = isinstance(value, _CONTAINERS) and not _is_constant(value)
-            if is_container and name not in self._global_names:
+            is_data = has_contents(_undecorated(value), self) and not is_constant(value)
+            if is_data and name not in self._global_names:
                 continue  # for example, `x.items()` does not read a global list `items`
 
             self.visit(name, value)
@@ -149,7 +197,7 @@ class _Walker:
         """Record a function's instructions, and return the names that it and its inner functions use."""
         names = set(code.co_names)
         instructions = list(dis.get_instructions(code))
-        self._mutated |= _mutated_names(instructions)
+        self._mutations.add(code, instructions)
 
         for instruction in instructions:
             operand = instruction.argval
@@ -182,59 +230,17 @@ class _Walker:
         return {"site-packages", "dist-packages"}.isdisjoint(PurePath(str(file)).parts)
 
 
-def _mutated_names(instructions: list[dis.Instruction]) -> set[str]:
-    """Return the names in expressions such as `seen[key] = value` and `self.calls["train"].append(x)`.
-
-    The instructions that compute such an expression's container all begin at the same place in the source text.
-    """
-    names_at: dict[tuple[int | None, int | None], set[str]] = defaultdict(set)
-    mutated: set[str] = set()
-    for instruction in instructions:
-        positions = instruction.positions or dis.Positions()
-        names = names_at[positions.lineno, positions.col_offset]
-
-        is_load = instruction.opname in _NAME_LOADS
-        is_mutating_call = is_load and instruction.argval in _MUTATING_METHODS
-        if is_mutating_call or instruction.opname in _ITEM_ASSIGNMENTS:
-            mutated |= names
-        if is_load:
-            names.add(instruction.argval)
-    return mutated
-
-
-def _hash_first_contents(container: object) -> str:
-    if id(container) not in _first_contents:
-        _first_contents[id(container)] = container, _describe_contents(container, _MOST_LEVELS, {})
-    return _first_contents[id(container)][1]
-
-
-def _describe_contents(value: object, levels: int, hashes: dict[tuple[int, int], str]) -> str:
-    """Return the hash of a container, or the text of any other value. It is the same in every process.
-
-    levels: How many levels of nested containers to read.
-    hashes: The earlier results by id() and levels, so that a container with many references is not read for each.
-    """
-    if isinstance(value, str | int | float):
-        return repr(value) if _is_constant(value) else "a path"
-    if not isinstance(value, _CONTAINERS) or not levels:
-        is_named = isinstance(value, type) or inspect.isroutine(value)
-        return getattr(value, "__name__", "") if is_named else type(value).__name__
-    if (id(value), levels) in hashes:
-        return hashes[id(value), levels]
-
-    def describe(entry: object) -> str:
-        return _describe_contents(entry, levels - 1, hashes)
-
-    if isinstance(value, dict | MappingProxyType):
-        texts = [f"{describe(key)}: {describe(entry)}" for key, entry in list(value.items())]
-    else:
-        texts = [describe(entry) for entry in list(value)]
-    # The order of a set differs between processes, and so does that of a dictionary which was built from one.
-    if not isinstance(value, list | tuple):
-        texts.sort()
-
-    digest = hashes[id(value), levels] = xxh3_64_hexdigest(ascii(texts).encode())
-    return digest
+def _hash_setting(value: object, code: _Walker, *, may_be_state: bool) -> Contents:
+    """Hash a value as it is now, or as this process first saw it, if the code may have changed it since."""
+    first = _first_contents.get(id(value))
+    if first is None:
+        contents = hash_contents(value, code)
+        # A cache or a counter starts blank, and a library may fill it. The methods of an object may change it too.
+        is_plain = isinstance(value, CONTAINERS) or is_array(value)
+        is_frozen = not is_plain or contents.entries > _MOST_REREAD_ENTRIES or is_blank(value)
+        _first_contents[id(value)] = _FirstContents(value, contents, is_frozen)
+        return contents
+    return first.contents if may_be_state or first.is_frozen else hash_contents(value, code)
 
 
 def _undecorated(value: object) -> object:
@@ -245,15 +251,6 @@ def _undecorated(value: object) -> object:
 
     wrapped = inspect.getattr_static(value, "__wrapped__", None)
     return inspect.unwrap(wrapped) if isinstance(wrapped, FunctionType) else value
-
-
-def _is_constant(value: object) -> bool:
-    """Return whether a value is an immutable setting. A path is none, because it may differ by machine."""
-    if isinstance(value, str):
-        return not value.startswith("/")
-    if isinstance(value, tuple | frozenset):
-        return all(map(_is_constant, value))
-    return isinstance(value, int | float)
 
 
 def _describe_constant(value: object) -> str:

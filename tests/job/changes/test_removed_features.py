@@ -68,8 +68,7 @@ def test_a_feature_that_is_added_back_does_not_count_twice(tmp_path) -> None:
     trained = train(version, tmp_path / "trained")
     changed = train(version.without("constant").without("device"), tmp_path / "changed", trained)
 
-    with pytest.warns(DataWarning, match="constant starts with trained embeddings"):
-        restored = train(version, tmp_path / "restored", changed)
+    restored = train(version, tmp_path / "restored", changed)
     np.testing.assert_allclose(predict(restored), predict(trained), rtol=1e-4)
 
 
@@ -80,8 +79,7 @@ def test_features_that_were_removed_in_turn_can_be_added_back(tmp_path) -> None:
         first = train(version.without("user"), tmp_path / "first", trained, accept_change=True)
     second = train(replace(version, features=("item",)), tmp_path / "second", first)
 
-    with pytest.warns(DataWarning, match="starts with trained embeddings"):
-        restored = train(version, tmp_path / "restored", second)
+    restored = train(version, tmp_path / "restored", second)
     np.testing.assert_allclose(predict(restored), predict(trained), rtol=1e-4)
 
 

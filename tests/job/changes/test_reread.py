@@ -1,4 +1,4 @@
-"""An edit of a feature's values is measured on the source's records, or else gives a warning."""
+"""An edit of a feature's values is measured on the source's records, or else needs consent."""
 
 import re
 import warnings
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.system
 COMPUTED = {"price": {"function": f"{MODULE}:convert", "of": {"price": "number"}}}
 FEATURES = ("item", "noise", "user", "device", "price")
 RAW = Version({"kind": "fm", "dim": 4}, FEATURES, labels=("click",))
-UNMEASURED = "The stored examples cannot show"
+UNMEASURED = "cannot be measured"
 
 
 def converting(expression, **keys):
@@ -85,7 +85,7 @@ def test_an_equivalent_edit_gives_no_warning_and_a_harmful_one_is_rejected(tmp_p
         warnings.simplefilter("error", DataWarning)
         trilith.load(converting("price + 0", **keys).write(tmp_path / "equivalent", after=job))
 
-    with pytest.raises(IncompatibleModelError, match="the feature price is now computed"):
+    with pytest.raises(IncompatibleModelError, match="the column price is now computed"):
         trilith.load(converting("-price", **keys).write(tmp_path / "harmful", after=job))
 
 
@@ -116,7 +116,7 @@ def test_another_time_zone_is_measured_also_in_a_cross(tmp_path) -> None:
     [(None, "log.parquet"), (HELD_OUT, "the file is gone")],
     ids=["deleted", "replaced"],
 )
-def test_without_the_trained_records_an_edit_gives_a_warning_with_the_cause(
+def test_without_the_trained_records_an_edit_needs_consent(
     trained, tmp_path, records, cause
 ) -> None:
     job = converting("-price").write(tmp_path / "edited", after=trained)
@@ -124,14 +124,17 @@ def test_without_the_trained_records_an_edit_gives_a_warning_with_the_cause(
     if records is not None:
         pq.write_table(records, job.with_name("log.parquet"))
 
-    with pytest.warns(DataWarning, match=f"convert was edited. {UNMEASURED}.*{cause}"):
+    message = f"{UNMEASURED}: {MODULE}:convert was edited.*{cause}"
+    with pytest.raises(IncompatibleModelError, match=message) as rejection:
         trilith.load(job)
+    assert "log loss" not in str(rejection.value)
 
 
-def test_an_edit_that_may_change_pair_counts_gives_a_warning(tmp_path) -> None:
+def test_a_job_with_pair_counts_needs_consent_only_for_other_values(tmp_path) -> None:
     job = train(converting("price", pairs="auto"), tmp_path / "trained")
-    with pytest.warns(DataWarning, match=UNMEASURED):
-        trilith.load(converting("price + 0", pairs="auto").write(tmp_path / "edited", after=job))
+    trilith.load(converting("price + 0", pairs="auto").write(tmp_path / "same", after=job))
+    with pytest.raises(IncompatibleModelError, match=f"{UNMEASURED}.*pair counts"):
+        trilith.load(converting("price + 0.01", pairs="auto").write(tmp_path / "other", after=job))
 
 
 def write_with_log(folder, log, features, after=None, expression="price"):
@@ -158,8 +161,7 @@ def test_crosses_with_lists_and_attributes_do_not_disturb_an_equivalent_edit(tmp
     trilith.Job(job := write_with_log(tmp_path / "trained", log, features)).train()
 
     edited = write_with_log(tmp_path / "edited", log, features, job, "price + 0")
-    with pytest.warns(DataWarning, match=UNMEASURED):
-        trilith.load(edited)
+    trilith.load(edited)
     report = CliRunner().invoke(app, ["job", "validate", str(edited)]).output
     before, after = losses(" ".join(report.split()))
     assert before == after
@@ -268,12 +270,12 @@ def test_the_records_of_several_files_are_found_without_event_times(tmp_path, wo
     check_both_edits(write)
 
 
-def test_records_that_cannot_be_told_apart_give_a_warning_and_no_wrong_loss(tmp_path) -> None:
+def test_records_that_cannot_be_told_apart_need_consent(tmp_path) -> None:
     files = {f"{day}.parquet": make_log(5_000, seed=day) for day in range(2)}
     features = [{"name": "item", "kind": "categorical"}, {"name": "price", "kind": "numeric"}]
     write = writer_of(tmp_path, files, features=features)
     trilith.Job(write("trained", "price")).train()
-    with pytest.warns(DataWarning, match="too many records are equal"):
+    with pytest.raises(IncompatibleModelError, match="too many records are equal"):
         trilith.load(write("equivalent", "price + 0"))
 
 
@@ -284,7 +286,7 @@ def test_a_text_file_is_not_scanned_beyond_a_limit(tmp_path, monkeypatch) -> Non
     check_both_edits(write)
 
     monkeypatch.setattr(trained_records, "_MOST_SKIPPED_RECORDS", 100)
-    with pytest.warns(DataWarning, match="log.csv.* must be read from its start"):
+    with pytest.raises(IncompatibleModelError, match=r"log.csv.* must be read from its start"):
         trilith.load(write("large", "-price"))
 
 
@@ -354,7 +356,7 @@ def test_another_event_time_is_measured_in_the_hour(tmp_path) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error", DataWarning)
         trilith.load(write("copy", job))
-    with pytest.raises(IncompatibleModelError, match="hour reads another `event_time`"):
+    with pytest.raises(IncompatibleModelError, match="the key `event_time` has changed"):
         trilith.load(write("logged", job))
 
 
@@ -374,5 +376,5 @@ def test_another_exploded_list_is_measured(tmp_path) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error", DataWarning)
         trilith.load(write("copy", job))
-    with pytest.raises(IncompatibleModelError, match="the key `explode` has changed"):
+    with pytest.raises(IncompatibleModelError, match=r"the key `explode.columns` has changed"):
         trilith.load(write("discount", job))

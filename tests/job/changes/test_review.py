@@ -124,7 +124,7 @@ def test_approximate_changes_turns_a_rejection_into_a_warning(ranker, tmp_path) 
         train(version, tmp_path / "approximate", ranker)
 
 
-def test_another_label_column_gives_a_warning_and_a_new_guard_baseline(fm, tmp_path) -> None:
+def test_another_label_column_needs_consent_and_gets_a_new_guard_baseline(fm, tmp_path) -> None:
     job = replace(FM, labels=("like",)).write(tmp_path / "edited", after=fm)
     baseline = job.with_name("store") / GUARD
     baseline.write_bytes(b"the rate of clicks")
@@ -132,8 +132,11 @@ def test_another_label_column_gives_a_warning_and_a_new_guard_baseline(fm, tmp_p
     write_verdict(store, GuardVerdict())
 
     for use in (lambda: trilith.load(job), trilith.Job(job).train):
-        with pytest.warns(DataWarning, match="weights that were trained for click"):
+        with pytest.raises(IncompatibleModelError, match="label like has another `column`"):
             use()
+    with pytest.warns(DataWarning) as caught:
+        trilith.Job(job).train(accept_change=True)
+    assert not any("log loss" in str(warning.message) for warning in caught)
     assert not baseline.exists()
     assert read_verdict(store) is None
 
@@ -161,10 +164,12 @@ def test_a_challenger_that_resumes_a_model_reports_a_higher_loss(fm, tmp_path) -
         train(replace(FM.without("item"), keys={"init_from": start}), tmp_path / "challenger")
 
 
-def test_an_added_number_that_a_module_sums_gives_a_warning(tmp_path) -> None:
+def test_an_added_number_that_a_module_sums_needs_consent(tmp_path) -> None:
     version = RANKER.edit("return self.top", "return x.numbers.sum(1, keepdim=True) + self.top")
     job = train(version.without("price"), tmp_path / "trained")
-    with pytest.warns(DataWarning, match="uses the added feature price without new weights"):
+    with pytest.raises(
+        IncompatibleModelError, match="uses the added feature price without new weights"
+    ):
         train(version, tmp_path / "edited", job)
 
 
@@ -201,8 +206,16 @@ def test_an_older_checkpoint_needs_the_features_that_recent_records_lack(fm, tmp
 
     with pytest.raises(IncompatibleModelError, match="the checkpoint uses item"):
         trilith.load(job, checkpoint=open_job_store(fm).manifest.at.epoch)
-    with pytest.warns(DataWarning, match="item starts with trained embeddings"):
-        train(FM, tmp_path / "restored", job)
+
+
+def test_a_restored_feature_is_measured_with_its_values(fm, tmp_path) -> None:
+    job = FM.without("item").write(tmp_path / "edited", after=fm)
+    with pytest.warns(DataWarning, match=BOTH_LOSSES):
+        trilith.Job(job).train(accept_change=True)
+
+    result = run("job", "validate", FM.write(tmp_path / "restored", after=job), "--no-data")
+    before, after = map(float, re.search(BOTH_LOSSES, result.output).groups())
+    assert after < 0.9 * before
 
 
 def test_comments_and_training_settings_are_no_change(ranker, tmp_path, monkeypatch) -> None:
@@ -226,8 +239,10 @@ def test_without_records_only_an_equivalent_module_runs(ranker, tmp_path, conten
     assert result.exit_code == 0
     assert "not checked on real records" in result.output
 
-    with pytest.raises(IncompatibleModelError, match="not checked on real records"):
+    with pytest.raises(IncompatibleModelError, match=r"cannot be measured.*other logits"):
         train(negate_logits(RANKER), tmp_path / "negated", renamed)
+    with pytest.raises(IncompatibleModelError, match=r"cannot be measured.*no longer has item"):
+        train(RANKER.without("item"), tmp_path / "removed", renamed)
 
 
 def test_an_edit_in_a_branch_that_the_trace_misses_is_rejected(tmp_path) -> None:
@@ -236,7 +251,7 @@ def test_an_edit_in_a_branch_that_the_trace_misses_is_rejected(tmp_path) -> None
     )
     version = RANKER.edit("return self.top", branch)
     job = train(version, tmp_path / "trained")
-    with pytest.raises(IncompatibleModelError, match=BOTH_LOSSES):
+    with pytest.raises(IncompatibleModelError, match="branches on its data"):
         train(version.edit("values * 1", "values * -1"), tmp_path / "edited", job)
 
 
@@ -253,7 +268,7 @@ def test_an_edited_dictionary_in_such_a_branch_is_rejected_but_a_log_is_no_edit(
     restarted = train(version, tmp_path / "restarted", job)
     assert not [*restarted.parent.glob("store/**/*before-change*")]
 
-    with pytest.raises(IncompatibleModelError, match=BOTH_LOSSES):
+    with pytest.raises(IncompatibleModelError, match="branches on its data"):
         train(version.edit("'large': 1", "'large': -1"), tmp_path / "edited", job)
 
 

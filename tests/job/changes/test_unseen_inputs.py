@@ -2,101 +2,118 @@
 
 import pytest
 
-from trilith.job.changes.unseen_inputs import describe_edited_inputs
+from trilith.job.changes.keys import comparable_keys, with_new_names
+from trilith.job.changes.unseen_inputs import InputComparer
 from trilith.job.recipe.provenance import Provenance
-from trilith.job.schema.features import make_feature_section
-from trilith.model.features import KINDS
 
-# An edit of these feature keys needs a reset, or leaves the values of valid records as they are.
-RESET_KEYS = {
-    *("kind", "slot", "table", "column", "weights", "pooling", "of", "by", "utc_offset_hours"),
-    *("boundaries", "buckets", "mean", "scale", "size", "unit_length"),
-    *("encoder", "revision", "prompt", "max_tokens"),
+JOB = {
+    "job": "shop",
+    "source": {"format": "parquet", "path": "data"},
+    "label": {"column": "click"},
+    "features": [{"name": "price", "kind": "numeric"}],
+    "model": {"kind": "fm"},
 }
-HARMLESS_KEYS = {"name", "ttl", "admission", "learning_rate", "keep_names", "ignore_invalid"}
-# The effect of these keys depends on their values, so they have their own cases.
-LENGTH_KEYS = {"last", "max_values", "truncate"}
+# An edit is either shown by the new values of some features, or by nothing.
+PRICE, SEEN, EXAMPLES, NOTHING, NO_EDIT = [{"price"}], [{"seen"}], [set()], [None], []
 
 
-def provenance(keys, base_paths=(None, None)):
-    return Provenance(keys, {}, "cpython-311", [*base_paths])
+def feature(kind, **keys):
+    return {"features": [{"name": "seen", "kind": kind, **keys}]}
 
 
-def feature(**keys):
-    return {"features": [{"name": "seen", **keys}]}
+def computed(function, *arguments, column="price"):
+    return {"computed": {column: {"function": function, "of": dict.fromkeys(arguments, "number")}}}
 
 
-def computed(function):
-    return {"computed": {"price": {"function": function}}}
-
-
-def timed(kind, **event_time):
-    return {**feature(kind=kind), "event_time": event_time}
+def timed(keys, **event_time):
+    return {**keys, "event_time": event_time}
 
 
 def bucketed(*boundaries):
     return {"pairs": {"boundaries": {"price": [*boundaries]}}}
 
 
-def explode(**columns):
-    return {"explode": {"columns": columns}}
+def explode(columns, **keys):
+    return {"explode": {"columns": columns, **keys}}
+
+
+HOUR = feature("hour_of_day")
+EXPIRING = feature("categorical", ttl="1d")
 
 
 @pytest.mark.parametrize(
-    ("stored", "job", "is_reported"),
+    ("stored", "job", "shown_by"),
     [
-        (feature(last=2), feature(last=8), True),
-        (feature(last=8), feature(last=2), False),
-        (feature(), feature(in_requests=0), True),
-        (feature(), feature(ttl="1d"), False),
-        (feature(max_values=8), feature(max_values=2, truncate=True), True),
-        (feature(max_values=8), feature(max_values=16), False),
-        (timed("hour_of_day", column="shown"), timed("hour_of_day", column="logged"), True),
-        (timed("day_of_week", column="ts"), timed("day_of_week", column="ts", zone="CET"), True),
-        (timed("hour_of_day", column="ts"), timed("hour_of_day", column="ts", unit="s"), False),
-        (timed("categorical", column="shown"), timed("categorical", column="logged"), False),
-        (feature(column="price"), feature(column="price") | computed("shop:net"), True),
-        (feature(column="price") | computed("shop:net"), feature(column="price"), True),
-        (feature(), feature() | computed("shop:net"), False),
-        (bucketed(5, 20), bucketed(1, 5, 20), True),
-        ({"pairs": "auto"}, bucketed(5, 20), True),
-        ({"pairs": "off"}, bucketed(5, 20), False),
-        ({}, {"missing": ["0"]}, True),
-        (computed("shop:net"), computed("shop:gross"), True),
-        ({}, computed("shop:net"), False),
-        (explode(item="shown"), explode(item="clicked"), True),
-        (explode(item="shown"), explode(item="shown", price="prices"), False),
+        (feature("sequence", last=2), feature("sequence", last=8), SEEN),
+        (feature("sequence"), feature("sequence", last=2), EXAMPLES),
+        (feature("sequence"), feature("sequence", last=100), NO_EDIT),
+        (feature("numeric"), feature("numeric", in_requests=0), NOTHING),
+        (feature("categorical"), EXPIRING, NO_EDIT),
+        (feature("multi_valued"), feature("multi_valued", max_values=2, truncate=True), SEEN),
+        (feature("multi_valued"), feature("multi_valued", max_values=64), NO_EDIT),
+        (timed(HOUR, column="shown"), timed(HOUR, column="logged"), SEEN),
+        (timed(HOUR, column="ts", unit="s"), timed(HOUR, column="ts", unit="ms"), SEEN),
+        (timed(HOUR, column="ts"), timed(HOUR, column="ts", unit="auto"), NO_EDIT),
+        (timed(EXPIRING, column="shown"), timed(EXPIRING, column="logged"), EXAMPLES),
+        (timed({}, column="shown"), timed({}, column="logged"), NO_EDIT),
+        ({}, computed("shop:net", "a"), PRICE),
+        (computed("shop:net", "a"), {}, PRICE),
+        (computed("shop:net", "a"), computed("shop:gross", "a"), PRICE),
+        (computed("shop:net", "a", "b"), computed("shop:net", "b", "a"), PRICE),
+        ({}, computed("shop:net", "a", column="unused"), NO_EDIT),
+        ({}, computed("shop:net", "a", column="click"), NOTHING),
+        (bucketed(5, 20), bucketed(1, 5, 20), NOTHING),
+        ({"pairs": "auto"}, bucketed(5, 20), NOTHING),
+        ({"pairs": "off"}, bucketed(5, 20), NO_EDIT),
+        ({}, {"missing": ["0"]}, PRICE),
+        (explode({"item": "shown"}), explode({"item": "clicked"}), NOTHING),
+        (explode(["item", "price"]), explode(["price", "item"]), NOTHING),
+        (explode(["item"]), explode({"item": "item", "price": "prices"}), PRICE),
+        (explode(["item"]), explode(["item", "unused"]), NO_EDIT),
+        (explode(["item"]), explode(["item"], first_place=1), NOTHING),
+        (explode(["item"]), explode(["item"], max_items=5), NO_EDIT),
     ],
 )
-def test_only_edits_of_existing_values_are_reported(stored, job, is_reported) -> None:
-    assert any(describe_edited_inputs(provenance(stored), provenance(job))) == is_reported
+def test_only_edits_of_existing_values_are_reported(stored, job, shown_by) -> None:
+    comparer = InputComparer(*comparable_keys(JOB | stored, JOB | job))
+    assert [edit.features for edit in comparer.edits()] == shown_by
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_every_feature_key_that_changes_values_without_a_reset_is_reported(kind) -> None:
-    fields = make_feature_section(KINDS[kind]).model_fields
-    stored = provenance(feature())
-
-    for key in fields.keys() - RESET_KEYS - HARMLESS_KEYS - LENGTH_KEYS:
-        edited = provenance(feature(**{key: "edited"}))
-        assert any(describe_edited_inputs(stored, edited)), key
-        assert not any(describe_edited_inputs(stored, edited, ignored=["seen"])), key
-
-        spelled_out = provenance(feature(**{key: fields[key].default}))
-        assert not any(describe_edited_inputs(stored, spelled_out)), key
+def test_a_rename_hides_no_edit_of_the_same_feature() -> None:
+    stored = {"features": [{"name": "old", "kind": "categorical", "in_requests": "a"}]}
+    stored_keys, job_keys = comparable_keys(JOB | stored, JOB | feature("categorical"))
+    [edit] = InputComparer(with_new_names(stored_keys, {"seen": "old"}), job_keys).edits()
+    assert "`in_requests`" in edit.description
 
 
-def test_a_checkpoint_that_did_not_record_containers_shows_no_edit_of_them() -> None:
-    def stored(**containers):
-        return Provenance.decode(Provenance({}, {"f": "1"}, "cpython-311", [], containers).encode())
+def with_code(digest=None, *, reads_objects=True, python="cpython-311"):
+    containers = {} if digest is None else {"shop:net": digest}
+    keys = computed("shop:net", "a")
+    provenance = Provenance(keys, {"shop:net": "1"}, python, [], containers, reads_objects)
+    return Provenance.decode(provenance.encode())
 
-    assert stored(f="2").edited_code(stored(f="3")) == {"f"}
-    assert not stored().edited_code(stored(f="3"))
+
+@pytest.mark.parametrize(
+    ("stored", "digest", "is_edited", "is_unverified"),
+    [
+        (with_code("2"), "2", False, False),
+        (with_code("2"), "3", True, False),
+        (with_code("2"), "objects:3", True, False),
+        (with_code(), "objects:3", True, False),
+        (with_code("2", reads_objects=False), "3", True, False),
+        (with_code("2", reads_objects=False), "objects:3", False, True),
+        (with_code(reads_objects=False), "objects:3", False, True),
+        (with_code("2", python="cpython-399"), "3", False, True),
+    ],
+)
+def test_only_comparable_digests_prove_an_edit(stored, digest, is_edited, is_unverified) -> None:
+    assert bool(stored.edited_code(with_code(digest))) == is_edited
+    assert bool(stored.unverified_code(with_code(digest))) == is_unverified
 
 
 def test_a_base_model_stays_the_same_if_the_folder_moves_or_its_path_is_respelled() -> None:
     def with_base(absolute, spelled):
-        return provenance({"base": {"job": absolute}}, (spelled, None))
+        return Provenance({"base": {"job": absolute}}, {}, "cpython-311", [spelled, None])
 
     stored = with_base("/shop/daily.yaml", "daily.yaml")
     assert stored.has_same_base(with_base("/moved/daily.yaml", "daily.yaml"))

@@ -93,8 +93,7 @@ def test_a_child_checks_and_converts_a_changed_module(trained, tmp_path):
     job = edited.write(tmp_path / "job", after=trained)
 
     expected = resume(job)
-    [comparison] = (message for message in expected[0] if "log loss of click" in message)
-    assert "recorded in training" not in comparison  # the stored trace has been replayed
+    assert any("log loss of click" in message for message in expected[0])
     assert without_torch(resume, job) == (expected, 1)
 
 

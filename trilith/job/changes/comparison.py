@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.base.errors import CorruptFileError
-from trilith.job.changes import losses
 from trilith.job.changes.excerpt import excerpt_weights, predict_logits, read_excerpt
+from trilith.job.changes.label_metrics import LogLoss, PairwiseLoss, RetrievalLoss, SquaredError
+from trilith.job.changes.memorization import IdCounts
 from trilith.job.changes.removed_features import plan_centering
 from trilith.job.changes.reread import RereadError, reread_examples
 from trilith.job.changes.stored_model import RebuildError, rebuild_stored_model
@@ -21,7 +22,9 @@ from trilith.job.errors import JobFileError
 from trilith.job.plan import JobConfig
 from trilith.job.recipe.objective import with_objectives
 from trilith.model.assembly.assemble import concat_batches
+from trilith.model.batch import FidColumn
 from trilith.model.errors import ModelError
+from trilith.model.fids import MISSING_IDENTITY, slot_prefix
 from trilith.model.models.pytorch.changes.replay import ReplayError
 from trilith.model.models.recommender import RecommenderCore
 from trilith.model.pipeline import Pipeline
@@ -37,6 +40,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, U64
     from trilith.job.changes.edits import Edits
+    from trilith.job.changes.label_metrics import LabelMetric
     from trilith.job.changes.losses import LabelLosses
     from trilith.job.changes.reread import InvalidExamples, RereadExamples
     from trilith.job.model_spec import ModelSpec
@@ -59,10 +63,10 @@ _REBUILD_ERRORS = (RebuildError, ReplayError, JobFileError, ModelError)
 class Comparison:
     """The losses of the labels that both models predict.
 
-    obstacle: Why the two models could not both be run, or "" if they were. Any losses from before the change
-        are then those that training recorded.
+    obstacle: Why the two models could not be compared, or "" if they were.
     unrecorded: The added and removed features of which the examples have no values.
     reread: The edited features whose new values the changed model got from the source.
+    changed: Those of them whose values differ from the stored ones.
     reread_obstacle: Why the records with those values were not found, or "" if they were found or not needed.
     invalid: The examples that the changed job rejects, if any. The losses omit them.
     centering: The conversion for removed features that the changed model had, if any.
@@ -73,6 +77,7 @@ class Comparison:
     obstacle: str = ""
     unrecorded: frozenset[str] = frozenset()
     reread: frozenset[str] = frozenset()
+    changed: frozenset[str] = frozenset()
     reread_obstacle: str = ""
     invalid: InvalidExamples | None = None
     centering: Centering | None = None
@@ -82,10 +87,7 @@ class Comparison:
             return f"the change was not checked on real records, because {self.obstacle}"
 
         listed = ", ".join(map(str, self.labels))
-        text = f"before and after the change, on {self.examples:,} recent examples: {listed}"
-        if self.obstacle:
-            text += f" (the first loss was recorded in training, because {self.obstacle})"
-        return text
+        return f"before and after the change, on {self.examples:,} recent examples: {listed}"
 
 
 class _Outputs(NamedTuple):
@@ -132,8 +134,8 @@ def compare_models(
     notify: Callable[[str], None],
     *,
     may_center: bool = False,
-) -> Comparison | None:
-    """Compare a job's model with a checkpoint's. Return None if the model has no layers that predict labels.
+) -> Comparison:
+    """Compare a job's model with a checkpoint's.
 
     notify: Receives progress messages.
     may_center: Whether the changed model may take over the mean effect of removed features, if its loss clearly rises otherwise.
@@ -141,7 +143,7 @@ def compare_models(
     """
     model = _find_pipeline(spec)
     if model is None:
-        return None
+        return Comparison(obstacle="a recommender without a ranker keeps no examples")
 
     try:
         examples = read_recent_examples(location).named_as(manifest.description)
@@ -154,7 +156,7 @@ def compare_models(
     # A recommender also reads its ranker's rows, which the comparison would not show.
     may_center = may_center and not spec.task.plans_pushes
     comparer = _Comparer(spec, model, manifest, edits, examples, may_center)
-    if not edits.revalued_features:
+    if not edits.needs_records:
         return comparer.compare(location, notify)
 
     search_source = spec.search_source if isinstance(spec, JobConfig) else None
@@ -168,7 +170,9 @@ def compare_models(
         comparison = comparer.compare(location, notify)
     else:
         comparison = Comparison(obstacle="the changed job rejects all of them")
-    return replace(comparison, reread=reread.features, invalid=reread.invalid)
+    return replace(
+        comparison, reread=reread.features, changed=reread.changed, invalid=reread.invalid
+    )
 
 
 @dataclass(frozen=True)
@@ -186,27 +190,22 @@ class _Comparer:
     def compare(self, location: Location, notify: Callable[[str], None]) -> Comparison:
         renamed = renamed_inputs(self.manifest.description, describe_model(self.spec.shards))
         batch = self.examples.batch(self.model.spec.layout, renamed)
+        batch = self._with_added_lists(batch)
         if self.reread is not None:
             batch = self.reread.with_new_values(batch, self.model.spec.layout)
         changed = self._make_scorer(self.spec, self.model, batch)
 
-        obstacle = ""
+        unrecorded = self.edits.features.difference(
+            self.examples.ids, self.examples.numbers, renamed
+        )
         try:
             stored = self._make_stored_scorer()
+            progress = ThrottledProgress("checking the change", notify)
+            fids = np.union1d(changed.fids(), stored.fids())
+            excerpt = read_excerpt(location, self.manifest, fids, progress.record)
+            before = stored.score(excerpt)
         except _REBUILD_ERRORS as error:
-            stored = None
-            obstacle = _describe_obstacle(error)
-
-        fids = changed.fids() if stored is None else np.union1d(changed.fids(), stored.fids())
-        progress = ThrottledProgress("checking the change", notify)
-        excerpt = read_excerpt(location, self.manifest, fids, progress.record)
-
-        before = None
-        if stored is not None:
-            try:
-                before = stored.score(excerpt)
-            except _REBUILD_ERRORS as error:
-                obstacle = _describe_obstacle(error)
+            return Comparison(obstacle=_describe_obstacle(error), unrecorded=unrecorded)
 
         def compare_with(centering: Centering | None) -> tuple[LabelLosses, ...]:
             conversion = build_reset_filter(
@@ -217,20 +216,37 @@ class _Comparer:
         labels = compare_with(None)
         centering = None
         is_harmful = any(label.has_clearly_risen for label in labels)
-        if self.may_center and is_harmful and stored is not None and before is not None:
+        if self.may_center and is_harmful:
             planned = stored.plan_centering(location, self.manifest, excerpt, changed)
             centered = labels if planned is None else compare_with(planned)
             if _total_loss(centered) < _total_loss(labels):
                 labels = centered
                 centering = planned
 
-        if not labels and not obstacle:
-            obstacle = "no recent record has a label that both models predict"
-
-        unrecorded = self.edits.features.difference(
-            self.examples.ids, self.examples.numbers, renamed
-        )
+        obstacle = "" if labels else "no recent record has a label that both models predict"
         return Comparison(self.examples.size, labels, obstacle, unrecorded, centering=centering)
+
+    def _with_added_lists(self, batch: Batch) -> Batch:
+        """Give each added list an untrained ID, as each added ID feature has. A module ignores both at first."""
+        if self.spec.shards[0].trace:
+            return batch
+
+        # A new history is empty.
+        stateless = {
+            feature.name
+            for feature in self.spec.examples.features.features
+            if not feature.is_stateful
+        }
+        added = (self.edits.added & stateless).difference(self.examples.ids)
+        columns = dict(batch.columns)
+        for member in self.model.spec.layout.fields:
+            if member.name in added and member.pooling is not None:
+                fid = slot_prefix(member.name, member.slot) | np.uint64(MISSING_IDENTITY)
+                weights = np.ones(batch.size, np.float32) if member.weighted else None
+                columns[member.name] = FidColumn(
+                    np.full(batch.size, fid), np.arange(batch.size + 1), weights
+                )
+        return replace(batch, columns=columns)
 
     @cached_property
     def _metrics(self) -> MetricsSpec:
@@ -241,6 +257,15 @@ class _Comparer:
         loss = self.model.loss
         heads = tuple((name, name in loss.numeric_labels) for name in loss.heads)
         return with_objectives(MetricsSpec(heads=heads), self.model)
+
+    @cached_property
+    def _id_counts(self) -> IdCounts:
+        counts = dict.fromkeys(self.examples.numbers, 1)
+        counts |= {name: len(np.unique(column.fids)) for name, column in self.examples.ids.items()}
+
+        edited = {*self.edits.removed, *(() if self.reread is None else self.reread.changed)}
+        lost = sum(count for name, count in counts.items() if name in edited)
+        return IdCounts(lost, kept=sum(counts.values()) - lost)
 
     @property
     def _retrieves(self) -> bool:
@@ -259,8 +284,8 @@ class _Comparer:
             raise RebuildError("it has no ranker")
         return self._make_scorer(spec, model, self.examples.batch(model.spec.layout))
 
-    def _compare_labels(self, before: _Outputs | None, after: _Outputs) -> tuple[LabelLosses, ...]:
-        """Compare each label that the change keeps. If `before` is None, use the predictions of training."""
+    def _compare_labels(self, before: _Outputs, after: _Outputs) -> tuple[LabelLosses, ...]:
+        """Compare each label that the change keeps."""
         stored = self.manifest.description
         sources = label_sources(stored, describe_model(self.spec.shards))
         if sources is None or stored.labels is None:
@@ -274,51 +299,27 @@ class _Comparer:
                 continue
 
             name = stored.labels[source]
-            if position not in self._metrics.ranked:
-                old = self._recorded(name) if before is None else before.predictions[:, source]
-                new = after.predictions[:, position]
-                compared.append(self._compare_predictions(name, position, old, new))
-            elif before is not None:
-                old = before.logits[:, source]
-                compared.append(self._compare_rankings(name, old, after.logits[:, position]))
+            metric = self._metric(name, position)
+            old = before.logits if metric.takes_logits else before.predictions
+            new = after.logits if metric.takes_logits else after.predictions
+            recorded = self.examples.predictions(name)
+            compared.append(
+                metric.compare(recorded, old[:, source], new[:, position], self._id_counts)
+            )
         return tuple(label for label in compared if label is not None)
 
-    def _recorded(self, label: str) -> F32:
-        """Return the predictions of training, or NaN for those of a model that is newer than the checkpoint."""
-        is_later = self.examples.event_ts_us > self.manifest.event_ts_us
-        return np.where(is_later, np.float32(np.nan), self.examples.predictions(label))
+    def _metric(self, name: str, position: int) -> LabelMetric:
+        """Return the metric of the stored label `name`, which has this position in the changed model."""
+        labels = self.examples.labels(name)
+        weights = self.examples.weights
+        if self._retrieves:
+            return RetrievalLoss(name, labels, weights)
 
-    def _compare_predictions(
-        self, name: str, position: int, before: F32, after: F32
-    ) -> LabelLosses | None:
         loss = self.model.loss
         is_numeric = loss.heads[position] in loss.numeric_labels if loss.heads else loss.of_numbers
-        metric = "squared error" if is_numeric else "log loss"
-        measure = losses.squared_errors if is_numeric else losses.log_losses
-
-        labels = self.examples.labels(name)
-        return losses.compare_losses(
-            name, metric, measure(before, labels), measure(after, labels), self.examples.weights
-        )
-
-    def _compare_rankings(self, name: str, before: F32, after: F32) -> LabelLosses | None:
-        """Compare logits that are not calibrated, of which only the differences have a meaning."""
-        size = self.examples.size
-        labels = self.examples.labels(name)
-        if self._retrieves:
-            # _make_scorer() has doubled the batch: example i + size is example i with another item.
-            positives = np.flatnonzero(labels > 0)
-            pairs = losses.Pairs(better=positives, worse=positives + size)
-        else:
-            pairs = losses.pairs_in_slates(labels, self.examples.slates)
-
-        return losses.compare_losses(
-            name,
-            "pairwise loss",
-            losses.pairwise_losses(before, pairs)[:size],
-            losses.pairwise_losses(after, pairs)[:size],
-            self.examples.weights,
-        )
+        if position in self._metrics.ranked:
+            return PairwiseLoss(name, labels, weights, self.examples.slates, is_numeric)
+        return (SquaredError if is_numeric else LogLoss)(name, labels, weights)
 
 
 def _total_loss(labels: tuple[LabelLosses, ...]) -> float:

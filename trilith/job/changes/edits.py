@@ -2,35 +2,43 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from trilith.job.changes.unseen_inputs import (
-    describe_added_inputs,
-    describe_edited_inputs,
-    has_other_times,
+from trilith.job.changes.keys import (
+    Effect,
+    KeyEdit,
+    comparable_keys,
+    find_key_edits,
+    with_new_names,
 )
+from trilith.job.changes.unseen_inputs import InputComparer, InputEdit, describe_added_inputs
+from trilith.job.recipe.negatives import recover_trained_keep
 from trilith.job.recipe.provenance import Provenance
+from trilith.model.models.pytorch.changes.trace import Trace
 from trilith.ps.store.changes.label_change import (
     describe_label_changes,
+    kept_labels,
     label_sources,
+    redefined_labels,
     renamed_inputs,
 )
 from trilith.ps.store.changes.module_change import module_change
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Iterator
 
-    from trilith.job.changes.unseen_inputs import InputEdit
+    from trilith.job.changes.keys import Keys
     from trilith.ps.store.changes.module_change import ModuleChange
     from trilith.ps.store.description import ModelDescription
 
-# The sections of a job file that determine which predictions the same weights give.
-_SECTIONS = ("model", "label", "labels", "negatives", "calibration", "statistics", "pairs")
-_TRAIN_KEYS = ("initial_bias", "floor")
-# These keys of the model and of a feature affect only speed or future training.
-_RUN_KEYS = ("device", "threads", "served_by", "stride")
-_ROW_KEYS = ("ttl", "admission", "learning_rate")
+# The random weights with which two modules are compared also show an edit of these keys.
+_MODULE_KEYS = frozenset({KeyEdit("model", "", "module"), KeyEdit("model", "", "arguments")})
+_BASE = KeyEdit("base", "", ".")
+_KEEP = KeyEdit("negatives", "", "keep")
+# The keys of a label that earlier releases did not describe.
+_QUANTITY_KEYS = ("column", "positive_if")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,72 +46,140 @@ class Edits:
     """The differences between a checkpoint and a job that can affect predictions.
 
     features: The features that were added, removed or renamed.
+    added: Those of them that the checkpoint has under no name.
+    removed: The features and labels that the job no longer has under any name.
     labels: Sentences that describe the changes to the labels.
     new_labels: The labels that the checkpoint has not trained on.
     variables: The dense variables that only one of the two has.
     unseen_inputs: The edits whose effect the stored examples cannot show.
     reset: The parts of the model that start empty.
     module: The change of a PyTorch module.
-    keys: The job keys whose values differ, perhaps only in their spelling.
+    keys: The edited keys whose effect the stored examples show.
     code: The classes and functions, as MODULE:NAME, whose code differs.
+    hides_branches: Whether a module's code or arguments were edited, and its trace may miss some of its branches.
     has_other_times: Whether the records' event times may differ.
+    needs_same_times: Whether the checkpoint has state or expiry that only fits the previous event times.
     """
 
     features: frozenset[str]
+    added: frozenset[str]
+    removed: tuple[str, ...]
     labels: tuple[str, ...]
     new_labels: tuple[str, ...]
     variables: frozenset[str]
     unseen_inputs: tuple[InputEdit, ...]
     reset: tuple[str, ...]
     module: ModuleChange
-    keys: frozenset[str] = frozenset()
+    keys: frozenset[KeyEdit] = frozenset()
     code: frozenset[str] = frozenset()
+    hides_branches: bool = False
     has_other_times: bool = False
+    needs_same_times: bool = False
 
     @property
     def revalued_features(self) -> frozenset[str]:
         """The features to which the job may give other values for the same records."""
-        return frozenset(name for edit in self.unseen_inputs for name in edit.features)
+        return frozenset(name for edit in self.unseen_inputs for name in edit.features or ())
+
+    @property
+    def needs_records(self) -> bool:
+        """Whether the comparison needs the source's records."""
+        return bool(self.revalued_features) or (self.has_other_times and self.needs_same_times)
 
     @property
     def is_certain(self) -> bool:
         """Whether the model has changed, whatever its predictions turn out to be."""
-        parts = (self.features, self.labels, self.unseen_inputs, self.code, self.reset)
+        inputs = [edit for edit in self.unseen_inputs if not edit.is_suspected]
+        parts = (self.features, self.labels, inputs, self.code, self.reset)
         return any(parts) or self.module.is_changed
 
     @property
     def is_empty(self) -> bool:
-        return not (self.is_certain or self.keys or self.variables)
+        return not (self.is_certain or self.keys or self.variables or self.unseen_inputs)
+
+    def has_edited(self, section: str) -> bool:
+        """Return whether any of `keys` is in this section."""
+        return any(edit.section == section for edit in self.keys)
+
+    def describe_effects(self) -> list[str]:
+        """Describe the edits that may change predictions even if the records keep their values.
+
+        The others only add untrained parts, rename some, or give a module the same logits for any weights.
+        """
+        effects = sorted(map(str, self.keys - _MODULE_KEYS))
+        if self.removed:
+            effects.append(f"the job no longer has {list_names(self.removed)}")
+        if self.module.difference:
+            effects.append(self.module.difference)
+        elif self.hides_branches:
+            effects.append("the module was edited, and it branches on its data")
+        return effects
 
 
 def find_edits(stored: ModelDescription, job: ModelDescription, reset: Collection[str]) -> Edits:
     """Compare two descriptions. Anything that the checkpoint does not record counts as unchanged."""
     features = _edited_features(stored, job)
     module = module_change(stored, job, reset)
+    renamed = renamed_inputs(stored, job)
 
-    added = (features & feature_names(job)) - renamed_inputs(stored, job).keys()
+    added = (features & feature_names(job)) - renamed.keys()
+    removed = (features & feature_names(stored)).difference(renamed.values())
     edits = Edits(
         features=features,
+        added=added,
+        removed=(*sorted(removed), *_removed_labels(stored, job)),
         labels=tuple(describe_label_changes(stored, job)),
         new_labels=_new_labels(stored, job),
         variables=frozenset(stored.dense.keys() ^ job.dense.keys()),
-        unseen_inputs=tuple(describe_added_inputs(stored, job, added, module)),
+        unseen_inputs=(
+            *describe_added_inputs(stored, job, added, module),
+            *_redefined_labels(stored, job),
+        ),
         reset=tuple(reset),
         module=module,
     )
     if not (stored.definition and job.definition) or stored.definition == job.definition:
         return edits
+    return _with_edited_definition(edits, stored, job)
 
+
+def _with_edited_definition(edits: Edits, stored: ModelDescription, job: ModelDescription) -> Edits:
+    """Add the edits of the job's keys and code."""
     previous = Provenance.decode(stored.definition)
     current = Provenance.decode(job.definition)
-    reset_features = {feature.name for feature in job.features or () if feature.is_reset(reset)}
-    edited_inputs = describe_edited_inputs(previous, current, features | reset_features)
+    stored_keys, job_keys = comparable_keys(previous.keys, current.keys)
+    renamed = renamed_inputs(stored, job)
+    stored_keys = with_new_names(stored_keys, renamed)
+    key_edits = [*find_key_edits(stored_keys, job_keys)]
+
+    keys = {edit for edit in key_edits if edit.effect is Effect.LAYERS}
+    if not previous.has_same_base(current):
+        keys.add(_BASE)
+    if _trained_keep(stored) != _trained_keep(job):
+        keys.add(_KEEP)
+
+    reset = {feature.name for feature in job.features or () if feature.is_reset(edits.reset)}
+    ignored = (edits.features - renamed.keys()) | reset
+    inputs = InputComparer(stored_keys, job_keys, ignored, _has_statistics(stored))
+    code = previous.edited_code(current)
+    unseen_inputs = (
+        *edits.unseen_inputs,
+        *inputs.edits(),
+        *inputs.edits_of_code(code, is_suspected=False),
+        *inputs.edits_of_code(previous.unverified_code(current), is_suspected=True),
+        *_undescribed_label_edits(stored, key_edits),
+        *_edited_slates(stored, job),
+    )
+
+    has_edited_module = _module_name(job_keys) in code or not keys.isdisjoint(_MODULE_KEYS)
     return replace(
         edits,
-        keys=_edited_keys(previous, current),
-        code=previous.edited_code(current),
-        unseen_inputs=(*edits.unseen_inputs, *edited_inputs),
-        has_other_times=has_other_times(previous, current),
+        keys=frozenset(keys),
+        code=code,
+        unseen_inputs=tuple(dict.fromkeys(unseen_inputs)),
+        hides_branches=has_edited_module and (_may_branch(stored) or _may_branch(job)),
+        has_other_times=inputs.has_other_times,
+        needs_same_times=inputs.depends_on_times,
     )
 
 
@@ -112,14 +188,20 @@ def has_same_definition(stored: ModelDescription, job: ModelDescription) -> bool
     if not (stored.definition and job.definition) or stored.trace != job.trace:
         return False
 
-    previous = Provenance.decode(stored.definition)
-    current = Provenance.decode(job.definition)
-    return not (_edited_keys(previous, current) or previous.edited_code(current))
+    edits = find_edits(stored, job, ())
+    return not (edits.is_certain or edits.keys)
 
 
 def feature_names(model: ModelDescription) -> frozenset[str]:
     """Return the names of the features that a model reads."""
     return frozenset(feature.name for feature in model.features or () if feature.in_use)
+
+
+def list_names(names: Collection[str], most: int = 8) -> str:
+    """Join the first names for a message."""
+    listed = ", ".join([*names][:most])
+    others = len(names) - most
+    return f"{listed} and {others} more" if others > 0 else listed
 
 
 def _edited_features(stored: ModelDescription, job: ModelDescription) -> frozenset[str]:
@@ -135,29 +217,62 @@ def _new_labels(stored: ModelDescription, job: ModelDescription) -> tuple[str, .
     return tuple(name for name, source in zip(job.labels, sources, strict=True) if source is None)
 
 
-def _edited_keys(stored: Provenance, job: Provenance) -> frozenset[str]:
-    stored_keys = _prediction_keys(stored.keys)
-    job_keys = _prediction_keys(job.keys)
-
-    edited = {name for name in job_keys if stored_keys[name] != job_keys[name]}
-    if not stored.has_same_base(job):
-        edited.add("base")
-    return frozenset(edited)
+def _removed_labels(stored: ModelDescription, job: ModelDescription) -> list[str]:
+    if stored.labels is None or job.labels is None:
+        return []
+    kept = kept_labels(stored, job).values()
+    return [f"the label {name}" for name in stored.labels if name not in kept]
 
 
-def _prediction_keys(definition: dict[str, Any]) -> dict[str, object]:
-    """Return the values of the job keys that can change predictions at once."""
-    keys = {name: definition.get(name) for name in _SECTIONS}
-    keys["model"] = _without(definition.get("model", {}), _RUN_KEYS)
-
-    for name in _TRAIN_KEYS:
-        keys[f"train.{name}"] = definition.get("train", {}).get(name)
-
-    # The order of the features has no effect.
-    features = definition.get("features", [])
-    keys["features"] = {feature["name"]: _without(feature, _ROW_KEYS) for feature in features}
-    return keys
+def _knows_label_columns(stored: ModelDescription) -> bool:
+    targets = stored.label_targets
+    return bool(targets) and all(target.column for target in targets)
 
 
-def _without(section: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
-    return {name: value for name, value in section.items() if name not in names}
+def _redefined_labels(stored: ModelDescription, job: ModelDescription) -> Iterator[InputEdit]:
+    """Describe the labels that keep their weights, but predict something else than the examples record."""
+    if _knows_label_columns(stored):
+        for name, keys in redefined_labels(stored, job).items():
+            yield InputEdit(f"the label {name} has another `{'` and `'.join(keys)}`")
+
+
+def _undescribed_label_edits(stored: ModelDescription, edits: list[KeyEdit]) -> list[InputEdit]:
+    """Find such labels by their keys, for the checkpoint of an earlier release."""
+    if _knows_label_columns(stored):
+        return []
+    of_labels = (edit for edit in edits if edit.section in ("label", "labels"))
+    return [InputEdit(str(edit)) for edit in of_labels if edit.key in _QUANTITY_KEYS]
+
+
+def _edited_slates(stored: ModelDescription, job: ModelDescription) -> Iterator[InputEdit]:
+    """Describe other slates for statistics such as an item's rank. Several keys can choose them."""
+    slates = [_recipe(model).get("slates", {}).get("value") for model in (stored, job)]
+    if _has_statistics(stored) and all(slates) and slates[0]["column"] != slates[1]["column"]:
+        yield InputEdit("the statistics have slates of another column")
+
+
+def _has_statistics(model: ModelDescription) -> bool:
+    return any(feature.kind == "statistic" for feature in model.features or ())
+
+
+def _recipe(model: ModelDescription) -> Keys:
+    recipe: Keys = json.loads(model.recipe or "{}")
+    return recipe
+
+
+def _trained_keep(model: ModelDescription) -> float | None:
+    """Return the share of negatives for which a model's predictions are corrected."""
+    return _recipe(model).get("trained_keep") or recover_trained_keep(model)
+
+
+def _module_name(keys: Keys) -> str | None:
+    name: str | None = (keys.get("model") or {}).get("module")
+    return name
+
+
+def _may_branch(model: ModelDescription) -> bool:
+    """Return whether a module may take another path for real examples than it did when it was traced."""
+    if not model.trace:
+        return False
+    trace = Trace.decode(model.trace)
+    return bool(trace.read_tensors) or not trace.steps

@@ -24,13 +24,18 @@ _NEIGHBORS = 32
 
 @dataclass(frozen=True, slots=True)
 class LabelLosses:
-    """One label's mean loss before and after a change. `error` is the standard error of their difference."""
+    """One label's mean loss before and after a change.
+
+    error: The standard error of their difference.
+    has_risen_in_sample: Whether the loss rises clearly without the correction for memorization.
+    """
 
     label: str
     metric: str
     before: float
     after: float
     error: float
+    has_risen_in_sample: bool = False
 
     @property
     def rise(self) -> float:
@@ -41,6 +46,9 @@ class LabelLosses:
         """Whether the rise is neither allowed nor explained by chance."""
         if not np.isfinite(self.after):
             return bool(np.isfinite(self.before))
+        # The correction for memorization also removes some real harm, so it excuses only a rise that it explains fully.
+        if self.has_risen_in_sample and self.rise > 0 and not self.is_similar:
+            return True
         return self.rise > max(ALLOWED_RISE * self.before, _STANDARD_ERRORS * self.error)
 
     @property
@@ -82,18 +90,29 @@ def compare_losses(
     return LabelLosses(label, metric, float(shares @ before), float(shares @ after), float(error))
 
 
-def log_losses(probabilities: F32, labels: F32) -> F64:
-    clipped = probabilities.astype(np.float64).clip(_LEAST_PROBABILITY, 1 - _LEAST_PROBABILITY)
+def log_losses(probabilities: F64, labels: F32) -> F64:
+    clipped = probabilities.clip(_LEAST_PROBABILITY, 1 - _LEAST_PROBABILITY)
     losses: F64 = -(labels * np.log(clipped) + (1 - labels) * np.log1p(-clipped))
     return losses
 
 
-def squared_errors(predictions: F32, labels: F32) -> F64:
-    errors: F64 = np.square(predictions.astype(np.float64) - labels)
+def log_odds(probabilities: F32) -> F64:
+    clipped = probabilities.astype(np.float64).clip(_LEAST_PROBABILITY, 1 - _LEAST_PROBABILITY)
+    logits: F64 = np.log(clipped) - np.log1p(-clipped)
+    return logits
+
+
+def sigmoid(logits: F64) -> F64:
+    probabilities: F64 = 0.5 + 0.5 * np.tanh(0.5 * logits)
+    return probabilities
+
+
+def squared_errors(predictions: F64, labels: F32) -> F64:
+    errors: F64 = np.square(predictions - labels)
     return errors
 
 
-def pairwise_losses(logits: F32, pairs: Pairs) -> F64:
+def pairwise_losses(logits: F64, pairs: Pairs) -> F64:
     """Return each example's mean logistic loss against its worse examples, or NaN if it has none."""
     with np.errstate(invalid="ignore"):
         losses = np.logaddexp(0, logits[pairs.worse] - logits[pairs.better])

@@ -60,12 +60,14 @@ class RereadExamples:
 
     records: The records, as the changed job prepares them, or None if none is valid.
     features: The features whose values come from `records`.
+    changed: Those of them whose values differ from the stored ones.
     """
 
     examples: RecentExamples
     records: Batch | None
     features: frozenset[str]
     invalid: InvalidExamples | None
+    changed: frozenset[str]
 
     def with_new_values(self, batch: Batch, layout: FeatureLayout) -> Batch:
         """Return a batch of `examples` in which the edited features have the changed job's values."""
@@ -99,7 +101,12 @@ def reread_examples(
 
     features = spec.examples.features
     affected = _affected_features(features, edits.revalued_features)
-    is_timed = not edits.has_other_times and _has_repeatable_times(spec, manifest)
+    # If the event times must be the same, they are part of the key, so that every match confirms it.
+    has_same_times = edits.needs_same_times or not edits.has_other_times
+    is_timed = has_same_times and _has_repeatable_times(spec, manifest)
+    must_confirm_times = edits.has_other_times and edits.needs_same_times
+    if must_confirm_times and not is_timed:
+        raise RereadError("the event times only count the records of several partitions")
     search = RecordSearch(examples, features, affected, is_timed=is_timed)
 
     problem = ""
@@ -109,7 +116,9 @@ def reread_examples(
         problem = " ".join(str(error).split())
 
     matches = search.matcher.matches()
-    if matches is None:
+    if must_confirm_times and not (problem or search.is_complete):
+        raise RereadError("they are gone, or they have other event times")
+    if matches is None or (must_confirm_times and not search.is_complete):
         raise RereadError(problem or _describe_mismatch(search))
     return _prepare_matches(features, examples, search.kept, matches, affected)
 
@@ -158,7 +167,7 @@ def _prepare_matches(
         records, reasons = _extract_features(features, kept)
     except FeatureError as error:  # this error fails every batch and every request
         invalid_batch = InvalidExamples(total, total, str(error))
-        return RereadExamples(examples.tail(0), None, affected, invalid_batch)
+        return RereadExamples(examples.tail(0), None, affected, invalid_batch, affected)
 
     is_invalid = np.isin(matches.records, list(reasons))
     invalid = None
@@ -167,8 +176,32 @@ def _prepare_matches(
         invalid = InvalidExamples(int(is_invalid.sum()), total, reasons[first])
 
     valid_examples = examples.take(matches.examples[~is_invalid])
-    valid_records = None if is_invalid.all() else select_rows(records, matches.records[~is_invalid])
-    return RereadExamples(valid_examples, valid_records, affected, invalid)
+    if is_invalid.all():
+        return RereadExamples(valid_examples, None, affected, invalid, affected)
+
+    valid_records = select_rows(records, matches.records[~is_invalid])
+    stored = valid_examples.batch(features.layout)
+    changed = frozenset(
+        name for name in affected if not _are_equal(name, stored, valid_records, features.layout)
+    )
+    return RereadExamples(valid_examples, valid_records, affected, invalid, changed)
+
+
+def _are_equal(name: str, stored: Batch, records: Batch, layout: FeatureLayout) -> bool:
+    """Return whether a feature has the same values in both batches."""
+    if (span := layout.dense_slices.get(name)) is not None:
+        return np.allclose(stored.dense[:, span], records.dense[:, span], equal_nan=True)
+
+    before = stored.columns[name]
+    after = records.columns[name]
+    has_same_ids = np.array_equal(before.fids, after.fids)
+    if not (has_same_ids and np.array_equal(before.lengths, after.lengths)):
+        return False
+    return (
+        before.weights is None
+        or after.weights is None
+        or np.allclose(before.weights, after.weights)
+    )
 
 
 def _extract_features(

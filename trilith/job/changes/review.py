@@ -1,10 +1,10 @@
 """Decide whether a changed job may use a checkpoint (docs/design/checkpoints.md#changes).
 
 An incompatible job is always rejected, as is one that has untrained parts and will not train. Otherwise both models
-are scored on recent examples. A change is harmful if it clearly raises a loss or makes examples invalid, or if its
-effect cannot be measured and it removes trained features or changes a module's logits. A harmful change needs the
-user's consent (--accept-change), unless the edit itself shows the intent, as a reset does. A comparison's `obstacle`
-is the reason why it is incomplete, or an empty string.
+are scored on recent examples. A change needs the user's consent (--accept-change) in two cases:
+
+- The comparison misses one of its edits (job.changes.coverage). No losses are reported then.
+- It clearly raises a loss or makes examples invalid, and the edit does not show that intent, as a reset does.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import CorruptFileError, FileMissingError, IncompatibleModelError
 from trilith.base.formatting import format_timestamp
 from trilith.base.units import RoutineMessage, WarningMessage
-from trilith.job.changes.edits import feature_names, find_edits, has_same_definition
+from trilith.job.changes.coverage import confirm_suspected_edits, describe_gaps, find_gaps
+from trilith.job.changes.earlier_stores import with_stored_keys
+from trilith.job.changes.edits import feature_names, find_edits, has_same_definition, list_names
 from trilith.job.changes.unnamed_items import unnamed_item_warnings
 from trilith.job.recipe.provenance import Provenance
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -33,15 +35,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
     from trilith.job.changes.comparison import Comparison
+    from trilith.job.changes.coverage import Gap
     from trilith.job.changes.edits import Edits
     from trilith.job.model_spec import ModelSpec
     from trilith.ps.store.changes.centering import Centering
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.resume import ResumeSpec
-
-# A message lists at most this many variables.
-_MOST_NAMES = 8
 
 
 class Use(Enum):
@@ -66,7 +66,7 @@ class Review:
     """The outcome of a change that may run. The defaults describe an unchanged model.
 
     messages: Notes and warnings for the user.
-    loss_warning: The message with both losses, if a loss has risen.
+    loss_warning: The summary of the change, if a loss has risen or may have.
     outdates_metrics: Whether the stored metrics do not describe the changed model.
     has_other_labels: Whether the labels or their order have changed.
     centering: A conversion of the checkpoint that the caller must apply, because the verdict relies on it.
@@ -121,7 +121,7 @@ def review_change(
             raise IncompatibleModelError(location.url, problems)
         raise reviewer.rejection(problems)
 
-    edits = find_edits(manifest.description, job, reset)
+    edits = find_edits(with_stored_keys(location, manifest, job), job, reset)
     has_edits = not edits.is_empty and manifest.has_trained_model
     review = reviewer.review(edits) if has_edits else Review()
 
@@ -133,34 +133,40 @@ def review_change(
 class _Assessment:
     """The effect of a change on the model's predictions.
 
+    gaps: The edits that the comparison misses.
     harm: The reasons for which the change is harmful, if any.
     is_intended: Whether the edit itself states that predictions will change.
-    is_similar: Whether every loss that was computed is similar in both models.
     """
 
     comparison: Comparison
+    gaps: tuple[Gap, ...]
     harm: tuple[str, ...]
     is_intended: bool
-    is_similar: bool
 
     @property
     def needs_consent(self) -> bool:
-        return bool(self.harm) and not self.is_intended
+        return bool(self.gaps) or (bool(self.harm) and not self.is_intended)
 
     @property
-    def has_risen(self) -> bool:
-        return any(label.has_risen for label in self.comparison.labels)
+    def may_be_worse(self) -> bool:
+        return bool(self.gaps) or any(label.has_risen for label in self.comparison.labels)
 
     @property
     def may_change_losses(self) -> bool:
-        """Whether a loss differs, or the comparison is incomplete and a difference is expected."""
-        is_expected = self.is_intended or bool(self.harm)
-        is_unmeasured = is_expected and bool(self.comparison.obstacle)
-        return is_unmeasured or not self.is_similar
+        """Whether a loss differs, or a difference is expected and was not measured."""
+        is_unmeasured = bool(self.gaps) or (self.is_intended and bool(self.comparison.obstacle))
+        return is_unmeasured or not _are_losses_similar(self.comparison)
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether an edit may have changed the model, although only the spelling of its keys was certain to differ."""
+        return self.may_change_losses or self.comparison.centering is not None
 
     def summary(self) -> str:
         """Return the message with the comparison, which is a warning if the model may have become worse."""
-        if self.is_intended or self.has_risen or self.comparison.obstacle:
+        if self.gaps:
+            return WarningMessage(describe_gaps(self.gaps))
+        if self.is_intended or self.may_be_worse:
             return WarningMessage(self.comparison)
         return RoutineMessage(self.comparison)
 
@@ -180,73 +186,58 @@ class _Reviewer:
         """Apply the policy in this module's docstring."""
         untrained = self._untrained_parts(edits)
         if untrained and not self.use.trains:
-            problem = f"the checkpoint has no trained weights for {_list_names(untrained)}"
+            problem = f"the checkpoint has no trained weights for {list_names(untrained)}"
             raise self.rejection([problem, *edits.module.notes])
 
         comparison = self._compare(edits)
-        if comparison is None:  # a recommender only counts, so it has no weights to mismatch
-            return Review(is_changed=edits.is_certain)
-
-        if not untrained and _has_no_effect(edits, comparison):
+        edits = confirm_suspected_edits(edits, comparison)
+        assessment = self._assess(edits, comparison)
+        if not (untrained or edits.is_certain or assessment.has_effect):
             return Review()
 
-        assessment = self._assess(edits, comparison)
         if assessment.needs_consent and self.use is not Use.TRAIN_WITH_CONSENT:
-            raise self.rejection([*assessment.harm, str(assessment.comparison)])
+            raise self.rejection([*assessment.harm, str(assessment.summary())])
 
         return self._accept(edits, assessment, has_untrained_parts=bool(untrained))
 
     def _assess(self, edits: Edits, comparison: Comparison) -> _Assessment:
-        is_similar = _are_losses_similar(comparison)
         if removed := self._unrecorded_removals(comparison):
             # Neither model has seen these features, so the losses would be misleading.
-            obstacle = f"the checkpoint uses {_list_names(removed)}, which the recent records lack"
+            obstacle = f"the checkpoint uses {list_names(removed)}, which the recent records lack"
             comparison = replace(comparison, labels=(), obstacle=obstacle)
-            harm = ["the change removes trained features"]
-        else:
-            harm = _describe_harm(edits, comparison)
 
-        return _Assessment(
-            comparison=comparison,
-            harm=tuple(harm),
-            is_intended=self._is_intended(edits),
-            is_similar=is_similar,
-        )
+        is_intended = self._is_intended(edits)
+        gaps = find_gaps(edits, comparison, self.spec.examples.features, is_intended=is_intended)
+        if gaps:
+            comparison = replace(comparison, labels=())
+        return _Assessment(comparison, gaps, _describe_harm(edits, comparison), is_intended)
 
     def _accept(
         self, edits: Edits, assessment: _Assessment, *, has_untrained_parts: bool
     ) -> Review:
         """Return the outcome of a change that may run."""
+        comparison = assessment.comparison
         summary = assessment.summary()
-        unmeasured_inputs = self._unmeasured_inputs(edits, assessment.comparison)
-        input_warnings = _input_warnings(unmeasured_inputs, assessment.comparison)
 
-        notes = self._notes(edits)
-        centering = assessment.comparison.centering
-        if centering is not None:
-            removed = _list_names(list(centering.features))
-            notes.append(f"the other weights take over the mean effect of {removed}")
+        messages = self._notes(edits)
+        if comparison.centering is not None:
+            removed = list_names(comparison.centering.features)
+            messages.append(f"the other weights take over the mean effect of {removed}")
+        messages.append(summary)
+        if comparison.invalid is not None:
+            messages.append(WarningMessage(comparison.invalid))
 
         has_other_labels = bool(edits.labels)
-        has_other_parts = has_untrained_parts or has_other_labels or bool(unmeasured_inputs)
         return Review(
             is_changed=True,
-            messages=(*notes, summary, *input_warnings),
-            loss_warning=summary if assessment.has_risen else None,
-            outdates_metrics=assessment.may_change_losses or has_other_parts,
+            messages=tuple(messages),
+            loss_warning=summary if assessment.may_be_worse else None,
+            outdates_metrics=assessment.may_change_losses
+            or has_untrained_parts
+            or has_other_labels,
             has_other_labels=has_other_labels,
-            centering=centering,
+            centering=comparison.centering,
         )
-
-    def _unmeasured_inputs(self, edits: Edits, comparison: Comparison) -> list[str]:
-        """Describe the edits of inputs whose whole effect the comparison does not show."""
-        # Stateful features, such as statistics, keep their stored values, although an edited feature may change them.
-        shown = frozenset() if self.spec.examples.features.is_stateful else comparison.reread
-        return [
-            edit.description
-            for edit in edits.unseen_inputs
-            if not edit.features or not edit.features <= shown
-        ]
 
     def _notes(self, edits: Edits) -> list[str]:
         notes = [*edits.labels, *edits.module.notes]
@@ -298,7 +289,7 @@ class _Reviewer:
         if module.is_approximate and edits.features and self.use is not Use.ROLL_BACK:
             return True
 
-        has_new_layers = "model" in edits.keys and bool(self._new_built_in_layers(edits))
+        has_new_layers = edits.has_edited("model") and bool(self._new_built_in_layers(edits))
         return self.use.trains and (bool(edits.reset) or module.has_other_layers or has_new_layers)
 
     def _unrecorded_removals(self, comparison: Comparison) -> list[str]:
@@ -313,7 +304,7 @@ class _Reviewer:
         first = next(peers, self.manifest)
         return sorted(removed & feature_names(first.description))
 
-    def _compare(self, edits: Edits) -> Comparison | None:
+    def _compare(self, edits: Edits) -> Comparison:
         """Compare the models, and replace a damaged or compacted file by others that hold the same rows."""
         # Imported lazily, because an unchanged job needs none of it.
         from trilith.job.changes.comparison import compare_models
@@ -360,16 +351,8 @@ def _are_losses_similar(comparison: Comparison) -> bool:
     return all(label.is_similar for label in comparison.labels)
 
 
-def _has_no_effect(edits: Edits, comparison: Comparison) -> bool:
-    """Return whether the comparison shows that the edits leave the model as it was."""
-    has_unchecked_keys = bool(edits.keys and comparison.obstacle)
-    if edits.is_certain or has_unchecked_keys or comparison.centering is not None:
-        return False
-    return _are_losses_similar(comparison)
-
-
-def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
-    """Return the reasons for which a change needs consent, if any."""
+def _describe_harm(edits: Edits, comparison: Comparison) -> tuple[str, ...]:
+    """Return the harm that a comparison shows, if any, followed by its possible causes."""
     harm = [
         f"the change clearly raises the {label.metric} of {label.label}"
         for label in comparison.labels
@@ -377,31 +360,11 @@ def _describe_harm(edits: Edits, comparison: Comparison) -> list[str]:
     ]
     if comparison.invalid is not None and comparison.invalid.are_many:
         harm.append(str(comparison.invalid))
+    if not harm:
+        return ()
 
-    # If the two models cannot be compared, only an edit that keeps the module's logits is safe.
-    difference = edits.module.difference
-    if difference and comparison.obstacle and not harm:
-        harm.append("the module's logits change, and the effect cannot be measured exactly")
-    if difference and harm:
-        harm.append(difference)
-    if harm:
-        harm += [edit.description for edit in edits.unseen_inputs]
-    return harm
-
-
-def _input_warnings(unmeasured: list[str], comparison: Comparison) -> list[WarningMessage]:
-    """Warn about invalid examples, and about the edits of inputs that `unmeasured` describes."""
-    warnings = [] if comparison.invalid is None else [WarningMessage(comparison.invalid)]
-    if not unmeasured:
-        return warnings
-
-    text = (
-        f"{'; '.join(unmeasured)}. The stored examples cannot show whether this raises "
-        "the loss, so compare the two versions with trilith score"
-    )
-    if comparison.reread_obstacle:
-        text += f". Their records were not found in the source: {comparison.reread_obstacle}"
-    return [*warnings, WarningMessage(text)]
+    causes = [edits.module.difference, *(edit.description for edit in edits.unseen_inputs)]
+    return (*harm, *filter(None, causes))
 
 
 def _as_note(message: str) -> str:
@@ -422,9 +385,3 @@ def _describe_origin(manifest: Manifest) -> str:
     if arguments := model.get("arguments"):
         return f"{text} ({model['module']} with {json.dumps(arguments)})"
     return f"{text} ({model['module']})"
-
-
-def _list_names(names: list[str]) -> str:
-    listed = ", ".join(names[:_MOST_NAMES])
-    others = len(names) - _MOST_NAMES
-    return f"{listed} and {others} more" if others > 0 else listed

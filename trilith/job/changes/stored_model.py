@@ -59,7 +59,7 @@ def rebuild_stored_model(current: ModelSpec, stored: ModelDescription, edits: Ed
         raise RebuildError("the checkpoint does not record its job file")
 
     keys = Provenance.decode(stored.definition).keys
-    if "base" in keys and "base" in edits.keys:
+    if "base" in keys and edits.has_edited("base"):
         raise RebuildError("the job no longer has its base model")
 
     keys.pop("computed", None)  # the examples already have these values
