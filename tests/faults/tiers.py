@@ -12,6 +12,7 @@ from trilith.base.clock import SystemClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
+from trilith.ps.store.resume import ResumeSpec
 
 # Between two batches, so that checkpoints lie among them.
 _PAUSE_S = 0.004
@@ -29,7 +30,11 @@ def train_and_die(job_file: str, outcome_file: str, die_after: int, delay_s: flo
             threading.Timer(delay_s, os.kill, (os.getpid(), signal.SIGKILL)).start()
         pause.wait(_PAUSE_S)
 
-    with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=on_batch) as run:
+    # A later life names another store for its base model.
+    resume = ResumeSpec(accepts_change=True)
+    with LocalRun(
+        plan, clock=SystemClock(), serve=False, on_batch=on_batch, resume_from=resume
+    ) as run:
         run.run()
         outcome = {"digest": run.digest()}
     Path(outcome_file).write_text(json.dumps(outcome))

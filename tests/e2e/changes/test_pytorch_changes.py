@@ -130,9 +130,9 @@ def test_a_run_without_new_records_saves_the_trace(tmp_path, monkeypatch) -> Non
         earlier_release.setattr(ModuleVariables, "attach_to", lambda _, shard, __: shard)
         train(job := write(tmp_path, [LOOK, *OLD]))
     assert not open_job_store(job).manifest.description.trace
-    expected = pytest.approx(predict(job), abs=1e-5)
-    with pytest.warns(trilith.DataWarning, match="no trace"):
-        assert predict(write(tmp_path, NEW)) == expected
+    predict(job)
+    with pytest.raises(trilith.IncompatibleModelError, match="no trace"):
+        predict(write(tmp_path, NEW))
     train(job := write(tmp_path, [LOOK, *OLD]))
     assert open_job_store(job).manifest.description.trace
 

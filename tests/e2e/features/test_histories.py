@@ -19,6 +19,7 @@ from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.model.fids import make_fid
+from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
 
 if TYPE_CHECKING:
@@ -192,7 +193,11 @@ def test_store_resumes_with_changed_history_features(
 
     for own, part in ((FEATURES, shown[:500]), (features, shown)):
         plan = write_plan(tmp_path, part, features=own, store=store, train={"batch_size": 50})
-        with LocalRun(plan, clock=ManualClock(), serve=False, on_batch=observe) as run:
+        # A second history of the same items has entries at once, which the stored examples lack.
+        resume = ResumeSpec(accepts_change=len(own) > len(FEATURES))
+        with LocalRun(
+            plan, clock=ManualClock(), serve=False, on_batch=observe, resume_from=resume
+        ) as run:
             run.run()
     last = next((feature["last"] for feature in features if feature["name"] == "before"), 0)
     expected = Replay().seen(shown, paged=False)

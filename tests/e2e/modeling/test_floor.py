@@ -6,6 +6,7 @@ import pytest
 from tests.e2e.exported import export, exported_predict
 from tests.e2e.shop import ITEM, USER, open_job_store, query, records, shop_job, train
 from trilith.base.clock import SystemClock
+from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.exploration.policies import Explore, Ucb
 
 pytestmark = pytest.mark.system
@@ -17,7 +18,7 @@ def test_base_rate_shrinkage_is_served_until_the_job_disables_it(tmp_path):
     keys = {"features": [USER, ITEM], "negatives": {"keep": 0.5}, "serve": {"uncertainty": True}}
 
     def served(job):
-        train(job)
+        train(job, resume_from=ResumeSpec(accepts_change=True))
         predictor = open_job_store(job).predictor(SystemClock())
         return predictor.explore(query(predictor, {}, noise[:40]), Explore(Ucb(), 10), "request")
 

@@ -13,6 +13,7 @@ from trilith.job.model_spec import TrainedModel
 from trilith.job.planner import resolve_plan
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.resume import ResumeSpec
 
 pytestmark = pytest.mark.system
 
@@ -92,4 +93,4 @@ def test_resumed_job_gives_the_same_model_and_survives_changed_statistics(tmp_pa
     assert train(shop_job(tmp_path, shown, **keys))[0] == train(shop_job(whole, shown, **keys))[0]
     for more, statistics in enumerate(({"count": ["views"]}, None, "auto"), start=1):
         job = shop_job(tmp_path, records(3_000 + 300 * more), **keys | {"statistics": statistics})
-        assert train(job)[1].log_loss < 0.8
+        assert train(job, resume_from=ResumeSpec(accepts_change=True))[1].log_loss < 0.8

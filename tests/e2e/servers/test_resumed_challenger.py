@@ -23,7 +23,8 @@ pytestmark = pytest.mark.system
 ROWS = 1_000
 USER, ITEM, DEVICE = ({"name": n, "kind": "categorical"} for n in ("user_id", "item_id", "device"))
 SEEN = {"name": "seen", "kind": "history", "of": "item_id", "by": "user_id", "last": 3}
-HOUR = {"name": "hour", "kind": "hour_of_day"}
+# The hour learns no bias, which a resumed job would move into its other weights, and a challenger would not.
+HOUR = {"name": "hour", "kind": "hour_of_day", "learning_rate": 0}
 DEEPFM = {"kind": "deepfm", "dim": 4, "hidden": [8]}
 MODULE = {"kind": "torch", "module": "tests.model.changing_modules:Mlp", "served_by": "torch"}
 RESUME = {"store": "live", "resume": True}

@@ -82,7 +82,7 @@ def read_metrics(job):
 
 
 def run_validate(file):
-    result = CliRunner().invoke(app, ["job", "validate", str(file), "--no-data"])
+    result = CliRunner().invoke(app, ["job", "validate", str(file), "--no-data", "--accept-change"])
     return re.sub(r"\s+", " ", result.output) if result.exit_code else "accepted"
 
 

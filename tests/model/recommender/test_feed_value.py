@@ -79,7 +79,7 @@ def test_revenue_of_a_new_item_is_proportional_to_its_price(unit):
 
 def test_stored_feed_keeps_its_plain_numbers(monkeypatch, tmp_path):
     def recipe_as_before(*values, **named):
-        del named["compresses_numbers"]
+        named.pop("compresses_numbers", None)
         return ModelRecipe(*values, **named)
 
     with monkeypatch.context() as patch:

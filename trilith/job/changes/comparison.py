@@ -143,7 +143,7 @@ def compare_models(
     """
     model = _find_pipeline(spec)
     if model is None:
-        return Comparison(obstacle="a recommender without a ranker keeps no examples")
+        return Comparison(obstacle="a model that only counts keeps no examples")
 
     try:
         examples = read_recent_examples(location).named_as(manifest.description)

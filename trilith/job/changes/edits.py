@@ -16,7 +16,9 @@ from trilith.job.changes.keys import (
 from trilith.job.changes.unseen_inputs import InputComparer, InputEdit, describe_added_inputs
 from trilith.job.recipe.negatives import recover_trained_keep
 from trilith.job.recipe.provenance import Provenance
+from trilith.job.schema.events import EVENT_TIMES
 from trilith.model.models.pytorch.changes.trace import Trace
+from trilith.ps.labels import statistics_variable
 from trilith.ps.store.changes.label_change import (
     describe_label_changes,
     kept_labels,
@@ -37,7 +39,7 @@ if TYPE_CHECKING:
 _MODULE_KEYS = frozenset({KeyEdit("model", "", "module"), KeyEdit("model", "", "arguments")})
 _BASE = KeyEdit("base", "", ".")
 _KEEP = KeyEdit("negatives", "", "keep")
-# The keys of a label that earlier releases did not describe.
+# The keys that select a label's values. Earlier releases did not describe them.
 _QUANTITY_KEYS = ("column", "positive_if")
 
 
@@ -116,8 +118,17 @@ class Edits:
         return effects
 
 
-def find_edits(stored: ModelDescription, job: ModelDescription, reset: Collection[str]) -> Edits:
-    """Compare two descriptions. Anything that the checkpoint does not record counts as unchanged."""
+def find_edits(
+    stored: ModelDescription,
+    job: ModelDescription,
+    reset: Collection[str],
+    *,
+    reads_log: bool = False,
+) -> Edits:
+    """Compare two descriptions. Anything that the checkpoint does not record counts as unchanged.
+
+    reads_log: Whether the job's source is an event log.
+    """
     features = _edited_features(stored, job)
     module = module_change(stored, job, reset)
     renamed = renamed_inputs(stored, job)
@@ -133,23 +144,27 @@ def find_edits(stored: ModelDescription, job: ModelDescription, reset: Collectio
         variables=frozenset(stored.dense.keys() ^ job.dense.keys()),
         unseen_inputs=(
             *describe_added_inputs(stored, job, added, module),
-            *_redefined_labels(stored, job),
+            *_redefined_labels(stored, job, reset),
         ),
         reset=tuple(reset),
         module=module,
     )
     if not (stored.definition and job.definition) or stored.definition == job.definition:
         return edits
-    return _with_edited_definition(edits, stored, job)
+    return _with_edited_definition(edits, stored, job, reads_log=reads_log)
 
 
-def _with_edited_definition(edits: Edits, stored: ModelDescription, job: ModelDescription) -> Edits:
+def _with_edited_definition(
+    edits: Edits, stored: ModelDescription, job: ModelDescription, *, reads_log: bool
+) -> Edits:
     """Add the edits of the job's keys and code."""
     previous = Provenance.decode(stored.definition)
     current = Provenance.decode(job.definition)
     stored_keys, job_keys = comparable_keys(previous.keys, current.keys)
     renamed = renamed_inputs(stored, job)
     stored_keys = with_new_names(stored_keys, renamed)
+    if _has_moved_to_or_from_log(stored_keys, job_keys, reads_log=reads_log):
+        stored_keys["event_time"] = job_keys.get("event_time")
     key_edits = [*find_key_edits(stored_keys, job_keys)]
 
     keys = {edit for edit in key_edits if edit.effect is Effect.LAYERS}
@@ -229,10 +244,17 @@ def _knows_label_columns(stored: ModelDescription) -> bool:
     return bool(targets) and all(target.column for target in targets)
 
 
-def _redefined_labels(stored: ModelDescription, job: ModelDescription) -> Iterator[InputEdit]:
+def _redefined_labels(
+    stored: ModelDescription, job: ModelDescription, reset: Collection[str]
+) -> Iterator[InputEdit]:
     """Describe the labels that keep their weights, but predict something else than the examples record."""
-    if _knows_label_columns(stored):
-        for name, keys in redefined_labels(stored, job).items():
+    if not _knows_label_columns(stored):
+        return
+
+    # Another loss or condition is rejected until the labels' statistics are reset, so that reset is the consent.
+    is_rescaled = statistics_variable(stored.targets_by_label) in reset
+    for name, keys in redefined_labels(stored, job).items():
+        if not (is_rescaled and set(keys).isdisjoint(_QUANTITY_KEYS)):
             yield InputEdit(f"the label {name} has another `{'` and `'.join(keys)}`")
 
 
@@ -249,6 +271,18 @@ def _edited_slates(stored: ModelDescription, job: ModelDescription) -> Iterator[
     slates = [_recipe(model).get("slates", {}).get("value") for model in (stored, job)]
     if _has_statistics(stored) and all(slates) and slates[0]["column"] != slates[1]["column"]:
         yield InputEdit("the statistics have slates of another column")
+
+
+def _has_moved_to_or_from_log(stored: Keys, job: Keys, *, reads_log: bool) -> bool:
+    """Return whether the time column differs only because one of the two reads files, and the other an event log.
+
+    The log has its own column for the same clock, so a job that becomes a closed loop has no edit of its times.
+    """
+    log_column, _ = EVENT_TIMES["log"]
+    was_in_log, is_in_log = (
+        (keys.get("event_time") or {}).get("column") == log_column for keys in (stored, job)
+    )
+    return was_in_log != is_in_log and is_in_log == reads_log
 
 
 def _has_statistics(model: ModelDescription) -> bool:

@@ -208,6 +208,8 @@ def _validated(keys: Keys) -> Keys:
     keys = keys | {name: {} for name in ("statistics", "pairs") if keys.get(name) == "auto"}
     settings = validate_job(Document("the stored job", Path(), keys, {}), {}).settings
     plain: Keys = _to_plain(settings)
+    if settings.bandit is not None:
+        del plain["model"]  # it only repeats the bandit's keys
     return plain
 
 

@@ -69,7 +69,8 @@ class LabelMetric(ABC):
 
     @property
     def _relative_weights(self) -> F64:
-        return self.weights.astype(np.float64) / self.weights.mean()
+        relative: F64 = self.weights.astype(np.float64) / self.weights.mean()
+        return relative
 
     def _compare_scores(self, before: F64, after: F64) -> LabelLosses | None:
         return losses.compare_losses(

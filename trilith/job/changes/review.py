@@ -121,7 +121,9 @@ def review_change(
             raise IncompatibleModelError(location.url, problems)
         raise reviewer.rejection(problems)
 
-    edits = find_edits(with_stored_keys(location, manifest, job), job, reset)
+    stored = with_stored_keys(location, manifest, job)
+    reads_log = spec.builder is not None and spec.builder.job.settings.source.format == "log"
+    edits = find_edits(stored, job, reset, reads_log=reads_log)
     has_edits = not edits.is_empty and manifest.has_trained_model
     review = reviewer.review(edits) if has_edits else Review()
 
