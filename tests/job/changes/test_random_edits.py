@@ -105,11 +105,11 @@ def score(job):
 def serve_frozen(job):
     """Run the command up to the start of its server, and return the predictions that it would serve."""
 
-    def stop_with_predictor(predictor, *_):
-        raise SystemExit(predictor)
+    def stop_with_predictor(_, model, *__):
+        raise SystemExit(model.predictor)
 
     with pytest.MonkeyPatch.context() as patch, pytest.raises(SystemExit) as stopped:  # noqa: PT012
-        patch.setattr(frozen, "_start_server", stop_with_predictor)
+        patch.setattr(frozen._Loader, "start", stop_with_predictor)
         frozen.serve_frozen(job, None, frozen.FrozenOptions(None, None), plain=True, quiet=True)
 
     predictor = stopped.value.code

@@ -10,7 +10,7 @@ import pytest
 
 import trilith
 from tests.job.changes.versions import Version
-from trilith import DataWarning, IncompatibleModelError
+from trilith import IncompatibleModelError
 
 pytestmark = pytest.mark.system
 
@@ -75,8 +75,7 @@ def test_a_feature_that_is_added_back_does_not_count_twice(tmp_path) -> None:
 def test_features_that_were_removed_in_turn_can_be_added_back(tmp_path) -> None:
     version = version_of("fm")
     trained = train(version, tmp_path / "trained")
-    with pytest.warns(DataWarning, match="log loss"):
-        first = train(version.without("user"), tmp_path / "first", trained, accept_change=True)
+    first = train(version.without("user"), tmp_path / "first", trained)
     second = train(replace(version, features=("item",)), tmp_path / "second", first)
 
     restored = train(version, tmp_path / "restored", second)

@@ -84,5 +84,6 @@ def without_learning(recorded: Recorded, before: F64, after: F64) -> tuple[F64, 
     learned = before - recorded.scores
     surprise = recorded.surprise()
     effect = after - before
-    of_learned, of_surprise = recorded.regress(effect, learned, surprise)
+    # An effect that agrees with the labels is no loss of memory, so it stays.
+    of_learned, of_surprise = np.minimum(recorded.regress(effect, learned, surprise), 0)
     return recorded.scores, recorded.scores + effect - of_learned * learned - of_surprise * surprise
