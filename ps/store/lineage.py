@@ -21,7 +21,6 @@ from trilith.ps.store.records.identity import read_identity
 from trilith.ps.store.records.lease_record import newest_lease
 
 if TYPE_CHECKING:
-    from trilith.ps.block.block import Cursor
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.records.identity import StoreIdentity
@@ -44,7 +43,7 @@ class _Origin(NamedTuple):
 class _Seen(NamedTuple):
     """A checkpoint, with the offset and the bytes of its manifest's checksum."""
 
-    at: Cursor
+    manifest: Manifest
     checksum_offset: int
     checksum: bytes
     origin: _Origin
@@ -55,7 +54,7 @@ class Lineage:
 
     url: The URL from which `location` was opened. A symbolic link in it may lead to another store later.
     applies_updates: Whether the reader applies later checkpoints to its weights. If another writer has pruned the last
-        checkpoint seen, nothing proves that its checkpoints continue that one, so such a reader must start again.
+        checkpoint seen, nothing proves that its updates continue that one, so such a reader must start again.
     """
 
     def __init__(self, location: Location, url: str, *, applies_updates: bool = True) -> None:
@@ -74,9 +73,9 @@ class Lineage:
         if self.is_broken:
             raise StoreReplacedError(self._url)
 
-        if newest is not None and (seen is None or age_sort_key(newest.at) > age_sort_key(seen.at)):
+        if newest is not None and (seen is None or _is_older(seen.manifest, newest)):
             with suppress(FileMissingError):  # the checkpoint has been pruned already
-                self._seen = self._describe(newest.at)
+                self._seen = self._describe(newest)
 
     def _is_relinked(self) -> bool:
         # A local store resolves its links when it is opened.
@@ -85,35 +84,45 @@ class Lineage:
         return open_unchecked(self._url).url != self._location.url
 
     def _is_continued(self, seen: _Seen, newest: Manifest | None) -> bool:
-        name = manifest_name(seen.at)
+        name = manifest_name(seen.manifest.at)
         try:
             checksum = self._location.read_range(name, seen.checksum_offset, CHECKSUM_BYTES)
             if checksum == seen.checksum:
                 return True
-            decode_manifest(self._location.read(name), name)
+            stored = decode_manifest(self._location.read(name), name)
+            # Erasing deleted IDs rewrites a manifest's metrics. Any other change makes it another checkpoint.
+            if (stored.created_us, stored.shards) != (
+                seen.manifest.created_us,
+                seen.manifest.shards,
+            ):
+                return False
+            self._seen = self._describe(stored)
         except (FileMissingError, CorruptFileError) as error:
             return self._is_only_lost(seen, newest, is_deleted=isinstance(error, FileMissingError))
-        return False  # another checkpoint has the same name
+        return True
 
     def _is_only_lost(self, seen: _Seen, newest: Manifest | None, *, is_deleted: bool) -> bool:
         """Return whether pruning or damage explains that the manifest of the last checkpoint seen is gone."""
         origin = self._read_origin()
         is_other_store = origin.identity != seen.origin.identity
-        is_other_writer = origin.writer != seen.origin.writer
         # Pruning never deletes the newest checkpoint, so an older one comes from a backup.
-        is_older = newest is not None and age_sort_key(newest.at) < age_sort_key(seen.at)
-        is_backup = is_deleted and is_older
-        return not (is_other_store or is_backup or (is_other_writer and self._applies_updates))
+        is_backup = is_deleted and newest is not None and _is_older(newest, seen.manifest)
+        if is_other_store or is_backup:
+            return False
 
-    def _describe(self, at: Cursor) -> _Seen:
-        name = manifest_name(at)
+        if origin.writer == seen.origin.writer or not self._applies_updates:
+            return True
+        return newest is not None and _is_later_save(newest, seen.manifest)
+
+    def _describe(self, manifest: Manifest) -> _Seen:
+        name = manifest_name(manifest.at)
         offset = max(0, self._location.size(name) - CHECKSUM_BYTES)
         checksum = self._location.read_range(name, offset, CHECKSUM_BYTES)
         # Each generation has one writer, which saves most reads of the origin.
         seen = self._seen
-        if seen is not None and seen.at.generation == at.generation:
-            return _Seen(at, offset, checksum, seen.origin)
-        return _Seen(at, offset, checksum, self._read_origin())
+        if seen is not None and seen.manifest.at.generation == manifest.at.generation:
+            return _Seen(manifest, offset, checksum, seen.origin)
+        return _Seen(manifest, offset, checksum, self._read_origin())
 
     def _read_origin(self) -> _Origin:
         identity = None
@@ -121,3 +130,20 @@ class Lineage:
             identity = read_identity(self._location)
         _, lease = newest_lease(self._location)
         return _Origin(identity, None if lease is None else lease.holder.nonce)
+
+
+def _is_older(manifest: Manifest, other: Manifest) -> bool:
+    return age_sort_key(manifest.at) < age_sort_key(other.at)
+
+
+def _is_later_save(newest: Manifest, seen: Manifest) -> bool:
+    """Return whether a checkpoint is a later save of the same model, which has deleted the earlier save.
+
+    A reader loads such a checkpoint whole, so it needs no proof that the weights continue its own.
+    """
+    is_whole = newest.is_self_contained and newest.at.generation > seen.at.generation
+    has_same_records = all(
+        newest.positions.get(partition, 0) >= offset for partition, offset in seen.positions.items()
+    )
+    has_same_recipe = newest.description.recipe == seen.description.recipe
+    return is_whole and has_same_records and has_same_recipe and newest.model == seen.model

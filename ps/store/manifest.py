@@ -100,6 +100,11 @@ class Manifest:
     worker: bytes = b""
 
     @property
+    def is_self_contained(self) -> bool:
+        """Whether each shard is one block that builds on nothing, as in a checkpoint of Model.save()."""
+        return all(chain.base is None and len(chain.blocks) == 1 for chain in self.shards)
+
+    @property
     def includes_all_shards(self) -> bool:
         """Whether the checkpoint includes at least one file, even an empty one, from every shard."""
         return bool(self.shards) and all(chain.cursor.epoch for chain in self.shards)

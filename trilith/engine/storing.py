@@ -122,7 +122,7 @@ def save_engine_to_store(
         saves = {
             manifest.at: _record_count(manifest)
             for manifest in inventory.manifests.values()
-            if _is_saved_model(manifest)
+            if manifest.is_self_contained
         }
         newest = inventory.newest_manifest
         if not overwrite and newest and _is_checkpoint_ahead(newest, engine, url, saves.values()):
@@ -215,11 +215,6 @@ def _save_skip_history(engine: Engine, store: CheckpointStore) -> None:
 
 def _record_count(manifest: Manifest) -> int:
     return sum(manifest.positions.values())
-
-
-def _is_saved_model(manifest: Manifest) -> bool:
-    """Return whether save_engine_to_store() wrote this checkpoint. A job's checkpoint has more blocks or a base snapshot."""
-    return all(chain.base is None and len(chain.blocks) == 1 for chain in manifest.shards)
 
 
 def _is_checkpoint_ahead(

@@ -41,6 +41,7 @@ from trilith.ps.store.lifecycle.snapshots import is_publishing_paused
 from trilith.ps.store.lineage import Lineage, StoreReplacedError
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.ownership import check_store_owner
 from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.lease import current_holder
 from trilith.ps.store.records.serving_record import ServingRecord, read_serving_record
@@ -117,6 +118,10 @@ class WaitingProcess:
         self._use = use
         self._url = plan.store.url
         self._location = open_location(self._url)
+        # A standby must not wait for a failover to find that it may not train.
+        if use is Use.TRAIN:
+            check_store_owner(self._location, plan.name)
+
         self._stack = ExitStack()
         self._followers: list[StoreReplication] = []
         self._lineage = Lineage(self._location, self._url)

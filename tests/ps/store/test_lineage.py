@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import shutil
 
+import pyarrow as pa
 import pytest
 
+import trilith
 from tests.cluster.recipes import run
 from tests.e2e.jobs import write_job
+from trilith.base.clock import SystemClock
+from trilith.base.errors import SpecError
+from trilith.cluster.admin.offline.store import OfflineStore
+from trilith.cluster.fleet.local.waiting import WaitingProcess
+from trilith.job import load_job
+from trilith.job.planner import resolve_job_config
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.lineage import Lineage, StoreReplacedError
 from trilith.ps.store.names import manifest_name
@@ -99,6 +107,54 @@ def test_pruning_by_another_writer_matters_only_to_a_reader_that_applies_updates
         follower.advance(newest)
 
 
+def test_erasing_a_deleted_id_from_the_manifests_replaces_nothing(tmp_path):
+    (tmp_path / "log.csv").write_text("user,click\n" + "anna,1\ngus,0\n" * 100)
+    job = write_job(
+        tmp_path,
+        source={"format": "csv", "path": "log.csv"},
+        label={"column": "click"},
+        features=[{"name": "user", "kind": "categorical"}],
+        train={"metrics": {"group_by": ["user"]}},
+        serve=None,
+        store={"url": "store"},
+    )
+    assert run("train", job, "--quiet", "--no-report").exit_code == 0
+    store = Store(tmp_path)
+    lineage = following(store)
+    before = store.newest()
+
+    OfflineStore.open(str(store.path)).forget("user", ["gus"])
+    assert store.newest().worker != before.worker
+    lineage.advance(store.newest())
+    assert not lineage.is_broken
+
+
+def test_saving_a_model_again_replaces_nothing_but_saving_another_model_does(tmp_path):
+    def new_model():
+        features = [{"name": "user", "kind": "categorical"}]
+        return trilith.Model(features=features, label="click", model={"kind": "logistic"})
+
+    def train_and_save(model, first):
+        users = range(first, first + 100)
+        model.partial_fit(pa.table({"user": users, "click": [user % 2 for user in users]}))
+        model.save(tmp_path)
+
+    model = new_model()
+    train_and_save(model, 0)
+    store = Store(tmp_path)
+    lineage = following(store)
+
+    train_and_save(model, 100)
+    lineage.advance(store.newest())
+    train_and_save(trilith.load(tmp_path), 200)
+    lineage.advance(store.newest())
+    assert not lineage.is_broken
+
+    train_and_save(new_model(), 300)
+    with pytest.raises(StoreReplacedError):
+        lineage.advance(store.newest())
+
+
 def test_only_a_deliberate_rename_takes_a_store_over(store):
     def train(name, *options):
         job = write_job(store.folder, job=name, serve=None, store={"url": "store"})
@@ -113,3 +169,11 @@ def test_only_a_deliberate_rename_takes_a_store_over(store):
     assert train("other", "--accept-change").exit_code == 0
     assert train("other").exit_code == 0
     assert train("small").exit_code == 2
+
+
+def test_a_standby_of_another_job_is_rejected_before_it_serves(store):
+    plan = resolve_job_config(
+        load_job(write_job(store.folder, job="other", store={"url": "store"}))
+    )
+    with pytest.raises(SpecError, match="holds the model of the job small"):
+        WaitingProcess(plan, SystemClock(), print)
