@@ -92,8 +92,11 @@ def strip_credentials(url: str) -> str:
         return url
     scheme = match[1]
     rest = match[2]
-    has_password = ":" in rest.partition("/")[0].partition("@")[0] and "@" in rest
-    location = rest.rpartition("@")[2] if has_password else rest
+    authority = rest.partition("/")[0]
+    has_password = ":" in authority.partition("@")[0] and "@" in rest
+    # Web servers accept a token in place of the user name.
+    has_token = scheme.lower().startswith(_WEB) and "@" in authority
+    location = rest.rpartition("@")[2] if has_password or has_token else rest
     path, _, query = location.partition("?")
     return scheme + (path if "=" in query else location)  # in a path, ? is a glob wildcard
 

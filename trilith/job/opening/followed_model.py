@@ -47,7 +47,7 @@ def challenger_source(job: LoadedJob, store: str | None = None) -> ModelSource:
     """
     return ModelSource(
         name=job.name,
-        text=render_document(without_secrets(job.document.root)),
+        text=render_document(without_secrets(job.document.root, job.document.written)),
         file=job.document.file,
         folder=str(job.document.folder.absolute()),
         store=store and strip_credentials(store),
