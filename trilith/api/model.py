@@ -44,7 +44,6 @@ from trilith.job.spec_builder import build_spec
 from trilith.job.tasks import task_type
 from trilith.ps.store.removals.skips import pack_skip_history, unpack_skip_history
 from trilith.ps.withdrawals import Withdrawals
-from trilith.worker.metrics.assessment import assess_job_quality
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -523,7 +522,7 @@ class Model:
 
     @_with_lock
     def __repr__(self) -> str:
-        from trilith.tools.report.outcome import likely_cause
+        from trilith.tools.report.outcome import likely_cause, run_verdict
 
         kind = model_kind(self._job_keys)
         fitted = self._fitted
@@ -534,8 +533,9 @@ class Model:
             feature for feature in self._job_keys["features"] if feature["name"] != INTERCEPT
         )
         kinds = ", ".join(f"{feature['name']} ({feature['kind']})" for feature in features)
-        verdict = assess_job_quality(ledger.metrics).text
-        if cause := likely_cause(fitted.flushed_engine().progress(), ledger.metrics):
+        progress = fitted.flushed_engine().progress()
+        verdict = run_verdict(progress, ledger.metrics).text
+        if cause := likely_cause(progress, ledger.metrics):
             verdict += f" Likely cause: {cause}."
         return f"<trilith.Model {kind} on {kinds}; {ledger.examples:,} examples. {verdict}>"
 

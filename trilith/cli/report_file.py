@@ -72,7 +72,8 @@ class ReportFile:
         from trilith.tools.report.run import Run
         from trilith.tools.report.run_page import build_run_report
 
-        if self._document is None or metrics.is_empty:
+        has_nothing_to_report = metrics.is_empty and not progress.already_trained
+        if self._document is None or has_nothing_to_report:
             return
 
         settings = without_secrets(self._document.redact(self._document.root))

@@ -99,7 +99,7 @@ def judge_vs_base_rate(metrics: ProgressiveMetrics) -> Verdict:
     total = metrics.totals()
     latest = recent_metrics(metrics.windows())
     if not total.examples:
-        return Verdict(None, "No new examples were trained on, so the model cannot be evaluated.")
+        return Verdict(None, "No examples were trained on.")
     if total.share_of_baseline is None:
         label = "positive" if total.positives else "negative"
         if total.errors is not None:

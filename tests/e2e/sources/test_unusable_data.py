@@ -66,7 +66,7 @@ def test_empty_stream_counts_as_finished(tmp_path: Path) -> None:
     result = run("train", job_on(tmp_path, []), "--plain")
     assert result.exit_code == 0
     assert "holds no records" in result.output
-    assert "No new examples were trained on" in result.output
+    assert "No examples were trained on" in result.output
 
 
 @pytest.mark.parametrize("header", ["TS,USER,STARS", "ts, user, stars", "Ts,User,Stars"])

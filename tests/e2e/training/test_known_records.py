@@ -22,6 +22,7 @@ pytestmark = pytest.mark.system
 
 START_S = 1_700_006_400
 TIMED = {"event_time": {"column": "time", "unit": "s"}}
+TWO_LABELS = [{"name": name, "column": "click"} for name in ("a", "b")]
 
 
 def write_log(path, first, end):
@@ -78,6 +79,32 @@ def test_a_model_remembers_the_records_of_all_its_ancestors(tmp_path, keys):
     train(tmp_path, "a", "monday.csv", **keys)
     assert train(tmp_path, "b", "tuesday.csv", init_from={"store": "a"}, **keys) == (0, 300)
     assert train(tmp_path, "c", "monday.csv", init_from={"store": "b"}, **keys) == (400, 0)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"model": {"kind": "logistic"}},
+        {"model": {"kind": "deepfm"}, "label": None, "labels": TWO_LABELS},
+        {"model": {"kind": "recommender", "user": "user", "item": "click"}, "label": None},
+    ],
+    ids=["one label", "two labels", "recommender"],
+)
+def test_a_run_without_a_new_record_explains_its_missing_metrics(tmp_path, keys):
+    write_log(tmp_path / "log.csv", 0, 300)
+    if keys["model"]["kind"] == "recommender":
+        keys = keys | {"features": [{"name": n, "kind": "categorical"} for n in ("user", "click")]}
+    train(tmp_path, "first", **TIMED, **keys)
+    train(tmp_path, "second", init_from={"store": "first"}, **TIMED, **keys)
+
+    report = tmp_path / "report.html"
+    result = run("train", tmp_path / "second.yaml", "--json", "--quiet", "--report", report)
+    summary = json.JSONDecoder().raw_decode(result.stdout)[0]
+    assert summary["verdict_good"] is None
+    assert "had already trained on all" in summary["verdict"]
+    assert summary["verdict"] in report.read_text()
+    for label in summary.get("labels", {}).values():
+        assert label["verdict"] == summary["verdict"]
 
 
 def test_several_workers_and_passes_leave_out_the_same_events_in_other_files(tmp_path):

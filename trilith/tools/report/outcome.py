@@ -13,7 +13,7 @@ from trilith.worker.metrics.quality_report import (
     per_label_quality,
     served_predictions_note,
 )
-from trilith.worker.metrics.verdict import recent_metrics
+from trilith.worker.metrics.verdict import Verdict, recent_metrics
 
 if TYPE_CHECKING:
     from trilith.worker.metrics.progress import RunProgress
@@ -30,6 +30,10 @@ _OF_LABELS = (
     "calibration",
 )
 _OF_WORKERS = ("workers", "active_workers", "idle_workers_reason")
+_ONLY_KNOWN_RECORDS = (
+    "The model cannot be evaluated, because the model that it builds on had already trained on all of these "
+    "records, or on later events. Train it on newer records to get a verdict."
+)
 
 
 def run_results(
@@ -42,7 +46,7 @@ def run_results(
         results |= metrics.earnings.metrics()
         results["loop_problem"] = None if problem is None else str(problem)
 
-    verdict = assess_job_quality(metrics, progress.drifting_columns)
+    verdict = run_verdict(progress, metrics)
     new_examples = progress.examples - progress.examples_before
     results |= {
         "verdict": verdict.text,
@@ -68,10 +72,24 @@ def run_results(
         other_causes = explain_other_labels(metrics, progress.rows_admitted)
         for label, quality in labels.items():
             quality["likely_cause"] = other_causes.get(label, results["likely_cause"])
+            if has_only_known_records(progress, metrics):
+                quality["verdict"] = verdict.text
         results["labels"] = labels
     if digest is not None:
         results["digest"] = digest
     return results
+
+
+def has_only_known_records(progress: RunProgress, metrics: ProgressiveMetrics) -> bool:
+    """Return whether a run has no metrics because an earlier or base model had trained on its records."""
+    return progress.already_trained > 0 and metrics.is_empty
+
+
+def run_verdict(progress: RunProgress, metrics: ProgressiveMetrics) -> Verdict:
+    """Assess a run's model, or explain why the run has no metrics."""
+    if has_only_known_records(progress, metrics):
+        return Verdict(None, _ONLY_KNOWN_RECORDS)
+    return assess_job_quality(metrics, progress.drifting_columns)
 
 
 def likely_cause(progress: RunProgress, metrics: ProgressiveMetrics) -> str | None:

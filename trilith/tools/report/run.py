@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.tools.report.outcome import likely_cause
-from trilith.worker.metrics.assessment import assess_job_quality
+from trilith.tools.report.outcome import likely_cause, run_verdict
 from trilith.worker.metrics.summary import combine_summaries
 from trilith.worker.metrics.verdict import Verdict
 
@@ -40,7 +39,7 @@ class Run:
     @property
     def verdict(self) -> Verdict:
         """Whether the model beats the baselines, with the likely cause if it does not."""
-        verdict = assess_job_quality(self.metrics, self.final.drifting_columns)
+        verdict = run_verdict(self.final, self.metrics)
         cause = likely_cause(self.final, self.metrics)
         if cause is None:
             return verdict
