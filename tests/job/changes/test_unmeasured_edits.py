@@ -1,6 +1,7 @@
 """An edit that the comparison misses needs consent, and no losses are reported for it."""
 
 import json
+import pickle
 import warnings
 from dataclasses import replace
 
@@ -181,3 +182,13 @@ def test_a_checkpoint_without_keys_is_compared_with_those_of_its_store(tmp_path,
     for name, keys in {"missing": ["3"], "negatives": {"keep": 0.5}}.items():
         with pytest.raises(IncompatibleModelError, match=f"{UNMEASURED}: the key `{name}"):
             trilith.load(replace(RAW, keys={name: keys}).write(tmp_path / name, after=job))
+
+
+def test_a_pickle_rejects_an_edited_function(tmp_path) -> None:
+    pickled = pickle.dumps(trilith.load(train(with_array(1).write(tmp_path / "job-one"))))
+    with_array(1).write(tmp_path / "job-two")
+    pickle.loads(pickled.replace(b"job-one", b"job-two"))  # noqa: S301
+
+    with_array(-1).write(tmp_path / "job-six")
+    with pytest.raises(ValueError, match="convert has changed since the model was pickled"):
+        pickle.loads(pickled.replace(b"job-one", b"job-six"))  # noqa: S301

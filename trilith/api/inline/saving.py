@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
 from trilith.engine.engine import Engine
+from trilith.job.changes.edits import find_edits
 from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.dense.slices import join_deltas, split_deltas
 from trilith.ps.shard.shard import Shard
 from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
-from trilith.ps.store.changes.module_change import module_change
 from trilith.ps.store.description import describe_model
 from trilith.worker.accounting.state import WorkerState
 
@@ -47,7 +47,15 @@ def engine_from_copy(spec: ModelSpec, copy: EngineCopy, clock: Clock) -> Engine:
     """Return an engine with a copy's state. `spec` must come from the definition of the same model."""
     spec = spec.with_stored_model(TrainedModel(copy.description, is_loaded=True))
     spec = replace(spec, shards=spec.shard_specs(len(copy.shards)))
-    change = module_change(copy.description, describe_model(spec.shards))
+    edits = find_edits(copy.description, describe_model(spec.shards), ())
+    # A pickle has no examples on which an edit of its code could be measured.
+    if edits.code and (edits.hides_branches or edits.revalued_features):
+        raise SpecError(
+            f"the code of {', '.join(sorted(edits.code))} has changed since the model was pickled; restore it, "
+            "and use save() and a job with --accept-change to carry the weights over"
+        )
+
+    change = edits.module
     # A changed PyTorch module is accepted only if no stored variable is moved, dropped or unusable, and if it computes
     # the same logits as the stored one. `difference` is the reason why it does not.
     needs_conversion = change.moves or change.replaced or change.unfit
