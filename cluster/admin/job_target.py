@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from trilith.base.errors import JobBusyError, SpecError
+from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.admin import journal, operation_names
 from trilith.cluster.admin.journal import OperationLog
 from trilith.cluster.coordinator.operations import inspection, models, scaling, snapshot
@@ -214,6 +215,10 @@ class JobTarget:
             if what == "training":
                 self._coordinator.holds.set_training_paused(is_paused=False)
                 return
+            with suppress(
+                PsError
+            ):  # a store that fails must not prevent this, and the next poll tries again
+                self._coordinator.removals.withhold_unclean_models(is_resuming=True)
             if self._guard is not None:
                 self._guard.accept_alarm()
             self._coordinator.holds.resume()

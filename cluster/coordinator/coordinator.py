@@ -9,7 +9,13 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
-from trilith.base.errors import JobBusyError, OperationCancelledError, StoreError, TrilithError
+from trilith.base.errors import (
+    JobBusyError,
+    OperationCancelledError,
+    SpecError,
+    StoreError,
+    TrilithError,
+)
 from trilith.base.fingerprint import code_fingerprint
 from trilith.base.formatting import summarize_reasons
 from trilith.base.priority import deprioritize_below_training
@@ -19,11 +25,11 @@ from trilith.cluster.coordinator.checkpointing.last_checkpoint import LastCheckp
 from trilith.cluster.coordinator.checkpointing.recovery import (
     Recovery,
     adapt_plan_to_checkpoint,
-    check_start_reaches_live_model,
     plan_recovery,
 )
 from trilith.cluster.coordinator.checkpointing.starting_removals import (
     absent_ids,
+    check_start_reaches_live_model,
     inherited_removals,
     resume_without_skipped_records,
     stored_removals,
@@ -64,11 +70,13 @@ from trilith.cluster.coordinator.stream_state import (
 )
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
-from trilith.job.opening.removals import source_removals
+from trilith.ingest.sources.ordering.passes import pass_number
+from trilith.job.opening.removals import partitions_with_skips, source_removals
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.ps.shard.layer_sync import keepable_layers
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.records.retired import load_retired_offsets
+from trilith.ps.store.removals.clean import describe_unreplayable, unreplayable_partitions
 from trilith.ps.store.resume import ResumeSpec
 from trilith.ps.stream import current_stream_stage
 from trilith.worker.accounting.state import read_worker_state
@@ -110,6 +118,7 @@ class _StartingPoint(NamedTuple):
     plan: The job's plan, adapted to the checkpoint.
     removals: The removals of the store and of all other jobs that this one can reach.
     messages: The differences from the stored job, to report to the user.
+    abandoned: The newest checkpoint, if the job itself has chosen another because of skipped records.
     """
 
     plan: Plan
@@ -118,6 +127,7 @@ class _StartingPoint(NamedTuple):
     removals: Removals
     messages: tuple[str, ...] = ()
     warm_start: WarmStart | None = None
+    abandoned: Manifest | None = None
 
 
 class Coordinator:
@@ -253,6 +263,7 @@ class Coordinator:
         notify: Callable[[str], None],
     ) -> _StartingPoint:
         """Choose the checkpoint to resume from or write the warm start, and adapt the plan to it."""
+        requested_epoch = resume_from.epoch
         with store.open_catalog() as catalog:
             removals = source_removals(plan, plan.source)
             removals = removals.merged(stored_removals(plan, catalog, resume_from))
@@ -261,6 +272,9 @@ class Coordinator:
             if not self._is_successor:
                 check_start_reaches_live_model(store.location, resume_from)
                 resume_from = resume_without_skipped_records(catalog, removals, resume_from, notify)
+            abandoned = None
+            if resume_from.epoch != requested_epoch:
+                abandoned = catalog.take_inventory().newest_manifest
 
             wanted = ResumeSpec() if self._is_successor else resume_from
             adapted = adapt_plan_to_checkpoint(plan, catalog, wanted)
@@ -287,7 +301,7 @@ class Coordinator:
             messages += store.track_origin(plan.init_from, is_new=adapted.start is not None)
         if plan.definition is not None and not self._is_successor:
             store.save_definition(plan.definition)
-        return _StartingPoint(plan, store, recovery, removals, messages, adapted.start)
+        return _StartingPoint(plan, store, recovery, removals, messages, adapted.start, abandoned)
 
     def _restore_state(self, start: _StartingPoint, reset: tuple[str, ...]) -> None:
         """Load the removals, the stream's state and the holds from the store."""
@@ -312,9 +326,34 @@ class Coordinator:
             for message in messages:
                 job.notify(message)
 
+        self._match_skipped_files(start)
         self._partitions.check_history_not_empty()
         self.holds.restore(is_successor=self._is_successor)
         self.removals.restore()
+
+    def _match_skipped_files(self, start: _StartingPoint) -> None:
+        """Read files under the names that the skipped ranges have. Raises SpecError if going back would lose records."""
+        job = self.job
+        history = job.skips.current
+        if not history.changes:
+            return
+
+        manifest = start.recovery.manifest
+        known = {*(() if manifest is None else manifest.positions)}
+        if manifest is not None and start.abandoned is not None:
+            known |= start.abandoned.positions.keys()
+            readable = self._partitions.names_in_stage(
+                None, {name for name in known if not pass_number(name)}
+            )
+            location = job.store.require_store("resuming").location
+            if lost := unreplayable_partitions(
+                location, start.abandoned, manifest, history, readable
+            ):
+                raise SpecError(
+                    describe_unreplayable(lost, f"pass --from {start.recovery.source_epoch}")
+                )
+        known |= partitions_with_skips(self._partitions.source, history, known)
+        job.ownership.record_positions(dict.fromkeys(known, 0))
 
     def _report_on_data(self, warm_start: WarmStart | None) -> None:
         """Log the warnings about the data, and how well imported embeddings match its IDs."""

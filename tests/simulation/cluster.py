@@ -26,7 +26,7 @@ from trilith.cluster.coordinator.coordinator import Coordinator
 from trilith.cluster.coordinator.operations import live_model, retirement
 from trilith.cluster.coordinator.partitions import ownership
 from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
-from trilith.cluster.coordinator.publishing import holds, model_choice, removals, trainers
+from trilith.cluster.coordinator.publishing import holds, removal_checks, removals, trainers
 from trilith.cluster.coordinator.start import start_coordinator
 from trilith.cluster.fleet.job_processes import make_replica, make_worker
 from trilith.engine import checkpoint_store
@@ -393,7 +393,7 @@ def simulated_cluster(setup: Setup, seed: int) -> Iterator[Cluster]:
         patch.setattr(replica_process, "start_with_port_fallback", _NoServer)
         patch.setattr(replica_process, "PredictServer", _NoServer)
         patch.setattr(size_limit, "LEAST_BYTES", 0)
-        for module in (holds, live_model, trainers, model_set, model_choice, removals):
+        for module in (holds, live_model, trainers, model_set, removal_checks, removals):
             patch.setattr(module, "open_location", lambda _: cluster.challenger.store)
         if setup.saves_early:
             patch.setattr(memory, "_BASE_CHANGE_BYTES", 0)

@@ -181,6 +181,7 @@ def full_state() -> WorkerState:
         examples=10,
         counters=TrainingCounters(batches_dropped=1, passed_over=4, late=2, retimed=4),
         event_ts_us=5,
+        first_event_ts_us=3,
     )
 
 
@@ -192,11 +193,11 @@ def test_legacy_state_loads_with_zero_event_time_and_late_counts() -> None:
     old = {
         name: value
         for name, value in fields(guard=None).items()
-        if name not in ("late", "event_ts_us", "retimed")
+        if name not in ("late", "event_ts_us", "first_event_ts_us", "retimed")
     }
     counters = replace(full_state().counters, late=0, retimed=0)
     assert WorkerState.decode(packed(old)) == replace(
-        full_state(), event_ts_us=0, counters=counters
+        full_state(), event_ts_us=0, first_event_ts_us=0, counters=counters
     )
 
 
@@ -207,6 +208,7 @@ def test_counters_are_stored_under_their_released_names() -> None:
         "batches_dropped": 1,
         "positions_skipped": 4,
         "event_ts_us": 5,
+        "first_event_ts_us": 3,
         "late": 2,
         "retimed": 4,
     }

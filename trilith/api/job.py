@@ -93,7 +93,7 @@ class Job:
         Args:
             events: Replaces the job's source with a DataFrame, an Arrow table, a path, or an iterable of records in
                 time order. The records are all read before training starts.
-            accept_change: Apply an edit of the job or its code even if it raises the loss, or cannot be measured.
+            accept_change: Apply an edit of the job or its code that raises the loss, cannot be measured, or renames the job.
 
         Raises:
             JobFileError: If the job is invalid.
@@ -136,7 +136,7 @@ class Job:
 
         Args:
             events: Replaces the job's source, and may be endless because a background thread consumes it.
-            accept_change: Apply an edit of the job or its code even if it raises the loss, or cannot be measured.
+            accept_change: Apply an edit of the job or its code that raises the loss, cannot be measured, or renames the job.
 
         Raises:
             JobFileError: If the job is invalid.

@@ -50,7 +50,7 @@ AcceptChange = Annotated[
     bool,
     typer.Option(
         "--accept-change",
-        help="Apply an edit of the job file or code even if it raises the stored model's loss, or cannot be measured.",
+        help="Apply an edit that raises the stored model's loss, cannot be measured, or renames the job.",
     ),
 ]
 

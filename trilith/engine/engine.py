@@ -22,7 +22,7 @@ from trilith.engine.saved_ids import deleted_identities
 from trilith.ingest.sources.ordering.passes import pass_number, positions_in_all_passes
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.model_spec import ModelSpec
-from trilith.job.opening.removals import model_columns
+from trilith.job.opening.removals import model_columns, partitions_with_skips
 from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.model.recent_examples import RecentExamples
@@ -204,7 +204,8 @@ class Engine:
         positions = self.client.positions()
         stream = self._stream
         source.resume(positions_in_all_passes(positions, passes), self.event_ts_us)
-        source.match_partitions([name for name in positions if pass_number(name) == 0])
+        known = [name for name in positions if pass_number(name) == 0]
+        source.match_partitions([*known, *partitions_with_skips(source, self.skips, known)])
 
         stream.assignment = Assignment(
             generation=0, partitions=tuple(source.partitions()), skips=self.skips.ranges

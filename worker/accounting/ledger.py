@@ -172,6 +172,7 @@ class Ledger:
         self.recent_batches: RecentBatches | None = None
         self.recent_records: RecentRecords | None = None
         self.examples = self.event_ts_us = 0
+        self._first_event_ts_us: int | None = None
         self.counters = TrainingCounters()
         self.positions: Positions = {}
         self.passes: PassProgress | None = None
@@ -222,6 +223,7 @@ class Ledger:
             examples=self.examples,
             counters=replace(self.counters),
             event_ts_us=self.event_ts_us,
+            first_event_ts_us=self._first_event_ts_us,
             passes=self.passes,
         )
 
@@ -235,6 +237,7 @@ class Ledger:
         self.examples = state.examples
         self.counters = replace(state.counters)
         self.event_ts_us = state.event_ts_us
+        self._first_event_ts_us = state.first_event_ts_us
         self.passes = state.passes
 
         # Unreadable metrics are reset too.
@@ -249,6 +252,7 @@ class Ledger:
         self.counters = TrainingCounters()
         self.positions = dict(state.positions)
         self.event_ts_us = state.event_ts_us
+        self._first_event_ts_us = state.first_event_ts_us
         self.passes = state.passes
         self.quarantine.restore(
             replace(state.quarantine, records=0, dropped_batches=0, dropped_positions=0, reasons={})
@@ -639,6 +643,9 @@ class Ledger:
         if self._lateness_us is not None and self.validating:
             self.counters.late += int(np.count_nonzero(clock - event_ts_us > self._lateness_us))
         self.event_ts_us = int(clock[-1])
+        first_us = int(event_ts_us.min())
+        if self._first_event_ts_us is None or first_us < self._first_event_ts_us:
+            self._first_event_ts_us = first_us
 
     def _advance_positions(self, spans: Spans, skipped: int) -> bool:
         """Advance the stream offsets past a batch. Return False if the batch was already recorded."""

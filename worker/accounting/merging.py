@@ -27,11 +27,13 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
     if len(states) <= 1:
         return states[0] if states else None
     passes = (state.passes for state in states if state.passes)
+    firsts_us = [state.first_event_ts_us for state in states]
     return WorkerState(
         metrics=_merge_metrics([state.metrics for state in states]),
         quarantine=_merge_quarantines([state.quarantine for state in states]),
         positions=max_positions(state.positions for state in states),
         event_ts_us=max(state.event_ts_us for state in states),
+        first_event_ts_us=min((first for first in firsts_us if first is not None), default=None),
         examples=sum(state.examples for state in states),
         counters=sum_records(TrainingCounters, (state.counters for state in states)),
         # The state of an assignment that has ended still holds its progress, so prefer the newest generation.

@@ -77,6 +77,7 @@ class WorkerState:
     positions: The offset reached in each partition.
     examples: The number of examples trained on, without replayed ones.
     event_ts_us: The latest event time.
+    first_event_ts_us: The earliest event time. It is None before the first example, and 0 if it is unknown.
     prior_examples: The part of `examples` that the shards' own count does not include. The coordinator sets it. If a
         state was saved without it, decode() takes all its examples for such.
     """
@@ -87,6 +88,7 @@ class WorkerState:
     examples: int = 0
     counters: TrainingCounters = field(default_factory=TrainingCounters)
     event_ts_us: int = 0
+    first_event_ts_us: int | None = None
     passes: PassProgress | None = None
     prior_examples: int | None = field(default=None, compare=False)
 
@@ -116,6 +118,8 @@ class WorkerState:
         fields |= {
             _SAVED_AS[name]: count for name, count in self.counters.counts().items() if count
         }
+        if self.first_event_ts_us is not None:
+            fields["first_event_ts_us"] = self.first_event_ts_us
         if self.passes:
             fields["passes"] = self.passes[:-1]  # without `generation`
         if self.prior_examples is not None:
@@ -141,6 +145,7 @@ class WorkerState:
                 # States of older versions lack some of these.
                 examples=int(fields.get("examples", 0)),
                 event_ts_us=int(fields.get("event_ts_us", 0)),
+                first_event_ts_us=_parse_first_event_time(fields),
                 counters=TrainingCounters(
                     **{name: int(fields.get(saved, 0)) for name, saved in _SAVED_AS.items()}
                 ),
@@ -167,6 +172,12 @@ def _decompress_state(data: bytes) -> bytes:
     if len(plain) != length or not stream.eof or stream.unused_data:
         raise ValueError("the data's length does not match its header")
     return plain
+
+
+def _parse_first_event_time(fields: Mapping[str, Any]) -> int | None:
+    if "first_event_ts_us" in fields:
+        return int(fields["first_event_ts_us"])
+    return 0 if fields.get("examples") else None
 
 
 def _parse_quarantine(fields: Mapping[str, Any]) -> QuarantineState:

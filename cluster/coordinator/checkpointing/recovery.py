@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Generic
 
 from trilith.base import phrases
-from trilith.base.errors import IncompatibleModelError, SpecError, TrilithError
+from trilith.base.errors import IncompatibleModelError, TrilithError
 from trilith.base.module_calls import keeping_module_process, runs_module
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.checkpointing.starting_removals import (
+    check_start_reaches_live_model,
     resume_without_skipped_records,
     stored_removals,
 )
@@ -25,9 +26,7 @@ from trilith.ps.store.lifecycle.change_snapshots import KEPT_DAYS, keep_model_be
 from trilith.ps.store.names import GUARD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.ownership import check_store_owner
-from trilith.ps.store.records.serving_record import read_serving_record
 from trilith.ps.store.records.verdict import delete_normal_verdict
-from trilith.ps.store.removals.links import read_links
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
 if TYPE_CHECKING:
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
     from trilith.job.plan import JobConfig, Plan
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.changes.centering import Centering
-    from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 
@@ -127,20 +125,6 @@ def adapt_plan_to_checkpoint(
     listed_names = [feature.name for feature in listed_features]
     changes = (*notes, *describe_changes(stored_features, features, listed_names, wanted.reset))
     return FittedPlan(fitted, changes, rows=stored.rows)
-
-
-def check_start_reaches_live_model(location: Location, wanted: ResumeSpec) -> None:
-    """Raise SpecError if the user starts a job from an older checkpoint, but its servers use another job's model."""
-    if wanted.epoch is None or wanted.accepts_change:
-        return
-    links = read_links(location)
-    stores = {} if links is None else dict(links.stores)
-    live = read_serving_record(location).live if stores else ""
-    if live in stores:
-        raise SpecError(
-            f"--from would not reach the live model {live}, which another job trains in {stores[live]}; "
-            "start that job with --from instead, or pass --accept-change to revert only this job's own model"
-        )
 
 
 def check_plan(

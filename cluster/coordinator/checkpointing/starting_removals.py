@@ -5,10 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.base.errors import CorruptFileError, ForeignFileError, SpecError
 from trilith.engine.warm_start import StoreStart
 from trilith.job.opening.removals import check_deletions_follow, model_columns
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.removals.clean import choose_clean, require_clean, with_all_offsets
+from trilith.ps.store.records.serving_record import ServingRecord, read_serving_record
+from trilith.ps.store.removals.clean import (
+    choose_clean,
+    require_clean,
+    trained_skips,
+    with_all_offsets,
+)
+from trilith.ps.store.removals.links import read_links
 from trilith.ps.store.removals.notice import Removals
 from trilith.ps.store.removals.stored import StoredRemovals
 
@@ -19,6 +27,7 @@ if TYPE_CHECKING:
     from trilith.engine.warm_start import WarmStart
     from trilith.job.plan import JobConfig
     from trilith.ps.store.catalog import CheckpointCatalog
+    from trilith.ps.store.location import Location
     from trilith.ps.store.resume import ResumeSpec
 
 
@@ -82,7 +91,43 @@ def resume_without_skipped_records(
     newest = catalog.take_inventory().newest_intact(())
     if newest is None:
         return wanted
+    if trained_skips(location, newest, history) and _is_own_model_unused(location):
+        return wanted  # the job must serve the promoted model, and then goes back if it can
+
     clean = choose_clean(location, newest, history, notify, is_default=True)
     has_same_skips = history.ranges_after(with_all_offsets(location, clean)) == clean.skips
     # Naming the checkpoint makes all shards reload it, even those that have outlived an earlier run.
     return wanted if clean is newest and has_same_skips else replace(wanted, epoch=clean.at.epoch)
+
+
+def check_start_reaches_live_model(location: Location, wanted: ResumeSpec) -> None:
+    """Raise SpecError if the user starts a job from an older checkpoint, but its servers use another job's model."""
+    if wanted.epoch is None or wanted.accepts_change:
+        return
+    if live := _promoted_model(location, _serving_record(location)):
+        raise SpecError(
+            f"--from would not reach the live model {live}, which another job trains; start that job with "
+            "--from instead, or pass --accept-change to revert only this job's own model"
+        )
+
+
+def _is_own_model_unused(location: Location) -> bool:
+    record = _serving_record(location)
+    others = {source.name for source in record.sources}
+    has_own_share = any(share > 0 for name, share in record.shares.items() if name not in others)
+    return _promoted_model(location, record) is not None and not has_own_share
+
+
+def _promoted_model(location: Location, record: ServingRecord) -> str | None:
+    """Return the name of the live model if another job trains it."""
+    # Only the links tell another job's model from this job's own with other label weights.
+    links = read_links(location)
+    others = [source.name for source in record.sources] if links is None else dict(links.stores)
+    return record.live if record.live in others else None
+
+
+def _serving_record(location: Location) -> ServingRecord:
+    try:
+        return read_serving_record(location)
+    except (CorruptFileError, ForeignFileError):
+        return ServingRecord()  # the job reports this, and serves its own model

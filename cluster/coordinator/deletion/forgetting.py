@@ -41,14 +41,14 @@ _POLL_S = 0.05
 def forget(
     job: CoordinatorContext, exchange: RemovalExchange, ids: Mapping[str, U64], wait_s: float
 ) -> bool:
-    """Save a deletion, and pass it on to other jobs. Raises NoStoreError, JobBusyError or StoreError.
+    """Save a deletion, and pass it on to other jobs. Raises NoStoreError, SpecError, JobBusyError or StoreError.
 
     Returns whether the shards and reachable replicas have completed it within `wait_s`.
     """
     exchange.require_durable("a permanent deletion")
     job.deletions.change(lambda deletions: deletions.with_ids(ids))
     job.fleet.request_heartbeat()
-    exchange.share()
+    exchange.share_deletion(ids)
 
     version = job.deletions.current.version
     deadline_s = job.clock.monotonic_s() + wait_s

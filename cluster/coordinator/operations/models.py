@@ -12,6 +12,10 @@ from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.model_scores import model_scores, model_values
 from trilith.cluster.coordinator.publishing.model_choice import check_multi_model_support
+from trilith.cluster.coordinator.publishing.removal_checks import (
+    check_may_get_traffic,
+    check_new_model,
+)
 from trilith.cluster.coordinator.reports import ServedModel, Trainer
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.serving.predict.inputs import input_fields
@@ -136,7 +140,7 @@ def add_model(
         )
     _check_request_columns(coordinator, model, new_columns=new_columns)
     if not model.shares_replica:
-        coordinator.removals.introduce(model)
+        check_new_model(job, model)
 
     def with_model_added(record: ServingRecord) -> ServingRecord:
         shares = {**record.shares, model.name: share}
@@ -149,6 +153,7 @@ def add_model(
     # During a pause or hold, the new model needs a pinned checkpoint too.
     if not job.publishing.is_enabled:
         coordinator.holds.save()
+    coordinator.removals.poll()
 
 
 def set_model_share(
@@ -157,6 +162,8 @@ def set_model_share(
     """Set a challenger's share of the requests. Raises SpecError, StoreError."""
     served = coordinator.models
     _check_model_exists(served.names, name)
+    if share > served.record.shares.get(name, 0.0):
+        check_may_get_traffic(coordinator.job, name, served.followed_model(name))
 
     def with_share_set(record: ServingRecord) -> ServingRecord:
         if name == (record.live or coordinator.plan.name):
@@ -227,6 +234,7 @@ def promote(
         return replace(record, live=name, shares=shares)  # 5
 
     if name != served.live_model:
+        check_may_get_traffic(coordinator.job, name, served.followed_model(name))
         trainer = served.trainers.trainer_of(name)
         state = "alive" if trainer is None else trainer.state
         _check_model_ready(  # 1

@@ -174,6 +174,8 @@ def _roll_back(
     all_skips = rollback.all_skips
     learned_again = subtract_ranges(job.ownership.skips, all_skips)
 
+    assigned = job.ownership.partition_owners()
+
     crash_point("rollback.pause")
     with (
         paused_workers(job, "rollback", PAUSE_WORKERS_S, reporter),
@@ -202,10 +204,12 @@ def _roll_back(
     job.lifecycle.woken.set()
     job.fleet.request_heartbeat()
 
+    partitions = {*present.positions, *assigned}
+
     def record_change(history: SkipHistory) -> SkipHistory:
         now_us = job.clock.now_us()
         history = history.with_lifted(rollback.lifted, now_us)
-        return history.with_skipped(rollback.skipped, now_us, is_binding=is_binding)
+        return history.with_skipped(rollback.skipped, now_us, partitions, is_binding=is_binding)
 
     crash_point("rollback.save_skips")
     _commit(job, lambda: job.skips.change(record_change))

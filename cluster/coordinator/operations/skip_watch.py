@@ -5,15 +5,17 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import OperationCancelledError, PsError
+from trilith.base.errors import IncompatibleModelError, OperationCancelledError, TrilithError
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operations.rollback import roll_back, switch_to_checkpoint
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S, commit_current_state
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ps.store.removals.clean import (
     describe_trained,
+    describe_unreplayable,
     newest_clean,
     trained_skips,
+    unreplayable_partitions,
     with_all_offsets,
 )
 from trilith.ps.store.removals.ranges import subtract_ranges
@@ -21,7 +23,7 @@ from trilith.ps.store.removals.ranges import subtract_ranges
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operation_tracker import RunningOperation
-    from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.manifest import Manifest, Skips
     from trilith.ps.store.removals.skips import SkipHistory
 
 _POLL_S = 1.0
@@ -53,7 +55,7 @@ class SkipWatch:
                 self.step()
             except OperationCancelledError:
                 pause_s = _RETRY_S
-            except PsError as error:
+            except TrilithError as error:
                 pause_s = _RETRY_S
                 self._report(f"Skipped records may still be in the model: {error}", "fix the cause")
 
@@ -61,6 +63,9 @@ class SkipWatch:
         """Apply the current history, unless that has been done. Raises the errors of a rollback."""
         job = self._job
         history = job.skips.current
+        # An operator's restore may have solved the problem.
+        if self._problem is not None and job.plan.store and self._is_obeyed_by(job.store.newest):
+            self._problem = None
         if history is self._applied or not history.changes:
             return
 
@@ -82,9 +87,11 @@ class SkipWatch:
         history = job.skips.current
         if manifest is None:
             return history.ranges == job.ownership.skips
-        manifest = with_all_offsets(job.store.require_store(_OPERATION).location, manifest)
-        is_clean = not history.trained_by(manifest)
-        return is_clean and history.ranges_after(manifest) == job.ownership.skips
+        location = job.store.require_store(_OPERATION).location
+        has_same_skips = (
+            history.ranges_after(with_all_offsets(location, manifest)) == job.ownership.skips
+        )
+        return has_same_skips and not trained_skips(location, manifest, history)
 
     def _apply(self) -> None:
         coordinator = self._coordinator
@@ -96,28 +103,43 @@ class SkipWatch:
             paused_workers(job, _OPERATION, PAUSE_WORKERS_S, operation),
         ):
             present = commit_current_state(coordinator, operation, forced=job.store.newest is None)
-            history = job.skips.current
-            trained = trained_skips(location, present, history)
-            clean = newest_clean(location, history) if trained else None
-
-            if clean is not None:
-                roll_back(coordinator, clean.at.epoch, {}, operation)
-                job.notify(
-                    f"{describe_trained(present, trained)}, so the job has gone back to checkpoint "
-                    f"{clean.at.epoch}, and continues without them"
-                )
-            else:
+            trained = trained_skips(location, present, job.skips.current)
+            obstacle = self._go_back(present, trained, operation) if trained else None
+            if obstacle is not None or not trained:
                 self._skip_from_now_on(operation)
 
         job.lifecycle.woken.set()
-        if trained and clean is None:
-            self._report(
-                f"The model's {describe_trained(present, trained)}, and no checkpoint precedes them",
-                "train a new model in another store. If those records are good after all, run ps-admin "
-                f"restore {present.at.epoch} --lift-skips",
-            )
-        else:
+        if obstacle is None:
             self._problem = None
+        else:
+            self._report(
+                f"The model's {describe_trained(present, trained)}",
+                f"{obstacle}. If those records are good after all, run ps-admin restore {present.at.epoch} --lift-skips",
+            )
+
+    def _go_back(
+        self, present: Manifest, trained: Skips, operation: RunningOperation
+    ) -> str | None:
+        """Roll back to the newest clean checkpoint. Return why that is left to an operator, or None if it is done."""
+        job = self._job
+        history = job.skips.current
+        location = job.store.require_store(_OPERATION).location
+        clean = newest_clean(location, history)
+        if clean is None:
+            return "no checkpoint precedes them, so train a new model in another store"
+
+        readable = job.plan.source.partitions()
+        if lost := unreplayable_partitions(location, present, clean, history, readable):
+            return describe_unreplayable(lost, f"run ps-admin restore {clean.at.epoch}")
+        try:
+            roll_back(self._coordinator, clean.at.epoch, {}, operation)
+        except IncompatibleModelError:
+            return "the earlier checkpoints have another model, so train a new one in another store"
+        job.notify(
+            f"{describe_trained(present, trained)}, so the job has gone back to checkpoint {clean.at.epoch}, "
+            "and continues without them"
+        )
+        return None
 
     def _skip_from_now_on(self, operation: RunningOperation) -> None:
         """Give the paused workers the new ranges, by a rollback to the present that changes no weights."""
@@ -136,7 +158,9 @@ class SkipWatch:
                 switch_to_checkpoint(coordinator, target, present, skips, None, operation)
 
     def _report(self, text: str, advice: str) -> None:
-        problem = Problem("bad", text, advice)
+        problem = Problem(
+            "bad" if self._coordinator.models.has_own_traffic else "warning", text, advice
+        )
         if problem != self._problem:
             self._job.notify(f"{text}; {advice}")
         self._problem = problem

@@ -8,11 +8,9 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, ForeignFileError, PsError, SpecError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.publishing.removal_checks import withholding_reason
 from trilith.cluster.coordinator.publishing.trainers import TrainerMonitors
-from trilith.ps.store.catalog import CheckpointCatalog
-from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import ServingRecord
-from trilith.ps.store.removals.clean import unclean_reason
 from trilith.serving.server.served_models import ServedModels
 
 if TYPE_CHECKING:
@@ -21,13 +19,14 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.store.records.serving_record import HeldModels, ModelSource
-    from trilith.ps.store.removals.skips import SkipHistory
     from trilith.serving.server.served_models import FollowedModel, ModelsReport
 
 # How often to retry a model that could not be read when the job started, or that is withheld.
 _RETRY_S = 10.0
 # How often to look for the new model of a store that has been replaced.
 _RENEW_S = 1.0
+# The advice for a model that is withheld because it has trained on skipped records.
+RUN_ITS_JOB = "run its job, which then goes back and skips them"
 
 
 def check_multi_model_support(job: CoordinatorContext) -> None:
@@ -45,16 +44,6 @@ def check_multi_model_support(job: CoordinatorContext) -> None:
             "serving several models requires serve.parts: 1, because each server needs all embeddings "
             "of the other model; remove serve.parts"
         )
-
-
-def withholding_reason(model: FollowedModel, history: SkipHistory) -> str | None:
-    """Return why another job's model may not be served, or None if it may. Raises StoreError."""
-    if model.shares_replica or not history.changes:
-        return None
-    location = open_location(model.store)
-    return unclean_reason(
-        location, CheckpointCatalog(location).newest_intact(warn=lambda _: None), history
-    )
 
 
 class ServedModelSet:
@@ -292,7 +281,7 @@ class ServedModelSet:
             try:
                 model = self.read(source)
                 if reason := withholding_reason(model, self._job.skips.current):
-                    raise SpecError(reason)  # noqa: TRY301  # it is reported like any other fault
+                    raise SpecError(f"{reason}; {RUN_ITS_JOB}")  # noqa: TRY301  # it is reported like any other fault
             except Exception as error:  # noqa: BLE001  # a job file may be wrong in any way; the job itself goes on
                 if source.name not in self.faults:
                     self._job.notify(f"model {source.name} cannot be served: {error}; trying again")

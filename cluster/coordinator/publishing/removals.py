@@ -12,30 +12,35 @@ from trilith.base.errors import (
     JobBusyError,
     NoStoreError,
     PsError,
-    SpecError,
     StoreUnavailableError,
 )
 from trilith.base.redaction import redact_url
+from trilith.cluster.coordinator.publishing.model_choice import RUN_ITS_JOB
+from trilith.cluster.coordinator.publishing.removal_checks import (
+    check_deletion_reaches,
+    followed_columns,
+)
 from trilith.job.opening.removals import model_columns
 from trilith.ps.store.catalog import NewestCheckpointPoller
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.withdrawals import delete_handover, read_handover
 from trilith.ps.store.removals.board import NoticeFolder
 from trilith.ps.store.removals.clean import unclean_reason
-from trilith.ps.store.removals.columns import ModelColumns
 from trilith.ps.store.removals.links import Links, read_links, write_links
 from trilith.ps.store.removals.notice import Notice, Removals
 from trilith.ps.store.removals.stored import REMOTE_PAUSE_S, StoreBoard
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
+    from trilith.base.arrays import U64
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
     from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
     from trilith.ps.deletions import Deletions
     from trilith.ps.store.location import Location
     from trilith.ps.store.removals.board import Board
+    from trilith.ps.store.removals.columns import ModelColumns
     from trilith.serving.server.served_models import FollowedModel
 
 _POLL_S = 1.0
@@ -155,17 +160,10 @@ class RemovalExchange:
             self._withdrawals.change([change], wait=True)
         job.skips.change(lambda history: history.merged(removals.skips))
 
-    def introduce(self, model: FollowedModel) -> None:
-        """Exchange removals with the store of a model that is about to be served.
-
-        Raises SpecError if the model has trained on skipped records, JobBusyError or StoreError.
-        """
-        store = _ServedStore.open(model.store)
-        self._exchange(store.peer)
-        self._follow_renamed_columns([model])
-        reason = unclean_reason(store.location, store.checkpoints.poll(), self._job.skips.current)
-        if reason is not None:
-            raise SpecError(f"{model.name} cannot be served: {reason}")
+    def share_deletion(self, ids: Mapping[str, U64]) -> None:
+        """Call share() after a deletion, and raise SpecError if a served model may still use these IDs."""
+        self.share()
+        check_deletion_reaches(self._job, self._models.trained_elsewhere(), ids)
 
     def share(self) -> None:
         """Post the job's removals on all boards now, and stop serving the models that contain skipped records.
@@ -188,7 +186,7 @@ class RemovalExchange:
                 "the change applies to this job, but has not reached the other jobs on its data; fix the "
                 f"cause, and repeat the call: {'; '.join(failures)}"
             )
-        self._withhold_unclean_models()
+        self.withhold_unclean_models()
 
     def run(self) -> None:
         """Poll the boards until the job stops, and then post the last changes."""
@@ -215,7 +213,7 @@ class RemovalExchange:
                 self._try(peer, self._exchange)
 
         try:
-            self._withhold_unclean_models()
+            self.withhold_unclean_models()
         except PsError:
             return  # The replicas report a store that they cannot read.
 
@@ -259,7 +257,7 @@ class RemovalExchange:
         """List the deleted IDs under the columns of the other served models too, because the replicas apply one list."""
         deletions = self._job.deletions.current
         for model in models:
-            columns = ModelColumns.of(model.specs[0].features)
+            columns = followed_columns(model)
             if self._renamed_for.get(columns) is not deletions:
                 self.adopt(Notice(self._columns, Removals(deletions)).removals_for(columns))
                 self._renamed_for[columns] = deletions
@@ -277,18 +275,20 @@ class RemovalExchange:
             self._served = served
 
             stores = tuple((name, store.location.url) for name, store in served.items())
-            links = Links(self._columns, tuple(log.link for log in self._logs), stores)
+            links = Links(
+                self._columns, tuple(log.link for log in self._logs), stores, self._location.url
+            )
             if links != self._links:
                 write_links(self._location, links)
                 self._links = links
 
-    def _withhold_unclean_models(self) -> None:
+    def withhold_unclean_models(self, *, is_resuming: bool = False) -> None:
         """Stop serving each other model whose newest checkpoint has trained on skipped records. Raises StoreError.
 
-        During a pause or a hold, the replicas serve earlier checkpoints, which must stay as they are.
+        During a pause or a hold, the replicas serve earlier checkpoints, which must stay as they are until it ends.
         """
         history = self._job.skips.current
-        if not history.changes or not self._job.publishing.is_enabled:
+        if not history.changes or not (is_resuming or self._job.publishing.is_enabled):
             return
         for model in self._models.trained_elsewhere():
             store = self._served.get(model.name)
@@ -296,7 +296,7 @@ class RemovalExchange:
                 with _holding(store.peer.lock, store.peer.title):
                     reason = unclean_reason(store.location, store.checkpoints.poll(), history)
                 if reason is not None:
-                    self._models.withhold(model.name, reason)
+                    self._models.withhold(model.name, f"{reason}; {RUN_ITS_JOB}")
 
 
 @contextmanager

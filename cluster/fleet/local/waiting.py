@@ -23,7 +23,7 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.cluster.admin.errors import AdminStartError
-from trilith.cluster.coordinator.publishing.model_choice import withholding_reason
+from trilith.cluster.coordinator.publishing.removal_checks import withholding_reason
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.job_processes import make_replica, stop_replicas
 from trilith.ingest.events_service.relay import EventsRelay

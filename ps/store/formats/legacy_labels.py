@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import json
-import zlib
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import msgpack
-
 from trilith.ps.labels import SCORER_LOGIT, LabelTarget, parse_statistics_variable
+from trilith.ps.store.formats.worker_fields import read_worker_fields
 
 if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
 
-# Those releases wrote the worker state as a header of this size, and then compressed msgpack up to this size.
-_HEADER_BYTES = 9
-_MOST_STATE_BYTES = 64 << 20
 # Only a feed with several labels has this table. Its metrics cover only its first label.
 _FEED_LABELS = "@label_sums"
 # Without label statistics, a checkpoint does not show the loss of a label, so it is assumed.
@@ -72,8 +67,7 @@ def _labels_of_scorer(description: ModelDescription) -> dict[str, LabelTarget]:
 def _labels_in_metrics(worker: bytes) -> dict[str, LabelTarget] | None:
     """Return the labels of a multi-task model, {} for a single label, or None if the state is unreadable."""
     try:
-        state = zlib.decompressobj().decompress(worker[_HEADER_BYTES:], _MOST_STATE_BYTES)
-        heads = msgpack.unpackb(state)["metrics"]["spec"].get("heads", ())
-    except (zlib.error, ValueError, KeyError, TypeError):
+        heads = read_worker_fields(worker)["metrics"]["spec"].get("heads", ())
+    except (KeyError, TypeError):
         return None
     return {name: _NUMERIC if is_numeric else _BINARY for name, is_numeric in heads}

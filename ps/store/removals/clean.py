@@ -9,13 +9,15 @@ from trilith.base.errors import SpecError
 from trilith.base.formatting import summarize_reasons
 from trilith.base.redaction import redact_url
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.formats.worker_fields import read_worker_fields
 from trilith.ps.store.records.retired import load_retired_offsets
-from trilith.ps.store.removals.ranges import format_ranges
+from trilith.ps.store.removals.matching import other_parts, without_records
+from trilith.ps.store.removals.ranges import format_ranges, subtract_ranges
 from trilith.ps.store.removals.skips import read_skip_history
-from trilith.ps.stream import display_names
+from trilith.ps.stream import EVENT_TIME, display_name, display_names
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection, Sequence
 
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, Skips
@@ -29,7 +31,30 @@ def with_all_offsets(location: Location, manifest: Manifest) -> Manifest:
 
 def trained_skips(location: Location, manifest: Manifest, history: SkipHistory) -> Skips:
     """Return the skipped ranges that a checkpoint has trained on. Raises StoreError."""
-    return history.trained_by(with_all_offsets(location, manifest)) if history.changes else {}
+    trained = history.trained_by(with_all_offsets(location, manifest)) if history.changes else {}
+    if EVENT_TIME not in trained:
+        return trained
+
+    # The model may have begun after the range. A listed manifest lacks the workers' state, which records that.
+    worker = manifest.worker or CheckpointCatalog(location).read(manifest.at).worker
+    first_us = read_worker_fields(worker).get("first_event_ts_us", 0)
+    return subtract_ranges(trained, {EVENT_TIME: ((0, first_us),)})
+
+
+def unreplayable_partitions(
+    location: Location,
+    newest: Manifest,
+    earlier: Manifest,
+    history: SkipHistory,
+    readable: Collection[str],
+) -> list[str]:
+    """Return the partitions whose good records a model would lose by going back, because the source lacks them now."""
+    ends = with_all_offsets(location, newest).positions
+    begins = with_all_offsets(location, earlier).positions
+    trained: Skips = {name: ((begins.get(name, 0), end),) for name, end in ends.items()}
+    good = without_records(trained, history.ranges, history.offsets_per_record)
+    first_pass = other_parts(good, good)
+    return sorted(map(display_name, first_pass - other_parts(readable, good)))
 
 
 def newest_clean(location: Location, history: SkipHistory) -> Manifest | None:
@@ -90,8 +115,13 @@ def unclean_reason(location: Location, newest: Manifest | None, history: SkipHis
     trained = trained_skips(location, newest, read_skip_history(location).merged(history))
     if not trained:
         return None
+    return f"its {describe_trained(newest, trained)}"
+
+
+def describe_unreplayable(lost: Sequence[str], remedy: str) -> str:
     return (
-        f"its {describe_trained(newest, trained)}; run its job, which then goes back and skips them"
+        f"going back to before the skipped records would also lose the training on {summarize_reasons(lost)}, "
+        f"which the source no longer has; put that data back, or {remedy} to go back anyway"
     )
 
 

@@ -9,9 +9,9 @@ if TYPE_CHECKING:
     from trilith.ps.block.fields import FieldReader
     from trilith.ps.features import Features
 
-# An integer is its own identity, and smaller ones also occur as hours, counts and codes in unrelated columns. A larger
-# identity is a hash or a long ID, which does not occur elsewhere by chance.
-SMALLEST_DISTINCTIVE_ID = 1 << 32
+# An integer is its own identity, and smaller ones also occur as hours, codes and other things' numbers in unrelated
+# columns. This limit is above all integers of 11 digits, and below all but 0.05% of the hashes of strings.
+SMALLEST_DISTINCTIVE_ID = 1 << 37
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,9 @@ class ModelColumns:
         if column not in self.names or self.counterparts(column, other):
             return set()
         continued = (self.counterparts(name, other) for name in self.names)
-        return other.names.difference(*continued)
+        new = other.names.difference(*continued)
+        # The recommended items continue only the recommended items.
+        return new if column == self.item else new - {other.item}
 
     def encode(self) -> list[object]:
         return [self.features, self.item]

@@ -6,7 +6,7 @@ With this record, a reader or a command finds them while the job is stopped.
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -35,11 +35,28 @@ class LogLink(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """A job's columns, its event logs, and the name and store URL of each other model that it serves."""
+    """A job's columns, its event logs, and the name and store URL of each other model that it serves.
+
+    store: The URL that the job's own store had, which shows that the store has been moved or copied since.
+    """
 
     columns: ModelColumns
     logs: tuple[LogLink, ...] = ()
     stores: tuple[tuple[str, str], ...] = ()
+    store: str = ""
+
+    def seen_from(self, location: Location) -> Links:
+        """Return the links of a folder that was moved or copied with its neighbors, which are then its own."""
+        if not location.is_local or self.store in ("", location.url) or "://" in self.store:
+            return self
+
+        def moved(path: str | Path) -> str:
+            return os.path.normpath(Path(location.url) / os.path.relpath(path, self.store))
+
+        # No host is known to have these folders, so a missing one does not count as deleted.
+        logs = tuple(log._replace(folder=Path(moved(log.folder)), host="") for log in self.logs)
+        stores = tuple((name, url if "://" in url else moved(url)) for name, url in self.stores)
+        return replace(self, logs=logs, stores=stores)
 
 
 def read_links(location: Location) -> Links | None:
@@ -70,7 +87,7 @@ def check_links(location: Location) -> Links | None:
         (store.read_str(), os.fsdecode(store.read_bytes()))
         for store in fields.read_entries("store", 2)
     )
-    return Links(columns, logs, stores)
+    return Links(columns, logs, stores, os.fsdecode(fields.read_bytes())).seen_from(location)
 
 
 def write_links(location: Location, links: Links) -> None:
@@ -79,5 +96,6 @@ def write_links(location: Location, links: Links) -> None:
         links.columns.encode(),
         [[os.fsencode(log.folder), log.host, log.owns_all_streams] for log in links.logs],
         [[name, os.fsencode(url)] for name, url in links.stores],
+        os.fsencode(links.store),
     ]
     location.write(LINKS, [encode_record(FileKind.LINKS, fields)])

@@ -82,9 +82,12 @@ class Notice:
     def unmatched_columns(self, receiver: ModelColumns) -> dict[str, set[str]]:
         """Return the columns whose deleted IDs could not follow a rename, each with its possible new names."""
         unmatched = {}
-        for column, ids in self.removals.deletions.ids.items():
+        listed = self.removals.deletions.ids
+        for column, ids in listed.items():
             successors = self.columns.possible_successors(column, receiver)
-            if successors and ids[0] < SMALLEST_DISTINCTIVE_ID:
+            small = ids[ids < SMALLEST_DISTINCTIVE_ID]
+            has_followed = any(np.isin(small, listed.get(new, ())).all() for new in successors)
+            if successors and not has_followed:
                 unmatched[column] = successors
         return unmatched
 

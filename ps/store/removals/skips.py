@@ -14,7 +14,13 @@ from trilith.ps.block.fields import FieldReader
 from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import SKIPS
 from trilith.ps.store.records.versioned import VersionedRecord
-from trilith.ps.store.removals.matching import ranges_in_partitions, without_records
+from trilith.ps.store.removals.matching import (
+    adoptable_parts,
+    other_parts,
+    ranges_in_partitions,
+    ranges_read_in_another_order,
+    without_records,
+)
 from trilith.ps.store.removals.ranges import intersect_ranges, subtract_ranges, union_ranges
 from trilith.ps.stream import EVENT_TIME, max_positions
 
@@ -32,7 +38,8 @@ _UNDATED = 0
 class SkipChange(NamedTuple):
     """Ranges that were skipped or lifted at one time.
 
-    ranges: The items of a `Skips`, in the names and offsets of the job that made the change.
+    ranges: The items of a `Skips`, in the names and offsets of the job that made the change. A partition without
+        ranges shows how that job divided the rest of a file.
     offsets_per_record: How many offsets that job counts for each record of its source.
     is_binding: Whether a model that has already trained on the ranges must go back. Otherwise they apply only to
         further training.
@@ -84,10 +91,13 @@ class SkipHistory:
     def _binding_ranges(self) -> Skips:
         return self._apply(change for change in self.changes if change.is_binding)
 
-    def with_skipped(self, ranges: Skips, now_us: int, *, is_binding: bool = True) -> SkipHistory:
-        return self._with_change(
-            ranges, self._next_time_us(now_us), is_lift=False, is_binding=is_binding
-        )
+    def with_skipped(
+        self, ranges: Skips, now_us: int, partitions: Iterable[str] = (), *, is_binding: bool = True
+    ) -> SkipHistory:
+        """Add ranges. `partitions` are those of the job, of which the change keeps the other parts of the same files."""
+        parts: Skips = dict.fromkeys(other_parts(ranges, partitions), ())
+        time_us = self._next_time_us(now_us)
+        return self._with_change(parts | ranges, time_us, is_lift=False, is_binding=is_binding)
 
     def with_lifted(self, ranges: Skips, now_us: int) -> SkipHistory:
         return self._with_change(ranges, self._next_time_us(now_us), is_lift=True, is_binding=True)
@@ -107,7 +117,21 @@ class SkipHistory:
 
     def trained_by(self, manifest: Manifest) -> Skips:
         """Return the skipped ranges that a checkpoint has trained on. They are empty if it is clean."""
-        return self._trained(manifest, self._binding_ranges)
+        ranges = self._binding_ranges
+        unmatched = ranges_read_in_another_order(
+            ranges, manifest.positions, self.offsets_per_record
+        )
+        return union_ranges(self._trained(manifest, ranges), unmatched)
+
+    def file_parts(self, own: Iterable[str]) -> set[str]:
+        """Return the partitions into which a job with the partitions `own` should divide the files that have ranges.
+
+        Offsets in a sorted or shuffled file mean the same only in the same parts and the same order.
+        """
+        divisions = [
+            [name for name, _ in change.ranges] for change in self.changes if not change.is_lift
+        ]
+        return other_parts(self.ranges.keys() - {EVENT_TIME}, adoptable_parts(divisions, own))
 
     def ranges_after(self, manifest: Manifest) -> Skips:
         """Return the ranges that a job leaves out, and records in its checkpoints, if it continues from this one."""

@@ -12,6 +12,7 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import IDENTITY
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.deletions import read_deletions
+from trilith.ps.store.records.serving_record import read_serving_record
 from trilith.ps.store.records.versioned import poll_in_background
 from trilith.ps.store.records.withdrawals import read_handover, read_withdrawals
 from trilith.ps.store.removals.board import LocalLogBoard, NoticeFolder, has_news
@@ -117,15 +118,25 @@ def share_stored_removals(location: Location, host: str) -> None:
 
     Raises StoreError if a board did not get them.
     """
-    links = read_links(location) or Links(ModelColumns())
-    notice = StoredRemovals(location).read_notice()
+    links = read_links(location)
     failures = []
-    boards: list[Board] = [StoreBoard(open_location(url)) for _, url in links.stores]
+    if links is None:
+        links = Links(ModelColumns())
+        unlinked = read_serving_record(location).sources
+        failures += [f"the store does not record where {source.name} is" for source in unlinked]
+
+    notice = StoredRemovals(location).read_notice()
+    boards: list[Board] = []
+    for name, url in links.stores:
+        served = open_location(url)
+        if links.store != location.url and _read_identity_file(served) is None:
+            failures.append(f"this store was moved or copied without that of {name}")
+        boards.append(StoreBoard(served))
     for log in links.logs:
         if log.folder.is_dir():
             boards.append(LocalLogBoard(log))
         elif log.host != host:  # otherwise the log has been deleted
-            failures.append(f"this machine lacks the event log {log.folder}")
+            failures.append(f"the event log is not at {log.folder} on this machine")
 
     for board in boards:
         try:

@@ -323,6 +323,7 @@ def test_challenger_needs_its_own_store_and_no_new_required_columns(
         "input_fields",
         lambda read: {name: SimpleNamespace(required=read[name]) for name in read},
     )
+    monkeypatch.setattr(models, "check_new_model", Mock())
     choice = Mock(
         names=["job", "served"],
         followed_model={"served": SimpleNamespace(features={"served": False})}.get,

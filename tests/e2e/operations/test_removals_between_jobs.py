@@ -1,7 +1,7 @@
 """Jobs on the same data obey each other's removals while they run, and a call that cannot reach one fails."""
 
 import shutil
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import pyarrow as pa
@@ -72,8 +72,8 @@ def admin(job, *arguments, exit_code=0):
     return " ".join(result.output.split())
 
 
-def add_model(run, job, share):
-    file = job.write()
+def add_model(run, job, share, **keys):
+    file = job.write(**keys)
     source = ModelSource("", file.read_text(), file.name, str(file.parent))
     run.target.add_model(source, share, new_columns=True)
     until(lambda: all(model.ready for model in run.target.models()), "both models are ready")
@@ -133,7 +133,7 @@ def test_a_model_without_a_clean_checkpoint_is_reported_and_not_started_again(tm
             skip()
             until(
                 lambda: any(
-                    "no checkpoint precedes" in p.text for p in run.target.status().problems
+                    "no checkpoint precedes" in p.advice for p in run.target.status().problems
                 ),
                 "it is unhealthy",
             )
@@ -220,6 +220,108 @@ def test_a_frozen_server_leaves_a_checkpoint_whose_records_are_skipped_later(tmp
         until(lambda: unknown_ids() == 1, "it serves the earlier one")
 
 
+def csv_job(folder, name):
+    """Return a job on the files in the folder `data`, and the keys that make it read them."""
+    return Job(name, folder / name, folder), {"source": {"format": "csv", "path": "data"}}
+
+
+def write_csv(file, numbers, start_s=1_700_000_000):
+    file.parent.mkdir(exist_ok=True)
+    rows = [
+        f"{start_s + n},u{n % 7},{POISON if n in BAD else f'i{n % 6}'},{int(n >= 100)}"
+        for n in numbers
+    ]
+    file.write_text("\n".join(["time,user,item,click", *rows, ""]))
+
+
+@contextmanager
+def served_with(job, keys):
+    with serving(resolve_plan(load_job(job.write(**keys)), follow=True)) as run:
+        until(lambda: run.coordinator.is_finished, "the job has read its files")
+        yield run
+
+
+@pytest.mark.parametrize("order", [{"shuffle": True}, {"order_by": "time"}])
+def test_a_new_model_skips_the_same_records_of_a_file_that_it_would_read_in_another_order(
+    tmp_path, order
+):
+    old, keys = csv_job(tmp_path, "old")
+    new_keys = {"source": keys["source"] | order, "init_from": {"store": str(old.store)}}
+    keys["source"] |= order if "order_by" in order else {"shuffle": False}
+    write_csv(tmp_path / "data" / "a.csv", GOOD)
+    old.train(**keys)
+    good = old.checkpoints()[-1].epoch
+
+    write_csv(tmp_path / "data" / "a.csv", range(LATER.stop))
+    with served_with(old, keys):
+        skip = (
+            f"a.csv~200-320:0-{len(BAD)}"
+            if "order_by" in order
+            else f"a.csv:{BAD.start}-{BAD.stop}"
+        )
+        admin(old, "rollback", good, "--skip", skip)
+
+    new, _ = csv_job(tmp_path, "new")
+    new.train(**new_keys)
+    model = trilith.load(new.write(**new_keys))
+    assert POISON not in model.recommend(k=20).items
+    assert sum(new.checkpoints()[-1].positions.values()) == LATER.stop
+
+
+def test_adding_a_challenger_changes_no_model_and_needs_no_old_range(tmp_path):
+    live, keys = csv_job(tmp_path, "live")
+    keys["event_time"] = {"column": "time"}
+    write_csv(tmp_path / "data" / "a.csv", GOOD)
+    live.train(**keys)
+    good = live.checkpoints()[-1].epoch
+    write_csv(tmp_path / "data" / "b.csv", BAD)
+    unclean = replace(live, name="unclean", store=tmp_path / "unclean")
+    unclean.train(**keys)
+
+    later = replace(live, name="later", store=tmp_path / "later")
+    later_keys = keys | {"source": {"format": "csv", "path": "next/c.csv"}}
+    write_csv(tmp_path / "next" / "c.csv", GOOD, start_s=1_800_000_000)
+    later.train(**later_keys)
+
+    with served_with(live, keys) as run:
+        admin(live, "rollback", good, "--skip-time", "2023-11-14T22:16:40/2023-11-14T23:00")
+        add_model(run, later, 0.0, **later_keys)
+        with pytest.raises(SpecError, match="unclean cannot be served"):
+            add_model(run, unclean, 0.0, **keys)
+    unclean.train(**keys)
+
+    # A challenger's ranges would roll back a job that has trained on them.
+    with (
+        served_with(unclean, keys) as run,
+        pytest.raises(SpecError, match="first roll this job back"),
+    ):
+        add_model(run, later, 0.0, **later_keys)
+
+
+def test_a_job_does_not_go_back_by_itself_past_files_that_are_gone(tmp_path):
+    live, keys = csv_job(tmp_path, "live")
+    other, _ = csv_job(tmp_path, "other")
+    for name, numbers in [("a", range(100)), ("b", range(100, 200)), ("c", BAD)]:
+        write_csv(tmp_path / "data" / f"{name}.csv", numbers)
+        if name != "c":
+            live.train(**keys)
+        if name != "b":
+            other.train(**keys)
+    good = live.checkpoints()[-1].epoch
+
+    with served_with(live, keys) as run:
+        add_model(run, other, 0.0, **keys)
+        run.target.pause("publishing")
+        [bad] = [name for name in run.target.status().shards[0].positions if "c.csv" in name]
+        run.target.rollback(good, {bad: ((0, len(BAD)),)}, dry_run=False)
+        with pytest.raises(SpecError, match="other cannot get more traffic"):
+            run.target.promote("other", max_behind_s=1e9)
+
+    (tmp_path / "data" / "b.csv").unlink()
+    with pytest.raises(SpecError, match=r"would also lose the training on b\.csv"):
+        other.train(**keys)
+
+
 def test_a_job_that_could_not_remember_a_removal_rejects_it(tmp_path):
     (tmp_path / "log.csv").write_text("user,item,click\n" + "ada,i1,1\nbob,i2,0\n" * 50)
     job = Job("shop", tmp_path / "shop", tmp_path)
@@ -254,9 +356,20 @@ def test_small_integer_ids_follow_a_feature_name_and_are_never_guessed(tmp_path)
     new = Job("new", tmp_path / "new", old.log, user="uid", column="uid")
     with pytest.raises(IncompatibleModelError, match="keep the name of its feature"):
         new.train(init_from={"store": str(old.store)})
+    blind = replace(new, name="blind", store=tmp_path / "blind")
+    blind.train()
+    with serving(resolve_plan(load_job(old.write()), follow=True)) as run:
+        with pytest.raises(SpecError, match="ps-admin forget uid"):
+            add_model(run, blind, 0.0)
+        admin(blind, "forget", "uid", "2")
+        add_model(run, blind, 0.0)
+        with pytest.raises(SpecError, match="ps-admin forget uid"):
+            run.target.forget("user", ["3"])
+    shutil.rmtree(old.log / "removals")
+
     new = replace(new, user="user")
     new.train(init_from={"store": str(old.store)})
-    assert trilith.load(new.write()).embeddings("user").num_rows == 3
+    assert trilith.load(new.write()).embeddings("user").num_rows == 2
 
 
 @pytest.mark.ray

@@ -174,13 +174,14 @@ class Walk:
         self._log = folder / "events" / "clicks"
         self.job = Job("first", folder / "first", self._log)
 
-        # This challenger learns everything, before and apart from the removals.
+        # This challenger learns the user and the item, and reads the bad records only after it has been promoted.
         self._challenger = self._new_job()
         for records in (GOOD, BAD, LATER):
             append(self._log, records)
             copy_records(self._log, self._challenger.log)
             self.job.train()
-            self._challenger.train()
+            if records is GOOD:
+                self._challenger.train()
         self._remove()
 
     def _choose(self, options):
@@ -263,14 +264,11 @@ class Walk:
                 return run.target.promote(challenger.name, max_behind_s=1e9)
 
         with self.job.served() as run:
-            try:
-                run.target.add_model(source, 0.0, new_columns=True)
-            except SpecError:
-                challenger.train()  # as the error advises
-                run.target.add_model(source, 0.0, new_columns=True)
+            run.target.add_model(source, 0.0, new_columns=True)
             until(is_promoted, "the challenger is live")
             check_server(run.addresses, challenger)
         self.job = challenger
+        challenger.train()
 
     def frozen_server(self):
         with frozen(self.job) as address:

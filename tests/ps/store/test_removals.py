@@ -1,5 +1,6 @@
 """Removals merge in any order, follow renamed columns and partitions, and survive concurrent writers."""
 
+import shutil
 from dataclasses import replace
 from itertools import permutations
 from unittest.mock import Mock
@@ -17,6 +18,7 @@ from trilith.ps.store.manifest import Manifest
 from trilith.ps.store.names import is_store_file, versioned_record_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reading.verify import verify_store
+from trilith.ps.store.records.deletions import write_deletions
 from trilith.ps.store.records.withdrawals import encode_withdrawals
 from trilith.ps.store.removals.board import LocalLogBoard, NoticeFolder
 from trilith.ps.store.removals.columns import ModelColumns
@@ -80,14 +82,35 @@ def checkpoint(positions, skips=None, event_ts_us=0):
         ("topic/1", "topic/11", None),
         # A file's number is the length that its fingerprint covers.
         ("a.csv@0123456789ab+500", "b.csv@0123456789ab+500", (100, 200)),
-        ("a.csv@0123456789ab+500", "a.csv@0123ffffffff+900", (100, 200)),
+        ("a.csv@0123456789ab", "a.csv@0123456789ab~150-", (0, 50)),
+        ("a.csv@0123456789ab~0-900", "b.csv@0123456789ab~0-900", (100, 200)),
+        ("a.csv@0123456789ab~0-900", "a.csv@0123456789ab~0-950", None),
         ("a.csv@0123456789ab", "a.csv@0123ffffffff", None),
-        ("a.csv@0123456789ab", "a.csv@0123456789ab~shuffled-1", None),
+        ("a.csv@0123456789ab", "a.csv@0123456789ab~shuffled-1-1-0-~0-900", None),
     ],
 )
 def test_a_range_names_the_same_records_in_another_job(listed, partition, expected):
     matched = ranges_in_partitions({listed: ((100, 200),)}, [partition])
     assert matched == ({} if expected is None else {partition: (expected,)})
+
+
+@pytest.mark.parametrize(
+    ("part", "position", "is_clean"),
+    [("~0-100", 100, True), ("~0-150", 1, False), ("~0-150", 0, True), ("~200-", 50, True)],
+)
+def test_a_model_that_read_the_records_in_another_order_is_not_clean(part, position, is_clean):
+    ranges = {"a.csv@0123456789ab": ((100, 200),)}
+    history = NO_SKIPS.with_skipped(ranges, now_us=1)
+    trained = history.trained_by(checkpoint({f"a.csv@0123456789ab{part}": position}, ranges))
+    assert trained == ({} if is_clean else ranges)
+
+
+def test_a_job_divides_a_file_as_the_job_that_skipped_unless_it_has_its_own_parts():
+    first, second = (f"a.csv@0123456789ab~{part}" for part in ("0-100", "100-200"))
+    history = NO_SKIPS.with_skipped({second: ((0, 5),)}, 1, [first, second, "b.csv@bbbbbbbbbbbb"])
+    assert history.file_parts([]) == history.file_parts([first]) == {first, second}
+    assert not history.file_parts(["a.csv@0123456789ab~0-150"])
+    assert not history.with_lifted(history.ranges, 2).file_parts([])
 
 
 def test_a_job_with_drawn_negatives_skips_the_same_records():
@@ -145,6 +168,7 @@ def test_a_range_that_is_not_binding_applies_only_to_further_training():
         # The user 7 must not become the hour 7.
         (columns(item="item", hour="hour"), {"hour": [HASHED]}, True),
         (columns(item="sku", uid="uid"), {"uid": [HASHED]}, True),
+        (columns("song", song="song"), {}, False),
     ],
 )
 def test_deleted_ids_follow_a_renamed_column(receiver, expected, is_unmatched):
@@ -221,9 +245,26 @@ def test_a_reader_of_a_store_follows_its_event_log_with_rising_versions(tmp_path
 def test_a_command_fails_if_the_event_log_is_on_another_machine(tmp_path):
     location = open_location(str(tmp_path / "store"))
     write_links(location, Links(SHOP, (LogLink(tmp_path / "clicks", "there", False),)))
-    with pytest.raises(StoreUnavailableError, match="this machine lacks the event log"):
+    with pytest.raises(StoreUnavailableError, match="the event log is not at"):
         share_stored_removals(location, "here")
     share_stored_removals(location, "there")  # the log has been deleted
+
+
+def test_a_copied_folder_shares_removals_with_its_own_event_log(tmp_path):
+    original = open_location(str(tmp_path / "original" / "store"))
+    link = LogLink(tmp_path / "original" / "clicks", "here", False)
+    link.folder.mkdir(parents=True)
+    write_links(original, Links(SHOP, (link,), store=original.url))
+    copy = open_location(str(shutil.copytree(tmp_path / "original", tmp_path / "copy") / "store"))
+    write_deletions(copy, deleted(1).deletions, term=1)
+
+    share_stored_removals(copy, "here")
+    assert [path.parts[-3:] for path in tmp_path.glob("*/clicks/*")] == [
+        ("copy", "clicks", "removals")
+    ]
+    shutil.rmtree(tmp_path / "copy" / "clicks")
+    with pytest.raises(StoreUnavailableError):
+        share_stored_removals(copy, "here")
 
 
 def write_handover(location):

@@ -6,11 +6,14 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import IncompatibleModelError
 from trilith.base.redaction import redact_url
+from trilith.ingest.sources.staged import StagedSource
 from trilith.ps.store.removals.columns import ModelColumns
 from trilith.ps.store.removals.notice import Removals
 from trilith.ps.store.removals.skips import SkipHistory
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from trilith.ingest.stream.source import Source
     from trilith.job.model_spec import ModelSpec
     from trilith.ps.store.removals.notice import Notice
@@ -25,6 +28,15 @@ def source_removals(spec: ModelSpec, source: Source) -> Removals:
     notices = [notice for board in source.removal_boards() for notice in board.notices()]
     none = Removals(skips=SkipHistory(offsets_per_record=source.offsets_per_record))
     return none.with_notices(notices, model_columns(spec))
+
+
+def partitions_with_skips(source: Source, history: SkipHistory, trained: Iterable[str]) -> set[str]:
+    """Return the names that a source of files should use, beside those in `trained`, so that the skipped ranges apply."""
+    # The name of a log or a topic says where a job began to read it, and ranges apply whatever that is.
+    has_only_files = not (
+        source.has_retention or source.needs_saved_names or isinstance(source, StagedSource)
+    )
+    return history.file_parts(trained) if has_only_files else set()
 
 
 def check_deletions_follow(url: str, stored: Notice, spec: ModelSpec) -> None:
