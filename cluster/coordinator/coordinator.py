@@ -311,7 +311,7 @@ class Coordinator:
 
         job.deletions.current = start.store.read_deletions()
         self.withdrawals.load()
-        job.skips.load(self.plan.source.offsets_per_record)
+        job.skips.load(self.plan.name, self.plan.source.offsets_per_record)
         self.removals.adopt(start.removals)
         job.ownership.skips = job.skips.current.ranges
         # Deleted IDs that the starting checkpoint may hold must be purged again. Epoch 0 selects all of them.

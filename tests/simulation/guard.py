@@ -57,7 +57,7 @@ class ScriptedGuard(PublishingGuard):
             return [(number_at(0 if store.newest is None else store.newest.event_ts_us), None)]
 
         incident = self._guard.incident
-        self._guard = _Detector(cluster)
+        self._guard = self._records._guard = _Detector(cluster)
         self._guard.incident = incident
         self._cluster = cluster
         # Whether an alarm was raised that no operator has accepted, and the job's latest rollback before it.
@@ -74,7 +74,7 @@ class ScriptedGuard(PublishingGuard):
     def _check_closed_window(self, number, seen):
         if self._cluster.has_bad_data:
             self._has_caught = True
-            self._rollback_before_alarm = self._last_rollback
+            self._rollback_before_alarm = self._records._last_rollback
         super()._check_closed_window(number, seen)
 
     def _accept_data(self):

@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from trilith.base.errors import NoCheckpointError
+from trilith.cluster.coordinator.operations.snapshot import pin_checkpoint
+from trilith.ps.store.lifecycle.snapshots import delete_snapshot
+from trilith.ps.store.names import LAST_GOOD
+
 if TYPE_CHECKING:
+    from trilith.cluster.coordinator.context import Hold
+    from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.block.block import Cursor
+    from trilith.ps.store.manifest import Manifest
 
 # The guard protects up to this many recent checkpoints from pruning, until it knows whether their data was normal.
 _MOST_LATER_CHECKPOINTS = 4
@@ -22,11 +32,15 @@ class _LaterCheckpoint(NamedTuple):
 class GoodCheckpoints:
     """The last good checkpoint, and the later ones that may replace it. Only protected() is thread-safe.
 
-    last: The newest checkpoint from before the latest normal guard window, or None if there is none.
+    last: The newest checkpoint from before the latest normal guard window, or None if there is none. At first,
+        it is the job's newest checkpoint.
     """
 
-    def __init__(self, last: Cursor | None) -> None:
-        self.last = last
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._job = coordinator.job
+        newest = self._job.store.newest
+        self.last = newest.at if newest is not None and newest.includes_all_shards else None
         # These are in order of age, with at most one per guard window.
         self._later: deque[_LaterCheckpoint] = deque()
 
@@ -55,3 +69,24 @@ class GoodCheckpoints:
         """Set the last good checkpoint, and forget all later ones."""
         self.last = last
         self._later.clear()
+
+    def read_last(self) -> Manifest | None:
+        """Return the manifest of the last good checkpoint, if there is one. Raises StoreError."""
+        if self.last is None:
+            return None
+        return self._job.store.require_store("the guard").manifest_at(self.last.epoch)
+
+    def pin_last(self, hold: Hold) -> None:
+        """Replace the snapshot and the hold's checkpoint with the last good checkpoint, if any. Raises StoreError."""
+        if self.last is None:
+            return
+        store = self._job.store.require_store("the guard")
+        self.unpin()
+        pinned = pin_checkpoint(store, LAST_GOOD, self.last.epoch, self._job.clock)
+        self.last = store.manifest_at(pinned.epoch).at
+        self._coordinator.holds.set_hold(replace(hold, checkpoint=self.last))
+
+    def unpin(self) -> None:
+        """Delete the snapshot `last-good`, if it exists. Raises StoreError."""
+        with suppress(NoCheckpointError):
+            delete_snapshot(self._job.store.require_store("the guard").location, LAST_GOOD)

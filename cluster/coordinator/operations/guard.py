@@ -11,8 +11,8 @@ Training and checkpoints continue during a hold, so the model becomes *tainted*,
 ends after a normal guard window, but never while the model is tainted. Only these end the taint:
 - The guard's rollback. With `on_alarm: roll_back`, the shards return to the snapshot once the data is normal, and skip
   the records in between.
-- Any other rollback that skips records after the snapshot, such as an operator's.
-- An operator's acceptance of the data, which also ends the hold at once.
+- An operator's rollback of this job, if it skips records after the snapshot.
+- An operator's acceptance of the data, which also ends the hold at once. No guard skips accepted records later.
 
 The guard checks both the predictions that were served and those made at training time. During a hold, it ignores
 the served predictions, because they come from an older model.
@@ -25,48 +25,29 @@ The store records a hold, its end, and the taint, so the next coordinator contin
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from trilith.base import phrases
-from trilith.base.errors import NoCheckpointError, PsError
+from trilith.base.errors import PsError
 from trilith.base.formatting import summarize_reasons
-from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.operations.good_checkpoints import GoodCheckpoints
+from trilith.cluster.coordinator.operations.guard_reports import GuardEvents, reverted_epoch
+from trilith.cluster.coordinator.operations.guard_rollback import IncidentRecords, Removal
 from trilith.cluster.coordinator.operations.live_model import LiveModelWatch, is_live_model_reason
-from trilith.cluster.coordinator.operations.rollback import roll_back
-from trilith.cluster.coordinator.operations.snapshot import (
-    PAUSE_WORKERS_S,
-    commit_current_state,
-    pin_checkpoint,
-)
 from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
-from trilith.cluster.coordinator.operations.webhook import Webhook
-from trilith.cluster.coordinator.partitions.skip_ranges import skip_ranges_since
 from trilith.cluster.coordinator.reports import GuardStatus, Problem
-from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
-from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.ps.store.names import LAST_GOOD
-from trilith.ps.store.removals.ranges import subtract_ranges
-from trilith.ps.stream import EVENT_TIME
 from trilith.worker.guard.incident import Incident
 from trilith.worker.guard.window_metrics import OF_MODEL, OF_SERVED
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.block.block import Cursor
-    from trilith.ps.store.manifest import Manifest, Skips
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
 
-_CLOSE_S = 5.0
-# The name of the guard's operation in the job's status.
-_ROLLBACK = "automatic rollback"
-# How long a rollback waits for another operation, such as a resharding, to end.
-_LOCK_TIMEOUT_S = 600.0
 # These metrics describe only the model that this job trains.
 _OF_OWN_MODEL = OF_MODEL.difference(OF_SERVED)
 
@@ -77,12 +58,10 @@ class PublishingGuard(StreamWatch):
     def __init__(self, coordinator: Coordinator, plan: GuardSection) -> None:
         """Load the anomaly guard's saved state. Call this before replicas start. Raises StoreError."""
         super().__init__(coordinator, plan)
-        self._webhook = None if plan.webhook is None else Webhook(plan.webhook)
+        self._events = GuardEvents(self._job, plan.webhook)
         self._live_model = LiveModelWatch(coordinator, self._guard)
-
-        newest = self._job.store.newest
-        is_complete = newest is not None and newest.includes_all_shards
-        self._checkpoints = GoodCheckpoints(newest.at if newest and is_complete else None)
+        self._checkpoints = GoodCheckpoints(coordinator)
+        self._records = IncidentRecords(coordinator, self._guard, self._checkpoints)
 
         # Whether a restart or a rollback has cleared the alarms, and no guard window was evaluated since.
         self._awaits_evaluation = False
@@ -90,16 +69,12 @@ class PublishingGuard(StreamWatch):
         self._has_own_alarm = False
         # This is set once the guard has found that it cannot roll back a tainted model.
         self._awaited_decision: Problem | None = None
-        # The ranges that a job without a store has skipped in place of a rollback. An acceptance lifts them.
-        self._skipped_in_next_run: Skips = {}
-        # The checkpoint of the latest rollback that _follow_rollback() has handled.
-        self._last_rollback = coordinator.rolled_back
         self._restore_state()
 
     def status(self) -> GuardStatus | None:
         hold = self._job.publishing.hold
         if hold is not None:
-            epoch = 0 if hold.checkpoint is None else self._served_epoch()
+            epoch = 0 if hold.checkpoint is None else reverted_epoch(self._coordinator)
             return GuardStatus("holding", hold.reasons, hold.since_us, epoch)
         return GuardStatus("watching" if self._guard.is_ready(self._latest_window) else "learning")
 
@@ -110,8 +85,7 @@ class PublishingGuard(StreamWatch):
     def run(self) -> None:
         """Check the training data for anomalies until the job stops."""
         super().run()
-        if self._webhook is not None:
-            self._webhook.close(_CLOSE_S)
+        self._events.close()
 
     def step(self) -> None:
         """Check the workers' latest data statistics for anomalies. Raises rollback and store errors."""
@@ -122,7 +96,8 @@ class PublishingGuard(StreamWatch):
         if self._take_acceptance():
             self._accept_data()
 
-        self._follow_rollback()
+        if removal := self._records.follow_rollback():
+            self._end_taint(removal)
         self._record_checkpoint()
         live = self._collect_worker_statistics()
         # Decide after each guard window. Otherwise a later, normal one could hide an anomalous one.
@@ -159,16 +134,17 @@ class PublishingGuard(StreamWatch):
         return tuple(reason for reason in reasons if not is_live_model_reason(reason))
 
     def _accept_data(self) -> None:
-        job = self._job
-        if skips := self._skipped_in_next_run:
-            job.skips.change(lambda history: history.with_lifted(skips, job.clock.now_us()))
-            self._skipped_in_next_run = {}
+        if self._job.publishing.hold is None:
+            return
+        try:
+            self._records.keep()
+        except PsError as error:
+            self._warn_once(str(error), "cannot record which data is accepted: ")
 
-        if job.publishing.hold is not None:
-            self._guard.accept_as_normal()
-            self._live_model.overrule_alarm()
-            self._release_hold("an operator resumed it")
-            self._live_model.pass_on_acceptance()
+        self._guard.accept_as_normal()
+        self._live_model.overrule_alarm()
+        self._release_hold("an operator resumed it")
+        self._live_model.pass_on_acceptance()
 
     def _extend_hold(self) -> None:
         """Let the current hold cover an alarm that came after it began."""
@@ -180,7 +156,7 @@ class PublishingGuard(StreamWatch):
         self._has_own_alarm |= bool(own_reasons)
         if self._guard.is_tainted and not self._guard.is_rollback_due:
             self._awaited_decision = None  # the data is bad again, so report anew once it is normal
-        self._record_earlier_skips()
+        self._records.record_earlier_skips()
 
         # A restart recognizes this job's own alarm by the hold's reasons.
         if own_reasons and not self._held_reasons():
@@ -212,30 +188,6 @@ class PublishingGuard(StreamWatch):
             # If the end of an acceptance were lost, the guard would accept bad data after a restart.
             self._save_baseline(at_once=self._guard.accepted != accepted_before)
 
-    def _served_epoch(self) -> int:
-        """Return the epoch of the last good checkpoint once all ready replicas have reverted to it, and 0 until then."""
-        job = self._job
-        checkpoint = job.publishing.checkpoint
-        wanted = {**job.publishing.others, job.plan.name: checkpoint}
-
-        # On each ready replica, both the job's own model and the live model must serve their wanted checkpoints.
-        reverted = []
-        for replica in job.members.replica_heartbeats(HEARD_WITHIN_S):
-            must_revert = (job.plan.name, replica.models.live)
-            for model in replica.models.models:
-                if not replica.status.ready or model.name not in must_revert:
-                    continue
-                # Ignore a model that is this job's own with other label weights. It shares the job's replica.
-                has_own_checkpoint = model.name in wanted
-                if not has_own_checkpoint and self._coordinator.models.is_trained_here(model.name):
-                    continue
-                serving = model.checkpoint
-                reverted.append(serving is not None and serving == wanted.get(model.name))
-
-        if checkpoint is None or not reverted or not all(reverted):
-            return 0
-        return checkpoint.epoch
-
     def _drop_stale_predictions(self, number: int, seen: Observation) -> Observation:
         """Return the statistics `seen`, without served predictions unless window `number` began after the last hold."""
         is_current = self._job.publishing.hold is None and number >= self._guard.served_from
@@ -249,71 +201,14 @@ class PublishingGuard(StreamWatch):
             is_held = self._job.publishing.hold is not None
             self._checkpoints.record(newest.at, window, is_held=is_held)
 
-    def _record_earlier_skips(self) -> None:
-        """Remember the job's skipped ranges when the model becomes tainted, to recognize a later rollback."""
-        incident = self._guard.incident
-        if incident is not None and incident.is_tainted and incident.earlier_skips is None:
-            newest = self._job.store.newest
-            skips = {} if newest is None else newest.skips
-            self._guard.incident = replace(incident, earlier_skips=skips)
-
-    def _follow_rollback(self) -> None:
-        """Adapt to a rollback since the last call, which may end the taint. Raises StoreError."""
-        rolled_back = self._coordinator.rolled_back
-        if rolled_back is None or rolled_back is self._last_rollback:
-            return
-
-        # The checkpoints from before the rollback may have trained on the data that it removed.
-        hold = self._job.publishing.hold
-        self._checkpoints.return_to(rolled_back.at if hold is None else self._checkpoints.last)
-
-        removed = self._removed_ranges(rolled_back)
-        if hold is not None and (removed or not self._guard.is_tainted):
-            good = self._good_manifest()
-            if good is None or _is_behind(rolled_back, good):
-                self._checkpoints.return_to(rolled_back.at)
-                self._repin_last_good(hold)
-        if removed:
-            self._end_taint("a rollback has removed the bad data", removed)
-        self._last_rollback = rolled_back
-
-    def _removed_ranges(self, manifest: Manifest) -> Skips:
-        """Return the ranges after the last good checkpoint that were skipped since the model became tainted."""
-        incident = self._guard.incident
-        if incident is None or incident.earlier_skips is None:
-            return {}
-        added = subtract_ranges(manifest.skips, incident.earlier_skips)
-
-        good = self._good_manifest() if added else None
-        if good is None:
-            return added
-        ends = {**good.positions, EVENT_TIME: good.event_ts_us}
-        return subtract_ranges(added, {name: ((0, end),) for name, end in ends.items()})
-
-    def _good_manifest(self) -> Manifest | None:
-        good = self._checkpoints.last
-        if good is None:
-            return None
-        return self._job.store.require_store("the guard").manifest_at(good.epoch)
-
-    def _end_taint(self, outcome: str, skips: Skips) -> None:
-        """Start again from a model without the bad data, and report the rollback that skipped the ranges `skips`."""
+    def _end_taint(self, removal: Removal) -> None:
+        """Start again from a model without the bad data, and report the rollback."""
         self._guard.forget_anomalies()
         self._windows.discard_statistics()
         self._awaits_evaluation = True
         self._awaited_decision = None
         self._save_incident()
-
-        skipped = sum(
-            end - begin
-            for partition in skips.keys() - {EVENT_TIME}
-            for begin, end in skips[partition]
-        )
-        amount = f"{skipped:,} records" if skipped or not skips else "a range of event times"
-        self._report_event(
-            "rolled_back",
-            f"{outcome}, skipping {amount}; replicas follow after the next good window",
-        )
+        self._events.report("rolled_back", f"{removal}; replicas follow after the next good window")
 
     def _mark_history_good(self, number: int) -> None:
         """Mark the last checkpoint of the history stage as good, so that no alarm undoes the training on that stage.
@@ -366,7 +261,7 @@ class PublishingGuard(StreamWatch):
             elif self._skip_in_next_run():
                 advice = f"restart the job, which then trains without the data, or {advice}"
             self._awaited_decision = Problem("bad", f"Publishing stays held: {text}", advice)
-            self._report_event("held", f"publishing stays held: {text}; {advice}")
+            self._events.report("held", f"publishing stays held: {text}; {advice}")
 
     def _skip_in_next_run(self) -> bool:
         """Record the incident's event times in the event log of a job without a store, and return whether it has one.
@@ -377,9 +272,7 @@ class PublishingGuard(StreamWatch):
         if self._plan.on_alarm == "hold" or not job.plan.source.removal_boards():
             return False
         end_us = round((self._latest_window + 1) * self._plan.window_s * 1e6)
-        skips: Skips = {EVENT_TIME: ((self._good_until_us, end_us),)}
-        job.skips.change(lambda history: history.with_skipped(skips, job.clock.now_us()))
-        self._skipped_in_next_run = skips
+        self._records.skip_in_next_run(self._good_until_us, end_us)
         return True
 
     def _rollback_obstacle(self) -> str | None:
@@ -388,8 +281,11 @@ class PublishingGuard(StreamWatch):
             return "the job has no store"
         if self._plan.on_alarm == "hold":
             return "guard.on_alarm is hold"
-        if self._checkpoints.last is None:
+        good = self._checkpoints.read_last()
+        if good is None:
             return "no checkpoint is known to be good"
+        if self._records.has_lifted_records(good):
+            return "an operator has accepted or lifted some of its records"
         return None
 
     def _is_served(self) -> bool:
@@ -406,7 +302,7 @@ class PublishingGuard(StreamWatch):
         self._has_own_alarm = bool(self._own_reasons())
         self._awaits_evaluation = False
         self._guard.incident = self._guard.incident or Incident()
-        self._record_earlier_skips()
+        self._records.record_earlier_skips()
 
         where = "replicas keep their current weights"
         try:
@@ -417,7 +313,7 @@ class PublishingGuard(StreamWatch):
             self._warn_once(str(error), "cannot snapshot the last good checkpoint: ")
 
         self._save_baseline(at_once=True)
-        self._report_event("held", f"publishing is held, {where}: {summarize_reasons(reasons)}")
+        self._events.report("held", f"publishing is held, {where}: {summarize_reasons(reasons)}")
 
     def _pin_last_good(self) -> Cursor | None:
         """Save the last good checkpoint as a snapshot, and return the checkpoint that replicas must now serve.
@@ -428,28 +324,13 @@ class PublishingGuard(StreamWatch):
         hold = self._job.publishing.hold
         if hold is None or hold.checkpoint is not None:
             return None
-        self._repin_last_good(hold)
+        self._checkpoints.pin_last(hold)
         return None if self._checkpoints.last is None else self._job.publishing.checkpoint
-
-    def _repin_last_good(self, hold: Hold) -> None:
-        """Replace the snapshot and the hold's checkpoint with the last good checkpoint, if any. Raises StoreError."""
-        good = self._checkpoints.last
-        if good is None:
-            return
-        store = self._job.store.require_store("the guard")
-        self._unpin_last_good()
-        kept = pin_checkpoint(store, LAST_GOOD, good.epoch, self._job.clock)
-        self._checkpoints.last = store.manifest_at(kept.epoch).at
-        self._coordinator.holds.set_hold(replace(hold, checkpoint=self._checkpoints.last))
-
-    def _unpin_last_good(self) -> None:
-        with suppress(NoCheckpointError):
-            delete_snapshot(self._job.store.require_store("the guard").location, LAST_GOOD)
 
     def _release_hold(self, why: str) -> None:
         job = self._job
         if job.publishing.hold is not None and job.publishing.hold.checkpoint is not None:
-            self._unpin_last_good()
+            self._checkpoints.unpin()
         # Labels arrive late, so predictions that were served during the hold will still reach the guard. Their
         # event time is the time at which they were served, so ignore served predictions up to the present time.
         self._guard.served_from = 1 + self._windows.window_index_at(job.clock.now_us())
@@ -459,55 +340,13 @@ class PublishingGuard(StreamWatch):
         self._save_verdict(())
         self._save_baseline(at_once=True)
         what = "stays paused, but the hold ends" if job.publishing.is_paused else "resumes"
-        self._report_event("released", f"publishing {what}: {why}")
+        self._events.report("released", f"publishing {what}: {why}")
 
     def _roll_back(self, good: Cursor) -> None:
-        """Roll back to the last good checkpoint, and skip all records since.
-
-        This is an operation like an operator's rollback, so a stop cancels it. The hold then remains, and the guard
-        rolls back after the next normal guard window.
-        """
-        coordinator = self._coordinator
-        operations = coordinator.operations
-        job = self._job
-        with (
-            operations.track(_ROLLBACK) as operation,
-            operations.hold_operation_lock(operation, "rolling back", timeout_s=_LOCK_TIMEOUT_S),
-            paused_workers(job, _ROLLBACK, PAUSE_WORKERS_S, operation),
-        ):
-            # An operator may have accepted the data or rolled back while this waited for the lock.
-            has_other_rollback = coordinator.rolled_back is not self._last_rollback
-            if self._acceptance_requested.is_set() or has_other_rollback:
-                return
-
-            store = job.store.require_store("the guard")
-            target = store.manifest_at(good.epoch)
-            present = commit_current_state(coordinator, operation)
-            skips = skip_ranges_since(store, target, present)
-            report = roll_back(
-                coordinator, good.epoch, skips, operation, is_binding=self._is_served()
-            )
-            self._last_rollback = coordinator.rolled_back
-
-        self._checkpoints.return_to(good)
-        self._end_taint(f"rolled back from epoch {report.from_epoch} to {good.epoch}", skips)
-
-    def _report_event(self, event: str, message: str) -> None:
-        job = self._job
-        hold = self._job.publishing.hold
-        job.notify(f"{phrases.GUARD_PREFIX} {message}")
-        if self._webhook is not None:
-            checkpoint = None if hold is None else hold.checkpoint
-            self._webhook.post(
-                {
-                    "text": f"{job.plan.name}: {message}",
-                    "job": job.plan.name,
-                    "event": event,
-                    "reasons": [] if hold is None else list(hold.reasons),
-                    "epoch": None if checkpoint is None else checkpoint.epoch,
-                    "at": datetime.fromtimestamp(job.clock.now_us() / 1e6, UTC).isoformat(),
-                }
-            )
+        """Remove the records since the last good checkpoint. If this fails, the next normal guard window retries."""
+        is_accepted = self._acceptance_requested.is_set
+        if removal := self._records.roll_back(good, is_accepted, is_served=self._is_served()):
+            self._end_taint(removal)
 
     def _restore_state(self) -> None:
         """Protect the guard's checkpoints from pruning, and restore its baseline and any hold from the store."""
@@ -554,13 +393,6 @@ class PublishingGuard(StreamWatch):
         # If the incident was not saved, the model may have trained on bad data.
         is_own = self._has_own_alarm
         self._guard.incident = self._guard.incident or Incident(is_own, has_bad_records=is_own)
-        # The earlier run may have ended between a rollback and the saving of its effect.
-        newest = job.store.newest
-        if newest is not None and (removed := self._removed_ranges(newest)):
-            self._end_taint("an interrupted rollback has taken effect", removed)
-        self._record_earlier_skips()
-
-
-def _is_behind(manifest: Manifest, other: Manifest) -> bool:
-    """Return whether a checkpoint lacks any of the records that another has passed."""
-    return any(manifest.positions.get(name, 0) < end for name, end in other.positions.items())
+        if removal := self._records.find_interrupted_rollback():
+            self._end_taint(removal)
+        self._records.record_earlier_skips()

@@ -70,11 +70,14 @@ class SkipWatch:
             return
 
         if job.plan.store is None:
-            if subtract_ranges(history.ranges, job.ownership.skips):
+            # The guard reports the ranges that it records itself.
+            if subtract_ranges(history.skipped_by_others, job.ownership.skips):
                 self._report(
                     "Another job has skipped records, but this job has no store to roll back to",
                     "restart the job, which then trains without them",
                 )
+            else:
+                self._problem = None
         elif self._is_obeyed_by(job.store.newest):
             self._problem = None
         else:

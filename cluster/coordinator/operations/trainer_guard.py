@@ -39,7 +39,8 @@ class TrainerGuard(PublishingGuard):
         return seen.without_served_stats()
 
     def _rollback_obstacle(self) -> str | None:
-        # Skipped ranges apply to other jobs too, so a poor experiment must not remove normal records from them.
+        # Even a range that is not binding is left out by every job that reads it later. A poor experiment would raise
+        # alarm after alarm, and so remove most normal records from those jobs.
         incident = self._guard.incident
         has_bad_records = incident is not None and incident.has_bad_records
         obstacle = super()._rollback_obstacle()

@@ -28,9 +28,9 @@ class SkipList:
         # A write that fails may still take effect, so its version is not used again.
         self._failed_writes = 0
 
-    def load(self, offsets_per_record: int) -> None:
+    def load(self, job_name: str, offsets_per_record: int) -> None:
         """Read the stored history, and record how the job counts offsets. Raises StoreError."""
-        self.current = self._store.read_skip_history()
+        self.current = replace(self._store.read_skip_history(), author=job_name)
         if self.current.offsets_per_record != offsets_per_record:
             self.change(lambda history: replace(history, offsets_per_record=offsets_per_record))
 

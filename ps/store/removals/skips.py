@@ -43,6 +43,7 @@ class SkipChange(NamedTuple):
     offsets_per_record: How many offsets that job counts for each record of its source.
     is_binding: Whether a model that has already trained on the ranges must go back. Otherwise they apply only to
         further training.
+    author: The name of the job that made the change, or "" if that is unknown.
     """
 
     time_us: int
@@ -50,6 +51,7 @@ class SkipChange(NamedTuple):
     ranges: tuple[tuple[str, tuple[tuple[int, int], ...]], ...]
     offsets_per_record: int
     is_binding: bool
+    author: str
 
     def in_offsets(self, offsets_per_record: int) -> Skips:
         """Return the ranges for a job that counts this many offsets for each record."""
@@ -76,16 +78,25 @@ class SkipHistory:
     changes: The changes in order of time.
     offsets_per_record: How many offsets the model that uses this history counts for each record.
     version: Identifies a saved history, and only rises.
+    author: The name of the job that uses this history, which new changes record. It is not saved.
     """
 
     changes: tuple[SkipChange, ...] = ()
     offsets_per_record: int = 1
     version: int = 0
+    author: str = ""
 
     @cached_property
     def ranges(self) -> Skips:
         """The ranges that are skipped now."""
         return self._apply(self.changes)
+
+    @cached_property
+    def skipped_by_others(self) -> Skips:
+        """The ranges that are skipped now only because other jobs have skipped them."""
+        own_authors = (self.author, "")
+        own = (change for change in self.changes if change.is_lift or change.author in own_authors)
+        return self._without(self.ranges, self._apply(own))
 
     @cached_property
     def _binding_ranges(self) -> Skips:
@@ -101,6 +112,10 @@ class SkipHistory:
 
     def with_lifted(self, ranges: Skips, now_us: int) -> SkipHistory:
         return self._with_change(ranges, self._next_time_us(now_us), is_lift=True, is_binding=True)
+
+    def with_kept(self, ranges: Skips, now_us: int) -> SkipHistory:
+        """Record that an operator wants to keep these records, apart from those that are already skipped."""
+        return self.with_lifted(self._without(ranges, self.ranges), now_us)
 
     def with_undated(self, recorded: Skips) -> SkipHistory:
         """Add those of a checkpoint's ranges that no change mentions. They may be months old, so they are not binding."""
@@ -142,6 +157,15 @@ class SkipHistory:
         """Return the skipped ranges that a checkpoint has trained on, or has not reached yet."""
         return self._without(self.ranges, self._left_out_by(manifest))
 
+    def lifted_between(self, earlier: Manifest, later: Manifest) -> Skips:
+        """Return the lifted ranges that the later of a job's two checkpoints has trained on since the earlier one."""
+        lifted = self._apply(change._replace(is_lift=not change.is_lift) for change in self.changes)
+        return subtract_ranges(self._trained(later, lifted), _passed_ranges(earlier))
+
+    def own_part(self, ranges: Skips) -> Skips:
+        """Return `ranges` without the records that only other jobs have skipped."""
+        return self._without(ranges, self.skipped_by_others)
+
     def _trained(self, manifest: Manifest, ranges: Skips) -> Skips:
         passed = _passed_ranges(manifest)
         reached = intersect_ranges(self._in_partitions(ranges, passed), passed)
@@ -164,8 +188,9 @@ class SkipHistory:
     ) -> SkipHistory:
         if not ranges:
             return self
+        items = tuple(sorted(ranges.items()))
         change = SkipChange(
-            time_us, is_lift, tuple(sorted(ranges.items())), self.offsets_per_record, is_binding
+            time_us, is_lift, items, self.offsets_per_record, is_binding, self.author
         )
         return self.merged(SkipHistory((change,)))
 
@@ -222,7 +247,7 @@ def encode_skip_history(history: SkipHistory) -> list[object]:
 def decode_skip_history(version: int, fields: FieldReader) -> SkipHistory:
     """Read the fields of encode_skip_history(). Raises CorruptFileError."""
     offsets_per_record = fields.read_int(least=1)
-    changes = tuple(map(_decode_change, fields.read_entries("change", 5)))
+    changes = tuple(map(_decode_change, fields.read_entries("change", 6)))
     return SkipHistory(changes, offsets_per_record, version)
 
 
@@ -233,4 +258,7 @@ def _decode_change(fields: FieldReader) -> SkipChange:
     for partition, entry in fields.read_named_entries("partition", 2):
         bounds = entry.read_entries("range", 2)
         ranges.append((partition, tuple((b.read_signed(), b.read_signed()) for b in bounds)))
-    return SkipChange(time_us, is_lift, tuple(ranges), fields.read_int(least=1), fields.read_bool())
+    offsets_per_record = fields.read_int(least=1)
+    is_binding = fields.read_bool()
+    author = fields.read_str()
+    return SkipChange(time_us, is_lift, tuple(ranges), offsets_per_record, is_binding, author)

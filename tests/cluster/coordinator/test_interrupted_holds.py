@@ -1,5 +1,6 @@
 """A restart or a canceled rollback does not change how a hold ends. These tests use the real anomaly detector."""
 
+from dataclasses import replace
 from itertools import count
 from unittest.mock import Mock
 
@@ -9,11 +10,13 @@ import pytest
 from tests.cluster.coordinator.world import NEVER_S
 from tests.simulation.guard import ScriptedGuard
 from trilith.base.errors import OperationCancelledError, StoreUnavailableError
-from trilith.cluster.coordinator.operations import guard, stream_watch
+from trilith.cluster.coordinator.operations import guard_rollback, stream_watch
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.operations.live_model import LiveModelWatch
+from trilith.cluster.coordinator.operations.skip_watch import SkipWatch
 from trilith.cluster.coordinator.operations.trainer_guard import TrainerGuard
 from trilith.model.batch import Batch, FidColumn
+from trilith.ps.store.removals.skips import SkipHistory
 from trilith.worker.guard.observation import Observation, ObservedColumns
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
@@ -94,6 +97,13 @@ class GuardedJob:
         good = self.world.coordinator.job.publishing.checkpoint
         self.world.target.rollback(good.epoch, skips, dry_run=False)
 
+    def receive_change(self, change):
+        """Adopt another job's change of the skipped ranges. `change` maps a history and a time to a new history."""
+        job = self.world.coordinator.job
+        other = change(SkipHistory(author="challenger"), job.clock.now_us())
+        job.skips.change(lambda history: history.merged(other))
+        SkipWatch(self.world.coordinator).step()
+
     def cancel_rollback(self):
         operations = self.world.coordinator.operations
         with operations.turn:
@@ -104,7 +114,7 @@ class GuardedJob:
             step.result()
 
     def fail_rollback(self, *, after_commit):
-        roll_back = guard.roll_back
+        roll_back = guard_rollback.roll_back
 
         def fail(*arguments, **options):
             if after_commit:
@@ -112,7 +122,7 @@ class GuardedJob:
             raise StoreUnavailableError("store", "it is down")
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(guard, "roll_back", fail)
+            patch.setattr(guard_rollback, "roll_back", fail)
             with pytest.raises(StoreUnavailableError):
                 self.close_windows("good", 1)
 
@@ -300,7 +310,7 @@ def test_an_operators_rollback_replaces_one_that_waits_for_it(make_job):
     with coordinator.operations.turn:
         step = job.world.in_background(lambda: job.close_windows("good", 1))
         job.world.until(coordinator.operations.list_running, "the rollback waits")
-        guard.roll_back(coordinator, good.epoch, {"p": ((10, 15),)})
+        guard_rollback.roll_back(coordinator, good.epoch, {"p": ((10, 15),)})
     step.result()
     assert job.skips_after_recovery() == {"p": ((10, 15),)}
 
@@ -334,6 +344,82 @@ def test_bad_data_after_an_operators_rollback_is_rolled_back(make_job):
     job.train_to(40)
     job.close_windows("bad", 3)
     assert job.skips_after_recovery() == {"p": ((5, 40),)}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_another_jobs_range_does_not_publish_the_rest_of_an_incident(make_job, restarts):
+    job = make_job()
+    job.train_to(10)
+    job.close_windows("bad", 1)
+    job.train_on_bad_data()
+    job.receive_change(lambda history, now_us: history.with_skipped({"p": ((12, 15),)}, now_us))
+    if restarts:
+        job.restart()
+    job.train_to(20)
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+    # The other job has made its own decision, so it need not go back again.
+    untouched = replace(job.world.newest(), skips={"p": ((12, 15),)})
+    assert job.world.coordinator.job.skips.current.trained_by(untouched) == {}
+
+
+def test_another_jobs_range_may_begin_before_the_last_good_checkpoint(make_job):
+    job = make_job()
+    job.train_to(10)
+    job.close_windows("good", 2)
+    job.train_on_bad_data()
+    job.receive_change(lambda history, now_us: history.with_skipped({"p": ((7, 15),)}, now_us))
+    job.train_to(20)
+    assert job.skips_after_recovery() == BAD_RECORDS
+
+
+def test_a_guard_does_not_skip_records_that_another_job_has_accepted(make_job):
+    job = make_job()
+    job.receive_change(lambda history, now_us: history.with_kept({"p": ((8, 18),)}, now_us))
+    job.train_on_bad_data()
+    assert job.close_windows("good", 12) == ["holding"] * 12
+    assert job.world.newest().skips == {}
+    assert "accepted or lifted" in job.guard.problems()[0].text
+
+
+def test_an_acceptance_is_recorded_and_does_not_delay_the_next_rollback(make_job):
+    job = make_job()
+    good = job.world.newest()
+    job.train_on_bad_data()
+    job.guard.accept_alarm()
+    job.close_windows("good", 1)
+    history = job.world.coordinator.job.skips.current
+    assert history.lifted_between(good, job.world.newest()) == BAD_RECORDS
+
+    job.train_to(40)
+    job.close_windows("mispredicted", 1)
+    assert job.skips_after_recovery() == {"p": ((20, 40),)}
+
+
+def test_the_guard_does_not_skip_lifted_records_again(make_job):
+    job = make_job()
+    good = job.world.newest().at
+    job.train_on_bad_data()
+    assert job.skips_after_recovery() == BAD_RECORDS
+    job.world.target.rollback(good.epoch, {}, dry_run=False, lifts=True)
+
+    # A new run checks the replayed records again.
+    job.restart()
+    job.train_on_bad_data()
+    assert job.close_windows("good", 12) == ["holding"] * 12
+    assert job.world.newest().skips == {}
+
+
+def test_a_restored_model_may_predict_poorly_at_first(make_job):
+    job = make_job()
+    job.train_on_bad_data()
+    caught = job.world.newest().at
+    assert job.skips_after_recovery() == BAD_RECORDS
+    job.world.target.rollback(caught.epoch, {}, dry_run=False, lifts=True)
+
+    job.train_to(40)
+    assert job.close_windows("mispredicted", 3) == ["watching"] * 3
+    assert job.skips_after_recovery() == {}
 
 
 @pytest.mark.parametrize("restarts", [False, True])

@@ -12,7 +12,7 @@ from tests.cluster.coordinator.world import NEVER_S
 from trilith.base.clock import ManualClock
 from trilith.base.errors import JobBusyError, NoStoreError, SpecError
 from trilith.cluster.coordinator.checkpointing.recovery import FittedPlan, check_plan
-from trilith.cluster.coordinator.operations import guard
+from trilith.cluster.coordinator.operations import guard_reports
 from trilith.cluster.coordinator.partitions.ownership import Partitions
 from trilith.ingest.errors import SourceError
 from trilith.ingest.stream.source import Source
@@ -31,8 +31,8 @@ def held(make_world, monkeypatch):
     world.stream.limit = 10
     world.start()
     hook = SimpleNamespace(post=world.events.append, close=lambda _: None)
-    world.target._guard._webhook = hook
-    monkeypatch.setattr(guard, "Webhook", lambda _: hook)
+    world.target._guard._events._webhook = hook
+    monkeypatch.setattr(guard_reports, "Webhook", lambda _: hook)
     for offset in (10, 20):
         world.train_to(offset, saved=True)
         world.scheduler.sleep(1.0)

@@ -14,6 +14,7 @@ import pytest
 from tests.conditions import until
 from tests.e2e.plans import Job, plan_of
 from trilith.base.clock import SystemClock
+from trilith.cluster.coordinator.operations.skip_watch import SkipWatch
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, SyntheticClicks
@@ -226,6 +227,10 @@ def test_a_job_without_a_store_holds_until_an_operator_accepts_the_data(monkeypa
         [(begin_us, end_us)] = skips.current.ranges[EVENT_TIME]
         assert begin_us <= CLICKS.start_us + BAD * 1_000_000
         assert end_us >= CLICKS.start_us + GOOD * 1_000_000
+
+        watch = SkipWatch(run.coordinator)
+        watch.step()
+        assert watch.problems() == []  # the range is this job's own
 
         run.target.resume("publishing")
         until(lambda: guard_of(run).state == "watching", "the hold ends")
