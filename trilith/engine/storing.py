@@ -18,7 +18,6 @@ from trilith.base.units import RoutineMessage
 from trilith.engine.checkpoint_store import CheckpointStore
 from trilith.engine.engine import Engine
 from trilith.engine.warm_start import StoreStart, plan_warm_start, write_warm_start
-from trilith.job.opening.removals import check_deletions_follow
 from trilith.model.recent_examples import read_intact_examples
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -74,8 +73,6 @@ def warm_start_engine(
 ) -> Engine:
     """Return an engine with a new model that starts from the compatible weights of another one."""
     spec, start = plan_warm_start(spec, init_from, ())
-    if isinstance(start, StoreStart):
-        check_deletions_follow(start.url, start.notice, spec)
     # Skip the first line, which only names the source.
     for line in start.reported[1:]:
         notify(line)

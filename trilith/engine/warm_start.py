@@ -17,10 +17,13 @@ from trilith.base.redaction import redact_url
 from trilith.ingest.sources.ordering.passes import LABELS, partition_name_in_pass
 from trilith.job.changes.review import Use, review_change
 from trilith.job.changes.unnamed_items import unnamed_item_warnings
-from trilith.job.model_spec import AnySpec, TrainedModel
+from trilith.job.model_spec import AnySpec, ModelSpec, TrainedModel
+from trilith.job.opening.removals import check_deletions_follow
+from trilith.job.recipe.negatives import trained_keep_of
 from trilith.job.recipe.trained_before import description_for_warm_start
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.compatibility import find_incompatibilities, scorer_tables
+from trilith.ps.store.changes.label_change import kept_labels
 from trilith.ps.store.changes.module_change import module_change
 from trilith.ps.store.changes.transfer import TransferFilter, transfer_differences
 from trilith.ps.store.description import describe_model
@@ -32,7 +35,7 @@ from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.removals.clean import choose_clean
 from trilith.ps.store.removals.stored import StoredRemovals
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.worker.accounting.state import WorkerState
+from trilith.worker.accounting.state import WorkerState, read_worker_state
 from trilith.worker.metrics.heads import new_metrics
 
 if TYPE_CHECKING:
@@ -41,6 +44,7 @@ if TYPE_CHECKING:
     from trilith.engine.importing import FileImport
     from trilith.ps.block.block import Cursor
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.removals.notice import Notice
@@ -73,12 +77,13 @@ WarmStart: TypeAlias = "StoreStart | FileImport"
 
 
 def plan_warm_start(
-    spec: AnySpec, wanted: InitFromSection, reset: Collection[str]
+    spec: AnySpec, wanted: InitFromSection, reset: Collection[str], *, accepts_change: bool = False
 ) -> tuple[AnySpec, WarmStart]:
     """Plan a warm start without reading any weights. The names in `reset` are never copied.
 
     Also returns the spec with its features assigned to the other model's ID namespaces (slots).
-    Raises NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError, JobFileError.
+    Raises NoCheckpointError, SpecError, StoreUnavailableError, ForeignFileError or JobFileError. Raises
+    IncompatibleModelError if the start would lose deletions or calibration, unless `accepts_change` is set.
     """
     # Without the URL of a store, init_from lists files to import.
     if wanted.url is None:
@@ -126,6 +131,10 @@ def plan_warm_start(
             break
         dropped |= remaining.reset_model_parts
 
+    if not accepts_change:
+        check_deletions_follow(wanted.url, notice, fitted)
+        _check_correction_is_kept(stored, job, where)
+
     # The report starts from `reset` again, so that it lists the parts that the loop has dropped.
     all_differences = transfer_differences(stored, job, frozenset(reset), resumes=resumes)
     reported = (
@@ -164,11 +173,34 @@ def plan_warm_start(
             if review.loss_warning:
                 reported = (*reported, review.loss_warning)
 
-        metrics = new_metrics(fitted.train.metrics).to_dict()
-        worker = WorkerState(metrics, event_ts_us=manifest.event_ts_us).encode()
+        worker = _first_worker_state(fitted, manifest).encode()
     return fitted, StoreStart(
         wanted.url, fitted.shards, manifest, dropped, reported, notice, worker
     )
+
+
+def _first_worker_state(spec: ModelSpec, manifest: Manifest) -> WorkerState:
+    """Return the state of a job that resumes a checkpoint's stream, and so contains all of its event times."""
+    stored = read_worker_state(manifest)
+    first_us = None if stored is None else stored.first_event_ts_us
+    metrics = new_metrics(spec.train.metrics).to_dict()
+    return WorkerState(metrics, event_ts_us=manifest.event_ts_us, first_event_ts_us=first_us or 0)
+
+
+def _check_correction_is_kept(stored: ModelDescription, job: ModelDescription, where: str) -> None:
+    """Raise IncompatibleModelError if a label continues from odds that the job cannot correct for dropped negatives."""
+    keep = trained_keep_of(stored)
+    if keep is None or trained_keep_of(job) in (None, keep):
+        return
+
+    names = [name for name in kept_labels(stored, job) if not job.targets_by_label[name].is_numeric]
+    if names:
+        problem = (
+            f"the stored model has learned the odds of {names[0]} with `negatives.keep: {keep:g}`, and this job "
+            "cannot correct for that, so it would predict too high until it has retrained"
+        )
+        advice = "train without init_from, or accept the change with --accept-change"
+        raise IncompatibleModelError(where, [problem], advice)
 
 
 def _check_no_waiting_labels(manifest: Manifest, where: str) -> None:

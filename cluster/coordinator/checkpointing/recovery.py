@@ -17,7 +17,6 @@ from trilith.cluster.coordinator.checkpointing.starting_removals import (
 )
 from trilith.job.changes.review import Review, Use, review_change
 from trilith.job.model_spec import ModelSpec, TrainedModel
-from trilith.job.opening.removals import check_deletions_follow
 from trilith.job.plan import AnyConfig
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
@@ -90,11 +89,11 @@ def adapt_plan_to_checkpoint(
     if stored is None:
         if plan.init_from is None:
             return FittedPlan(plan)
-        from trilith.engine.warm_start import StoreStart, plan_warm_start
+        from trilith.engine.warm_start import plan_warm_start
 
-        fitted, start = plan_warm_start(plan, plan.init_from, wanted.reset)
-        if isinstance(start, StoreStart) and not wanted.accepts_change:
-            check_deletions_follow(start.url, start.notice, fitted)
+        fitted, start = plan_warm_start(
+            plan, plan.init_from, wanted.reset, accepts_change=wanted.accepts_change
+        )
         return FittedPlan(fitted, start.reported, start)
 
     if not wanted.accepts_change:

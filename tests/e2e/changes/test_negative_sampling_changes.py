@@ -1,6 +1,7 @@
 """Predictions stay calibrated if `negatives.keep` changes, both at once and after further training."""
 
 import json
+import warnings
 from dataclasses import replace
 
 import msgspec
@@ -11,6 +12,7 @@ import pytest
 
 import trilith
 from tests.e2e.shop import open_job_store
+from trilith.base.errors import IncompatibleModelError
 from trilith.job import load_job
 from trilith.job.recipe.resolve import stored_recipe
 
@@ -89,6 +91,38 @@ def test_a_warm_start_with_other_sampling_stays_calibrated(tmp_path) -> None:
     trilith.Job(job).train(max_examples=10)
     assert trilith.load(job).predict(ITEMS).mean() == pytest.approx(trained.mean(), rel=0.05)
     assert train(job).mean() == pytest.approx(CLICK_RATES.mean(), rel=0.1)
+
+
+@pytest.mark.parametrize("resume", [False, True])
+def test_a_warm_start_that_loses_the_correction_needs_consent(tmp_path, resume) -> None:
+    add_day(tmp_path, 0)
+    keys = {"model": {"kind": "deepfm", "dim": 2, "hidden": [4]}}
+    train(write_job(tmp_path, {"keep": 0.1}, **keys))
+
+    keys |= {
+        "label": None,
+        "labels": [{"column": "click"}, {"name": "high", "column": "item", "positive_if": ">= 10"}],
+        "store": {"url": "warm"},
+        "init_from": {"store": "store", "resume": resume},
+    }
+    job = trilith.Job(write_job(tmp_path, None, **keys))
+    with pytest.raises(IncompatibleModelError, match=r"odds of click with `negatives\.keep: 0\.1`"):
+        job.train()
+
+    with warnings.catch_warnings(action="ignore", category=trilith.DataWarning):
+        job.train(accept_change=True)
+    assert open_job_store(tmp_path / "job.yaml").manifest.description.labels == ("click", "high")
+
+
+def test_a_numeric_label_may_start_from_a_downsampled_model(tmp_path) -> None:
+    add_day(tmp_path, 0)
+    train(write_job(tmp_path, {"keep": 0.1}))
+
+    keys = {"label": {"column": "click", "loss": "squared"}, "init_from": {"store": "store"}}
+    job = write_job(tmp_path, None, store={"url": "warm"}, **keys)
+    with pytest.warns(trilith.DataWarning, match="label changed"):
+        trilith.Job(job).train()
+    assert open_job_store(job).manifest.description.targets_by_label["click"].is_numeric
 
 
 def test_the_recipe_of_an_earlier_release_gets_its_rate_from_the_stored_keys(tmp_path) -> None:

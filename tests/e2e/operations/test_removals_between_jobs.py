@@ -298,6 +298,26 @@ def test_adding_a_challenger_changes_no_model_and_needs_no_old_range(tmp_path):
         add_model(run, later, 0.0, **later_keys)
 
 
+def test_a_challenger_that_resumed_the_stream_contains_the_times_of_its_source(tmp_path):
+    live, keys = csv_job(tmp_path, "live")
+    keys["event_time"] = {"column": "time"}
+    write_csv(tmp_path / "data" / "a.csv", GOOD)
+    live.train(**keys)
+    good = live.checkpoints()[-1].epoch
+    write_csv(tmp_path / "data" / "b.csv", BAD)
+    live.train(**keys)
+
+    resumed = replace(live, name="resumed", store=tmp_path / "resumed")
+    resumed_keys = keys | {"init_from": {"store": str(live.store), "resume": True}}
+    write_csv(tmp_path / "data" / "c.csv", GOOD, start_s=1_800_000_000)
+    resumed.train(**resumed_keys)
+
+    with served_with(live, keys) as run:
+        admin(live, "rollback", good, "--skip-time", "2023-11-14T22:16:40/2023-11-14T23:00")
+        with pytest.raises(SpecError, match="resumed cannot be served"):
+            add_model(run, resumed, 0.0, **resumed_keys)
+
+
 def test_a_job_does_not_go_back_by_itself_past_files_that_are_gone(tmp_path):
     live, keys = csv_job(tmp_path, "live")
     other, _ = csv_job(tmp_path, "other")

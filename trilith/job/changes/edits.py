@@ -14,7 +14,7 @@ from trilith.job.changes.keys import (
     with_new_names,
 )
 from trilith.job.changes.unseen_inputs import InputComparer, InputEdit, describe_added_inputs
-from trilith.job.recipe.negatives import recover_trained_keep
+from trilith.job.recipe.negatives import trained_keep_of
 from trilith.job.recipe.provenance import Provenance
 from trilith.job.schema.events import EVENT_TIMES
 from trilith.model.models.pytorch.changes.trace import Trace
@@ -170,7 +170,7 @@ def _with_edited_definition(
     keys = {edit for edit in key_edits if edit.effect is Effect.LAYERS}
     if not previous.has_same_base(current):
         keys.add(_BASE)
-    if _trained_keep(stored) != _trained_keep(job):
+    if trained_keep_of(stored) != trained_keep_of(job):
         keys.add(_KEEP)
 
     reset = {feature.name for feature in job.features or () if feature.is_reset(edits.reset)}
@@ -292,11 +292,6 @@ def _has_statistics(model: ModelDescription) -> bool:
 def _recipe(model: ModelDescription) -> Keys:
     recipe: Keys = json.loads(model.recipe or "{}")
     return recipe
-
-
-def _trained_keep(model: ModelDescription) -> float | None:
-    """Return the share of negatives for which a model's predictions are corrected."""
-    return _recipe(model).get("trained_keep") or recover_trained_keep(model)
 
 
 def _module_name(keys: Keys) -> str | None:

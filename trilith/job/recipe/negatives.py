@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING
 
 from trilith.job.recipe.provenance import Provenance
@@ -37,6 +38,11 @@ def decide_trained_keep(inputs: RecipeInputs) -> float:
     if section is None:
         return 1.0
     return NegativeSampling(section.keep, section.correction).assumed_rate
+
+
+def trained_keep_of(model: ModelDescription) -> float | None:
+    """Return the share of negatives for which a model's predictions are corrected, or None if it is unknown."""
+    return json.loads(model.recipe or "{}").get("trained_keep") or recover_trained_keep(model)
 
 
 def recover_trained_keep(stored: ModelDescription) -> float | None:
