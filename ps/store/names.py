@@ -65,6 +65,8 @@ WAITING = "waiting"
 LAST_GOOD = "last-good"
 # The prefix of the other snapshots that keep the checkpoints which replicas serve during a pause or hold.
 HELD_BY = "held-by-"
+# The suffix of a second such snapshot, which tells a promoted model's own job that its model is the live one.
+OF_LIVE_MODEL = ".live"
 # The prefix of the automatic snapshot of a model from before a change.
 BEFORE_CHANGE = "before-change-"
 

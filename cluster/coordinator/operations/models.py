@@ -241,6 +241,9 @@ def promote(
             name, _replica_reports(coordinator), served.faults.get(name), max_behind_s, state
         )
         version = served.update_models(with_model_promoted, requested=requested)  # 2, 3
+        # During a pause or hold, the snapshots in the models' stores show which of them is live.
+        if not coordinator.job.publishing.is_enabled:
+            coordinator.holds.save()
 
     def have_replicas_switched() -> bool:
         requested.report_waiting("every replica to switch")

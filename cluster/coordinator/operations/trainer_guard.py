@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.reports import Problem
-from trilith.ps.store.names import HELD_BY
+from trilith.ps.store.names import HELD_BY, OF_LIVE_MODEL
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import GuardStatus
@@ -51,4 +51,4 @@ class TrainerGuard(PublishingGuard):
     def _is_served(self) -> bool:
         with self._job.store.require_store("the guard").open_catalog() as catalog:
             snapshots = catalog.take_inventory().pins
-        return any(name.startswith(HELD_BY) for name in snapshots)
+        return any(name.startswith(HELD_BY) and name.endswith(OF_LIVE_MODEL) for name in snapshots)

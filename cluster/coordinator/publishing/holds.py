@@ -17,7 +17,7 @@ from trilith.cluster.coordinator.context import Hold
 from trilith.ps.store.catalog import CheckpointCatalog, summarize_checkpoints
 from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.lifecycle.snapshots import create_snapshot, delete_snapshot
-from trilith.ps.store.names import LAST_GOOD, VERDICT, serving_snapshot_name
+from trilith.ps.store.names import LAST_GOOD, OF_LIVE_MODEL, VERDICT, serving_snapshot_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import HeldModels
 
@@ -276,14 +276,19 @@ class HoldManager:
         self, followed: list[FollowedModel], own_checkpoint: Cursor | None
     ) -> bool:
         """Keep only the snapshots of the pinned checkpoints. Return whether that succeeded in all stores."""
-        pinned = {model.store: self._job.publishing.others.get(model.name) for model in followed}
+        others = self._job.publishing.others
+        pinned = {
+            model.store: self._snapshot_names(others.get(model.name), model.name)
+            for model in followed
+        }
         are_others_clean = True
         for url in sorted(self._stores):
-            are_others_clean &= self._try_step(self._delete_snapshots, url, pinned.get(url))
+            are_others_clean &= self._try_step(self._delete_snapshots, url, pinned.get(url, []))
         if are_others_clean:
             self._stores = set(pinned)
 
-        delete_in_own_store = partial(self._delete_snapshots, url=None, kept=own_checkpoint)
+        own_names = self._snapshot_names(own_checkpoint)
+        delete_in_own_store = partial(self._delete_snapshots, url=None, kept=own_names)
         return self._try_step(delete_in_own_store) and are_others_clean
 
     def _write_hold_record(self) -> None:
@@ -348,7 +353,7 @@ class HoldManager:
                 return
             state.others = {**state.others, model.name: usable[-1].at}
         self._job.fleet.request_heartbeat()
-        self._create_hold_snapshot(catalog, usable[-1].at)
+        self._create_hold_snapshots(catalog, usable[-1].at, model.name)
 
     def _good_until_us(self, name: str) -> int | None:
         """Return the event time beyond which another job's model must not have trained during a hold, if known."""
@@ -366,21 +371,28 @@ class HoldManager:
     def _pin_own_checkpoint(self, cursor: Cursor | None) -> None:
         if cursor is not None:
             with self._store.open_catalog() as catalog:
-                self._create_hold_snapshot(catalog, cursor)
+                self._create_hold_snapshots(catalog, cursor)
 
-    def _create_hold_snapshot(self, catalog: CheckpointCatalog, cursor: Cursor) -> None:
-        job = self._job
-        create_snapshot(
-            catalog, serving_snapshot_name(job.plan.name, cursor), cursor, now_us=job.clock.now_us()
-        )
+    def _snapshot_names(self, cursor: Cursor | None, other_model: str | None = None) -> list[str]:
+        """Return the names of the snapshots that pin a checkpoint of this job, or of another job's model."""
+        if cursor is None:
+            return []
+        name = serving_snapshot_name(self._job.plan.name, cursor)
+        return [name, name + OF_LIVE_MODEL] if other_model == self._models.live_model else [name]
 
-    def _delete_snapshots(self, url: str | None, kept: Cursor | None) -> None:
-        """Delete this job's snapshots, except that of `kept`, from another job's store or (None) its own."""
+    def _create_hold_snapshots(
+        self, catalog: CheckpointCatalog, cursor: Cursor, other_model: str | None = None
+    ) -> None:
+        for name in self._snapshot_names(cursor, other_model):
+            create_snapshot(catalog, name, cursor, now_us=self._job.clock.now_us())
+
+    def _delete_snapshots(self, url: str | None, kept: list[str]) -> None:
+        """Delete this job's snapshots, except those named in `kept`, from another job's store or (None) its own."""
         location = self._store.location if url is None else open_location(url)
         for snapshot in list(CheckpointCatalog(location).snapshots()):
-            cursor = snapshot.manifest.at
-            is_of_this_job = snapshot.name == serving_snapshot_name(self._job.plan.name, cursor)
-            if is_of_this_job and cursor != kept:
+            own_name = serving_snapshot_name(self._job.plan.name, snapshot.manifest.at)
+            is_of_this_job = snapshot.name.removesuffix(OF_LIVE_MODEL) == own_name
+            if is_of_this_job and snapshot.name not in kept:
                 self._store.renew_lease()  # a replaced coordinator must not delete its successor's
                 delete_snapshot(location, snapshot.name)
 

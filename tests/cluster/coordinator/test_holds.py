@@ -394,10 +394,25 @@ def test_promoted_model_respects_pauses_and_alarms(started):
     replica = challenger(world)
     wait_for_served_offset(world, 10, replica)
     held = world.coordinator.job.publishing.others["other"]
-    assert pins(world, store) == [f"held-by-job_{held.epoch}"]
+    assert pins(world, store) == [f"held-by-job_{held.epoch}", f"held-by-job_{held.epoch}.live"]
     world.target.resume("publishing")
     wait_for_served_offset(world, 40, replica)
     assert pins(world, store) == []
+
+
+def test_a_promotion_during_a_pause_tells_a_model_whether_it_is_live(started):
+    world = started(has_challenger=True)
+    world.train_to(10, saved=True)
+    world.target.add_model(SOURCE, 0.0, new_columns=False)
+    world.until(lambda: world.target.status().models[1].ready, "the challenger is ready")
+    world.target.pause("publishing")
+    store = world.cluster.challenger.store
+    (name,) = pins(world, store)
+
+    world.target.promote(NAME, max_behind_s=1e9)
+    assert pins(world, store) == [name, f"{name}.live"]
+    world.target.promote("job", max_behind_s=1e9)
+    assert pins(world, store) == [name]
 
 
 def test_removing_a_model_during_a_publishing_pause_unpins_its_checkpoint(started):

@@ -234,8 +234,9 @@ def test_a_trainer_keeps_its_alarm_until_it_has_rolled_back(trainer, warmed_up, 
 
 @pytest.mark.parametrize("is_live", [False, True])
 def test_poor_predictions_remove_records_only_if_the_model_is_live(trainer, warmed_up, is_live):
+    trainer.target.create_snapshot("held-by-shop_1")
     if is_live:
-        trainer.target.create_snapshot("held-by-shop_1")
+        trainer.target.create_snapshot("held-by-shop_1.live")
     window, alarm = train_on_an_anomaly(trainer, warmed_up, predictions=BAD)
     for _ in range(3):
         window()
