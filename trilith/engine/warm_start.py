@@ -122,7 +122,8 @@ def plan_warm_start(
     dropped = frozenset(reset)
     resumes = wanted.resume
     # A model that does not resume the other's stream may read the same records again.
-    origin = stored if resumes else description_for_warm_start(spec, location, manifest)
+    skips = notice.removals.skips
+    origin = stored if resumes else description_for_warm_start(spec, location, manifest, skips)
     while True:
         fitted = spec.with_stored_model(TrainedModel(origin, tuple(dropped), is_other=not resumes))
         job = describe_model(fitted.shards)

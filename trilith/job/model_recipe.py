@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from msgspec import Struct, structs, to_builtins
 
 from trilith.model.features.slates import InferredSlates  # noqa: TC001  # msgspec reads it
+from trilith.ps.store.removals.inherited import InheritedRanges  # noqa: TC001  # msgspec reads it
 from trilith.worker.stream.known_records import TrainedRecords  # noqa: TC001  # msgspec reads it
 
 if TYPE_CHECKING:
@@ -99,6 +100,7 @@ class ModelRecipe(Struct, frozen=True):
     removed_inputs: The request columns that earlier versions of the model read, and that servers still accept.
     trained_keep: The share of negatives that the model's odds assume, which its first `negatives.keep` has fixed.
     trained_before: The records of the models that this one was warm-started from, which its metrics leave out.
+    inherited_ranges: The same records as ranges of their stream, which another job's rollback may skip later.
 
     The flags below turn on newer behavior. Models from earlier releases lack them, and so train as before.
 
@@ -149,6 +151,7 @@ class ModelRecipe(Struct, frozen=True):
     removed_inputs: tuple[str, ...] = ()
     trained_keep: float | None = None
     trained_before: TrainedRecords | None = None
+    inherited_ranges: InheritedRanges | None = None
 
 
 @dataclass(frozen=True, slots=True)

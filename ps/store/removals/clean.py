@@ -11,8 +11,9 @@ from trilith.base.redaction import redact_url
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.formats.worker_fields import read_worker_fields
 from trilith.ps.store.records.retired import load_retired_offsets
+from trilith.ps.store.removals.inherited import InheritedRanges
 from trilith.ps.store.removals.matching import other_parts, without_records
-from trilith.ps.store.removals.ranges import format_ranges, subtract_ranges
+from trilith.ps.store.removals.ranges import format_ranges, subtract_ranges, union_ranges
 from trilith.ps.store.removals.skips import read_skip_history
 from trilith.ps.stream import EVENT_TIME, display_name, display_names
 
@@ -31,14 +32,29 @@ def with_all_offsets(location: Location, manifest: Manifest) -> Manifest:
 
 def trained_skips(location: Location, manifest: Manifest, history: SkipHistory) -> Skips:
     """Return the skipped ranges that a checkpoint has trained on. Raises StoreError."""
-    trained = history.trained_by(with_all_offsets(location, manifest)) if history.changes else {}
-    if EVENT_TIME not in trained:
-        return trained
+    if not history.changes:
+        return {}
 
-    # The model may have begun after the range. A listed manifest lacks the workers' state, which records that.
+    trained = history.trained_by(with_all_offsets(location, manifest))
+    if EVENT_TIME in trained:  # the model may have begun after the range
+        earlier: Skips = {EVENT_TIME: ((0, _first_event_time_us(location, manifest)),)}
+        trained = subtract_ranges(trained, earlier)
+    return union_ranges(trained, history.inherited_by(manifest))
+
+
+def ranges_to_inherit(
+    location: Location, manifest: Manifest, history: SkipHistory, heir: str
+) -> InheritedRanges:
+    """Return the records that the job `heir` takes over if it starts from a clean checkpoint. Raises StoreError."""
+    first_us = _first_event_time_us(location, manifest)
+    ranges = history.contained_in(with_all_offsets(location, manifest), first_us)
+    return InheritedRanges(heir, dict(ranges), history.offsets_per_record)
+
+
+def _first_event_time_us(location: Location, manifest: Manifest) -> int:
+    # A listed manifest lacks the workers' state.
     worker = manifest.worker or CheckpointCatalog(location).read(manifest.at).worker
-    first_us = read_worker_fields(worker).get("first_event_ts_us", 0)
-    return subtract_ranges(trained, {EVENT_TIME: ((0, first_us),)})
+    return int(read_worker_fields(worker).get("first_event_ts_us", 0))
 
 
 def unreplayable_partitions(

@@ -6,12 +6,22 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
 if TYPE_CHECKING:
+    from trilith.base.arrays import I64, U64, Bool
     from trilith.ps.block.fields import FieldReader
     from trilith.ps.features import Features
 
 # An integer is its own identity, and smaller ones also occur as hours, codes and other things' numbers in unrelated
 # columns. This limit is above all integers of 11 digits, and below all but 0.05% of the hashes of strings.
-SMALLEST_DISTINCTIVE_ID = 1 << 37
+_SMALLEST_DISTINCTIVE_ID = 1 << 37
+# A long list of hashes has some below that limit, but only one hash in 16 million is below this one.
+_SMALLEST_HASH = 1 << 24
+
+
+def are_distinctive(ids: U64 | I64) -> Bool:
+    """Return for each ID of one column whether it hardly occurs in an unrelated column by chance."""
+    are_large = ids >= _SMALLEST_DISTINCTIVE_ID
+    are_mostly_hashes = 2 * are_large.sum() > len(ids)
+    return ids >= _SMALLEST_HASH if are_mostly_hashes else are_large
 
 
 @dataclass(frozen=True, slots=True)

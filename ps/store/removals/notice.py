@@ -11,7 +11,7 @@ from trilith.ps.block.fields import FieldReader
 from trilith.ps.deletions import NO_DELETIONS, Deletions
 from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.records.withdrawals import decode_withdrawals, encode_withdrawals
-from trilith.ps.store.removals.columns import SMALLEST_DISTINCTIVE_ID, ModelColumns
+from trilith.ps.store.removals.columns import ModelColumns, are_distinctive
 from trilith.ps.store.removals.skips import (
     NO_SKIPS,
     SkipHistory,
@@ -85,7 +85,7 @@ class Notice:
         listed = self.removals.deletions.ids
         for column, ids in listed.items():
             successors = self.columns.possible_successors(column, receiver)
-            small = ids[ids < SMALLEST_DISTINCTIVE_ID]
+            small = ids[~are_distinctive(ids)]
             has_followed = any(np.isin(small, listed.get(new, ())).all() for new in successors)
             if successors and not has_followed:
                 unmatched[column] = successors
@@ -95,7 +95,7 @@ class Notice:
         # The IDs also keep their own column, because the receiver passes them on.
         deletions = self.removals.deletions
         for column, ids in self.removals.deletions.ids.items():
-            distinctive = ids[ids >= SMALLEST_DISTINCTIVE_ID]
+            distinctive = ids[are_distinctive(ids)]
             renamed = dict.fromkeys(self.columns.possible_successors(column, receiver), distinctive)
             renamed |= dict.fromkeys(self.columns.counterparts(column, receiver) - {column}, ids)
             deletions = deletions.merged(renamed)
@@ -107,7 +107,7 @@ class Notice:
         if self.has_same_items or receiver.item in self.columns.counterparts(item, receiver):
             return withdrawals
         if receiver.item in self.columns.possible_successors(item, receiver):
-            return withdrawals.selected(withdrawals.identities >= SMALLEST_DISTINCTIVE_ID)
+            return withdrawals.selected(are_distinctive(withdrawals.identities))
         return Withdrawals()
 
     def for_event_log(self) -> Notice:

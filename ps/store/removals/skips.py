@@ -14,6 +14,7 @@ from trilith.ps.block.fields import FieldReader
 from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import SKIPS
 from trilith.ps.store.records.versioned import VersionedRecord
+from trilith.ps.store.removals.inherited import read_inherited_ranges
 from trilith.ps.store.removals.matching import (
     adoptable_parts,
     other_parts,
@@ -55,18 +56,7 @@ class SkipChange(NamedTuple):
 
     def in_offsets(self, offsets_per_record: int) -> Skips:
         """Return the ranges for a job that counts this many offsets for each record."""
-        if offsets_per_record == self.offsets_per_record:
-            return dict(self.ranges)
-
-        def convert(partition: str, offset: int) -> int:
-            if partition == EVENT_TIME:
-                return offset
-            return -(-offset // self.offsets_per_record) * offsets_per_record
-
-        return {
-            name: tuple((convert(name, begin), convert(name, end)) for begin, end in ranges)
-            for name, ranges in self.ranges
-        }
+        return _convert_offsets(dict(self.ranges), self.offsets_per_record, offsets_per_record)
 
 
 @dataclass(frozen=True)
@@ -138,6 +128,32 @@ class SkipHistory:
         )
         return union_ranges(self._trained(manifest, ranges), unmatched)
 
+    def inherited_by(self, manifest: Manifest) -> Skips:
+        """Return the ranges that other jobs have skipped, and that a checkpoint contains from its warm start.
+
+        The job's own ranges do not count, because no rollback could remove them, and its guard would disable the model.
+        """
+        inherited = read_inherited_ranges(manifest.description)
+        if inherited is None:
+            return {}
+        binding = (change for change in self.changes if change.is_binding)
+        ranges = self._apply(
+            change for change in binding if change.is_lift or change.author != inherited.heir
+        )
+
+        contained = self._inherited_ranges(manifest)
+        ends = {name: parts[-1][1] for name, parts in contained.items()}
+        return union_ranges(
+            intersect_ranges(self._in_partitions(ranges, contained), contained),
+            ranges_read_in_another_order(ranges, ends, self.offsets_per_record),
+        )
+
+    def contained_in(self, manifest: Manifest, first_event_ts_us: int) -> Skips:
+        """Return the ranges that a clean checkpoint has trained on or inherited, apart from the skipped ones."""
+        passed = subtract_ranges(_passed_ranges(manifest), {EVENT_TIME: ((0, first_event_ts_us),)})
+        trained = self._without(passed, manifest.skips)
+        return self._without(union_ranges(trained, self._inherited_ranges(manifest)), self.ranges)
+
     def file_parts(self, own: Iterable[str]) -> set[str]:
         """Return the partitions into which a job with the partitions `own` should divide the files that have ranges.
 
@@ -155,7 +171,8 @@ class SkipHistory:
 
     def liftable_at(self, manifest: Manifest) -> Skips:
         """Return the skipped ranges that a checkpoint has trained on, or has not reached yet."""
-        return self._without(self.ranges, self._left_out_by(manifest))
+        not_left_out = self._without(self.ranges, self._left_out_by(manifest))
+        return union_ranges(not_left_out, self.inherited_by(manifest))
 
     def lifted_between(self, earlier: Manifest, later: Manifest) -> Skips:
         """Return the lifted ranges that the later of a job's two checkpoints has trained on since the earlier one."""
@@ -174,6 +191,12 @@ class SkipHistory:
     def _left_out_by(self, manifest: Manifest) -> Skips:
         passed = self._in_partitions(_passed_ranges(manifest), manifest.skips)
         return intersect_ranges(manifest.skips, passed)
+
+    def _inherited_ranges(self, manifest: Manifest) -> Skips:
+        found = read_inherited_ranges(manifest.description)
+        if found is None:
+            return {}
+        return _convert_offsets(found.ranges, found.offsets_per_record, self.offsets_per_record)
 
     def _apply(self, changes: Iterable[SkipChange]) -> Skips:
         skipped: Skips = {}
@@ -207,6 +230,20 @@ class SkipHistory:
 
 
 NO_SKIPS = SkipHistory()
+
+
+def _convert_offsets(skips: Skips, old_per_record: int, new_per_record: int) -> Skips:
+    """Return the ranges for a job that counts another number of offsets for each record."""
+    if new_per_record == old_per_record:
+        return skips
+
+    def convert(partition: str, offset: int) -> int:
+        return offset if partition == EVENT_TIME else -(-offset // old_per_record) * new_per_record
+
+    return {
+        name: tuple((convert(name, begin), convert(name, end)) for begin, end in ranges)
+        for name, ranges in skips.items()
+    }
 
 
 def _passed_ranges(manifest: Manifest) -> Skips:

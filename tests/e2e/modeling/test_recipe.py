@@ -134,7 +134,8 @@ def test_model_copies_keep_the_inferred_user_and_item_roles(tmp_path):
         assert saved_recipe(restored, tmp_path / str(at)) == recipe
     swapped = [{**record, "user": record["item"], "item": record["user"]} for record in LOG]
     train(shop_job(tmp_path, swapped, **MODEL | SLATES, init_from={"store": str(store)}))
-    assert recipe_in(tmp_path / "store") | {"trained_before": None} == recipe
+    origins = {"trained_before": None, "inherited_ranges": None}
+    assert recipe_in(tmp_path / "store") | origins == recipe
 
 
 @pytest.mark.parametrize("recipe", ['{"version": 99}', '{"stacking": 1}'])

@@ -318,6 +318,43 @@ def test_a_challenger_that_resumed_the_stream_contains_the_times_of_its_source(t
             add_model(run, resumed, 0.0, **resumed_keys)
 
 
+@pytest.mark.parametrize(
+    "skip", [("--skip", "b.csv:0-50"), ("--skip-time", "2023-11-14T22:16:40/2023-11-14T23:00")]
+)
+def test_a_warm_start_contains_the_records_of_its_sources(tmp_path, skip):
+    live, keys = csv_job(tmp_path, "live")
+    keys["event_time"] = {"column": "time"}
+    write_csv(tmp_path / "data" / "a.csv", GOOD)
+    live.train(**keys)
+    good = live.checkpoints()[-1].epoch
+    (tmp_path / "later").mkdir()
+    write_csv(tmp_path / "later" / "c.csv", GOOD, start_s=1_800_000_000)
+
+    def warm_started(name, source):
+        job = replace(live, name=name, store=tmp_path / name)
+        later = keys["source"] | {"path": str(tmp_path / "later")}
+        own_keys = keys | {"init_from": {"store": str(source.store)}, "source": later}
+        job.train(**own_keys)
+        return job, own_keys
+
+    early, early_keys = warm_started("early", live)
+    write_csv(tmp_path / "data" / "b.csv", BAD)
+    live.train(**keys)
+    child, child_keys = warm_started("child", live)
+    grandchild, grandchild_keys = warm_started("grandchild", child)
+
+    with served_with(live, keys) as run:
+        admin(live, "rollback", good, *skip)
+        add_model(run, early, 0.0, **early_keys)
+        for job, own_keys in [(child, child_keys), (grandchild, grandchild_keys)]:
+            with pytest.raises(SpecError, match=f"{job.name} cannot be served"):
+                add_model(run, job, 0.0, **own_keys)
+
+    cleaned, cleaned_keys = warm_started("cleaned", live)
+    with served_with(live, keys) as run:
+        add_model(run, cleaned, 0.0, **cleaned_keys)
+
+
 def test_a_job_does_not_go_back_by_itself_past_files_that_are_gone(tmp_path):
     live, keys = csv_job(tmp_path, "live")
     other, _ = csv_job(tmp_path, "other")

@@ -5,6 +5,7 @@ from dataclasses import replace
 from itertools import permutations
 from unittest.mock import Mock
 
+import msgspec
 import numpy as np
 import pytest
 
@@ -21,7 +22,8 @@ from trilith.ps.store.reading.verify import verify_store
 from trilith.ps.store.records.deletions import write_deletions
 from trilith.ps.store.records.withdrawals import encode_withdrawals
 from trilith.ps.store.removals.board import LocalLogBoard, NoticeFolder
-from trilith.ps.store.removals.columns import ModelColumns
+from trilith.ps.store.removals.columns import ModelColumns, are_distinctive
+from trilith.ps.store.removals.inherited import InheritedRanges
 from trilith.ps.store.removals.links import Links, LogLink, write_links
 from trilith.ps.store.removals.matching import ranges_in_partitions
 from trilith.ps.store.removals.notice import Notice, Removals
@@ -306,3 +308,22 @@ def test_a_remote_store_is_polled_every_ten_seconds(is_local, is_urgent, polls):
     with simulation(0) as scheduler, follow_removals(lambda: reader, Mock(), is_urgent=is_urgent):
         scheduler.sleep(59.5)
     assert reader.read.call_count == polls
+
+
+def test_a_small_hash_among_others_is_distinctive_but_a_small_integer_never_is():
+    hashes = np.array([7, 1 << 30, HASHED, HASHED + 1, HASHED + 2], np.uint64)
+    assert are_distinctive(hashes).tolist() == [False, True, True, True, True]
+    assert are_distinctive(hashes[:3]).tolist() == [False, False, True]
+
+
+def test_an_inherited_range_counts_if_another_job_skips_it_and_can_be_lifted():
+    recipe = {"inherited_ranges": InheritedRanges("heir", {LOG: ((0, 200),)}, 2)}
+    heir = checkpoint({LOG: 500}, {LOG: ((90, 120),)})
+    heir = replace(heir, description=replace(heir.description, recipe=msgspec.json.encode(recipe)))
+    own, other = (
+        SkipHistory(author=author).with_skipped({LOG: ((90, 120),)}, now_us=1)
+        for author in ("heir", "source")
+    )
+    assert own.inherited_by(heir) == {}
+    assert other.inherited_by(heir) == {LOG: ((90, 100),)}
+    assert other.with_lifted(other.liftable_at(heir), now_us=2).inherited_by(heir) == {}

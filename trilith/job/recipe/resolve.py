@@ -100,6 +100,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         generations=_bandit_generations(inputs, features),
         trained_keep=trained_keep,
         trained_before=None if stored is None else stored.trained_before,
+        inherited_ranges=None if stored is None else stored.inherited_ranges,
     )
     return recipe, features
 

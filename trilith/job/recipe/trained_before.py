@@ -10,6 +10,7 @@ from msgspec import json, structs
 from trilith.job.recipe.provenance import Provenance
 from trilith.job.recipe.resolve import stored_recipe
 from trilith.ps.store.records.retired import load_retired_offsets
+from trilith.ps.store.removals.clean import ranges_to_inherit
 from trilith.ps.stream import has_fingerprint
 from trilith.worker.stream.known_records import TrainedRecords
 
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
+    from trilith.ps.store.removals.skips import SkipHistory
 
 
 def checkpoint_records(location: Location, manifest: Manifest, *, is_timed: bool) -> TrainedRecords:
@@ -57,7 +59,7 @@ def spec_of_loaded_model(spec: ModelSpec, manifest: Manifest) -> ModelSpec:
 
 
 def description_for_warm_start(
-    spec: ModelSpec, location: Location, manifest: Manifest
+    spec: ModelSpec, location: Location, manifest: Manifest, history: SkipHistory
 ) -> ModelDescription:
     """Return a checkpoint's description, with a recipe that passes its records on to the new model `spec`."""
     stored = manifest.description
@@ -68,5 +70,6 @@ def description_for_warm_start(
     recipe = stored_recipe(stored, spec.builder.job)
     records = checkpoint_records(location, manifest, is_timed=is_timed)
     records = with_inherited(records, recipe.trained_before, is_timed=is_timed)
-    recipe = structs.replace(recipe, trained_before=records)
+    ranges = ranges_to_inherit(location, manifest, history, spec.name)
+    recipe = structs.replace(recipe, trained_before=records, inherited_ranges=ranges)
     return replace(stored, recipe=json.encode(recipe).decode())
