@@ -71,7 +71,11 @@ from trilith.cluster.coordinator.stream_state import (
 from trilith.cluster.coordinator.supervisor import Supervisor
 from trilith.cluster.coordinator.training_state import TrainingState
 from trilith.ingest.sources.ordering.passes import pass_number
-from trilith.job.opening.removals import partitions_with_skips, source_removals
+from trilith.job.opening.removals import (
+    check_log_deletions_follow,
+    partitions_with_skips,
+    source_removals,
+)
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.ps.shard.layer_sync import keepable_layers
 from trilith.ps.store.description import describe_model
@@ -170,6 +174,8 @@ class Coordinator:
         partitions = self._partitions = Partitions(plan.source, notify)
 
         if plan.store is None:
+            if not (successor or resume_from.accepts_change):
+                check_log_deletions_follow(plan, plan.source)
             start = _StartingPoint(
                 plan, NoStore(), Recovery(plan.shards), source_removals(plan, plan.source)
             )
@@ -265,6 +271,10 @@ class Coordinator:
         """Choose the checkpoint to resume from or write the warm start, and adapt the plan to it."""
         requested_epoch = resume_from.epoch
         with store.open_catalog() as catalog:
+            is_new_model = catalog.take_inventory().newest_manifest is None
+            if is_new_model and not resume_from.accepts_change:
+                check_log_deletions_follow(plan, plan.source)
+
             removals = source_removals(plan, plan.source)
             removals = removals.merged(stored_removals(plan, catalog, resume_from))
             removals = with_recorded_skips(removals, catalog)

@@ -100,7 +100,7 @@ class ModelRecipe(Struct, frozen=True):
     removed_inputs: The request columns that earlier versions of the model read, and that servers still accept.
     trained_keep: The share of negatives that the model's odds assume, which its first `negatives.keep` has fixed.
     trained_before: The records of the models that this one was warm-started from, which its metrics leave out.
-    inherited_ranges: The same records as ranges of their stream, which another job's rollback may skip later.
+    inherited_ranges: The offsets and event times of those records. A rollback may skip some of them later.
 
     The flags below turn on newer behavior. Models from earlier releases lack them, and so train as before.
 

@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
+    from trilith.ps.store.manifest import Skips
     from trilith.ps.store.records.definition import Definition
+    from trilith.ps.store.removals.skips import SkipHistory
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
     from trilith.serving.recommend.in_training import TrainingRecommender
@@ -47,11 +49,25 @@ class TrainedModel:
     is_other: bool = False
 
 
+class BaseModels(Protocol):
+    """The snapshots of another job that a model trains on top of (job.opening.base_models)."""
+
+    @property
+    def spec(self) -> ModelSpec: ...
+
+    def trained_skips(self, history: SkipHistory) -> Skips:
+        """Return the skipped ranges that the newest base model has trained on. Raises StoreError."""
+        ...
+
+
 class SpecBuilder(Protocol):
     """Rebuilds a spec from the job settings that it came from (job.spec_builder)."""
 
     @property
     def job(self) -> LoadedJob: ...
+
+    @property
+    def bases(self) -> BaseModels | None: ...
 
     def for_other_job(self, job: LoadedJob) -> SpecBuilder:
         """Return a builder for another version of the job file, with the same base models."""

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operations.rollback import roll_back
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S, commit_current_state
+from trilith.cluster.coordinator.partitions.frozen_weights import reason_records_would_stay
 from trilith.cluster.coordinator.partitions.skip_ranges import skip_ranges_since
 from trilith.ps.store.removals.clean import with_all_offsets
 from trilith.ps.store.removals.ranges import subtract_ranges
@@ -94,6 +95,8 @@ class IncidentRecords:
 
             # A job that has already skipped a range of this incident must not lose further records to this guard.
             is_binding = is_served and not self._skipped_since_taint(present)
+            # A binding range in the frozen weights would make all of this job's checkpoints unusable.
+            is_binding = is_binding and not reason_records_would_stay(job.plan, present, skips)
             report = roll_back(coordinator, good.epoch, skips, operation, is_binding=is_binding)
             self._last_rollback = coordinator.rolled_back
 

@@ -27,6 +27,7 @@ from trilith.cluster.coordinator.operations.snapshot import (
     await_checkpoint,
     commit_current_state,
 )
+from trilith.cluster.coordinator.partitions.frozen_weights import reason_records_would_stay
 from trilith.cluster.coordinator.partitions.skip_ranges import resolve_skip_ranges
 from trilith.cluster.coordinator.reports import RollbackReport
 from trilith.cluster.coordinator.state.leaders import make_deadline_extender
@@ -128,7 +129,9 @@ def roll_back(
     """
     job = coordinator.job
     with (
-        _validate_rollback(job, epoch, skips, job.notify, lifts=lifts) as rollback,
+        _validate_rollback(
+            job, epoch, skips, job.notify, lifts=lifts, is_binding=is_binding
+        ) as rollback,
         _use_checkpoint_layout(coordinator, rollback.target, reporter),
     ):
         return _roll_back(coordinator, rollback, reporter, is_binding=is_binding)
@@ -333,6 +336,7 @@ def _validate_rollback(
     notify: Callable[[str], None] = lambda _: None,
     *,
     lifts: bool,
+    is_binding: bool = True,
 ) -> Iterator[_ValidRollback]:
     """Validate a rollback, and keep its checkpoint from pruning.
 
@@ -355,6 +359,13 @@ def _validate_rollback(
             )
         skipped = resolve_skip_ranges(job.plan, store, target, skips)
         reached = with_all_offsets(store.location, target)
+        if (
+            skipped
+            and is_binding
+            and (reason := reason_records_would_stay(job.plan, reached, skipped))
+        ):
+            raise SpecError(f"the skipped records would stay in the model, because {reason}")
+
         now_us = job.clock.now_us()
         history = job.skips.current.with_undated(job.ownership.skips)
         lifted = history.liftable_at(reached) if lifts else {}

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.publishing.model_choice import ServedModelSet
     from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.ps.block.block import Cursor
+    from trilith.ps.store.location import Location
     from trilith.serving.server.served_models import FollowedModel
 
 # How long a caller waits for a change to be saved. Saving then continues in the background.
@@ -266,6 +267,11 @@ class HoldManager:
             for model in followed:
                 is_saved &= self._try_step(self._pin_other_model, model, change)
             is_saved &= self._try_step(self._write_hold_record)
+        if not is_saved:
+            # The guard of a demoted model must not bind the live model while another store fails.
+            for model in followed:
+                if model.name != self._models.live_model:
+                    self._try_step(self._delete_live_marks, model.store)
         if not is_saved or change != self._changes:
             return False
 
@@ -378,7 +384,9 @@ class HoldManager:
         if cursor is None:
             return []
         name = serving_snapshot_name(self._job.plan.name, cursor)
-        return [name, name + OF_LIVE_MODEL] if other_model == self._models.live_model else [name]
+        # None stands for the job's own model in both names.
+        is_live = other_model == self._models.live_model
+        return [name, name + OF_LIVE_MODEL] if is_live else [name]
 
     def _create_hold_snapshots(
         self, catalog: CheckpointCatalog, cursor: Cursor, other_model: str | None = None
@@ -389,10 +397,16 @@ class HoldManager:
     def _delete_snapshots(self, url: str | None, kept: list[str]) -> None:
         """Delete this job's snapshots, except those named in `kept`, from another job's store or (None) its own."""
         location = self._store.location if url is None else open_location(url)
+        self._delete_own_snapshots(location, lambda name: name not in kept)
+
+    def _delete_live_marks(self, url: str) -> None:
+        self._delete_own_snapshots(open_location(url), lambda name: name.endswith(OF_LIVE_MODEL))
+
+    def _delete_own_snapshots(self, location: Location, is_unneeded: Callable[[str], bool]) -> None:
         for snapshot in list(CheckpointCatalog(location).snapshots()):
             own_name = serving_snapshot_name(self._job.plan.name, snapshot.manifest.at)
             is_of_this_job = snapshot.name.removesuffix(OF_LIVE_MODEL) == own_name
-            if is_of_this_job and snapshot.name not in kept:
+            if is_of_this_job and is_unneeded(snapshot.name):
                 self._store.renew_lease()  # a replaced coordinator must not delete its successor's
                 delete_snapshot(location, snapshot.name)
 

@@ -45,7 +45,7 @@ def check_new_model(job: CoordinatorContext, model: FollowedModel) -> None:
     history = job.skips.current.merged(theirs.skips)
     if reason := withholding_reason(model, history):
         raise SpecError(
-            f"{model.name} cannot be served: {reason}; roll that job back with the same ranges, or start a "
+            f"{model.name} cannot be served: {reason}; roll that job back to before those records, or start a "
             "new one with init_from this job's store"
         )
 

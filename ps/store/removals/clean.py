@@ -11,7 +11,7 @@ from trilith.base.redaction import redact_url
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.formats.worker_fields import read_worker_fields
 from trilith.ps.store.records.retired import load_retired_offsets
-from trilith.ps.store.removals.inherited import InheritedRanges
+from trilith.ps.store.removals.inherited import InheritedRanges, read_inherited_ranges
 from trilith.ps.store.removals.matching import other_parts, without_records
 from trilith.ps.store.removals.ranges import format_ranges, subtract_ranges, union_ranges
 from trilith.ps.store.removals.skips import read_skip_history
@@ -43,12 +43,12 @@ def trained_skips(location: Location, manifest: Manifest, history: SkipHistory) 
 
 
 def ranges_to_inherit(
-    location: Location, manifest: Manifest, history: SkipHistory, heir: str
+    location: Location, manifest: Manifest, history: SkipHistory
 ) -> InheritedRanges:
-    """Return the records that the job `heir` takes over if it starts from a clean checkpoint. Raises StoreError."""
+    """Return the records that a job takes over if it starts from a clean checkpoint. Raises StoreError."""
     first_us = _first_event_time_us(location, manifest)
     ranges = history.contained_in(with_all_offsets(location, manifest), first_us)
-    return InheritedRanges(heir, dict(ranges), history.offsets_per_record)
+    return InheritedRanges(dict(ranges), history.offsets_per_record)
 
 
 def _first_event_time_us(location: Location, manifest: Manifest) -> int:
@@ -142,6 +142,14 @@ def describe_unreplayable(lost: Sequence[str], remedy: str) -> str:
 
 
 def describe_trained(manifest: Manifest, trained: Skips) -> str:
-    titles = display_names(trained)
-    ranges = summarize_reasons(format_ranges({name: trained[name]}, titles) for name in trained)
-    return f"checkpoint {manifest.at.epoch} has trained on records that a rollback has skipped ({ranges})"
+    is_warm_started = read_inherited_ranges(manifest.description) is not None
+    trainer = ", or the model that it started from," if is_warm_started else ""
+    return (
+        f"checkpoint {manifest.at.epoch}{trainer} has trained on records that a rollback has skipped "
+        f"({describe_ranges(trained)})"
+    )
+
+
+def describe_ranges(skips: Skips) -> str:
+    titles = display_names(skips)
+    return summarize_reasons(format_ranges({name: skips[name]}, titles) for name in skips)

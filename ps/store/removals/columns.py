@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 # columns. This limit is above all integers of 11 digits, and below all but 0.05% of the hashes of strings.
 _SMALLEST_DISTINCTIVE_ID = 1 << 37
 # A long list of hashes has some below that limit, but only one hash in 16 million is below this one.
-_SMALLEST_HASH = 1 << 24
+_SMALLEST_LIKELY_HASH = 1 << 24
 
 
 def are_distinctive(ids: U64 | I64) -> Bool:
     """Return for each ID of one column whether it hardly occurs in an unrelated column by chance."""
     are_large = ids >= _SMALLEST_DISTINCTIVE_ID
     are_mostly_hashes = 2 * are_large.sum() > len(ids)
-    return ids >= _SMALLEST_HASH if are_mostly_hashes else are_large
+    return ids >= _SMALLEST_LIKELY_HASH if are_mostly_hashes else are_large
 
 
 @dataclass(frozen=True, slots=True)

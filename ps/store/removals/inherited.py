@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec import Struct, json
+from msgspec import DecodeError, Struct, json
+
+from trilith.base.errors import CorruptFileError
 
 if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
@@ -13,12 +15,10 @@ if TYPE_CHECKING:
 class InheritedRanges(Struct, frozen=True):
     """The ranges that the sources of a warm start had trained on.
 
-    heir: The name of the job that started from them.
     ranges: Offsets in the source's partitions, and event times.
     offsets_per_record: How many offsets the source counted for each record.
     """
 
-    heir: str
     ranges: dict[str, tuple[tuple[int, int], ...]]
     offsets_per_record: int
 
@@ -30,4 +30,8 @@ class _Recipe(Struct):
 
 
 def read_inherited_ranges(description: ModelDescription) -> InheritedRanges | None:
-    return json.decode(description.recipe or "{}", type=_Recipe).inherited_ranges
+    """Return the ranges in a model's recipe, or None if it was not warm-started. Raises CorruptFileError."""
+    try:
+        return json.decode(description.recipe or "{}", type=_Recipe).inherited_ranges
+    except DecodeError as error:
+        raise CorruptFileError("the model's recipe", str(error)) from error

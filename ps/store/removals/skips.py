@@ -129,19 +129,9 @@ class SkipHistory:
         return union_ranges(self._trained(manifest, ranges), unmatched)
 
     def inherited_by(self, manifest: Manifest) -> Skips:
-        """Return the ranges that other jobs have skipped, and that a checkpoint contains from its warm start.
-
-        The job's own ranges do not count, because no rollback could remove them, and its guard would disable the model.
-        """
-        inherited = read_inherited_ranges(manifest.description)
-        if inherited is None:
-            return {}
-        binding = (change for change in self.changes if change.is_binding)
-        ranges = self._apply(
-            change for change in binding if change.is_lift or change.author != inherited.heir
-        )
-
-        contained = self._inherited_ranges(manifest)
+        """Return the skipped ranges that a checkpoint contains from its warm start, which no rollback can remove."""
+        ranges = self._binding_ranges
+        contained = self._ranges_of_sources(manifest)
         ends = {name: parts[-1][1] for name, parts in contained.items()}
         return union_ranges(
             intersect_ranges(self._in_partitions(ranges, contained), contained),
@@ -149,10 +139,10 @@ class SkipHistory:
         )
 
     def contained_in(self, manifest: Manifest, first_event_ts_us: int) -> Skips:
-        """Return the ranges that a clean checkpoint has trained on or inherited, apart from the skipped ones."""
+        """Return all ranges that a checkpoint has trained on or inherited."""
         passed = subtract_ranges(_passed_ranges(manifest), {EVENT_TIME: ((0, first_event_ts_us),)})
         trained = self._without(passed, manifest.skips)
-        return self._without(union_ranges(trained, self._inherited_ranges(manifest)), self.ranges)
+        return union_ranges(trained, self._ranges_of_sources(manifest))
 
     def file_parts(self, own: Iterable[str]) -> set[str]:
         """Return the partitions into which a job with the partitions `own` should divide the files that have ranges.
@@ -192,11 +182,14 @@ class SkipHistory:
         passed = self._in_partitions(_passed_ranges(manifest), manifest.skips)
         return intersect_ranges(manifest.skips, passed)
 
-    def _inherited_ranges(self, manifest: Manifest) -> Skips:
-        found = read_inherited_ranges(manifest.description)
-        if found is None:
+    def _ranges_of_sources(self, manifest: Manifest) -> Skips:
+        """Return all ranges that the sources of a checkpoint's warm start had trained on."""
+        inherited = read_inherited_ranges(manifest.description)
+        if inherited is None:
             return {}
-        return _convert_offsets(found.ranges, found.offsets_per_record, self.offsets_per_record)
+        return _convert_offsets(
+            inherited.ranges, inherited.offsets_per_record, self.offsets_per_record
+        )
 
     def _apply(self, changes: Iterable[SkipChange]) -> Skips:
         skipped: Skips = {}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import pytest
 
 from tests.simulation.challenger import NAME, SOURCE
@@ -412,6 +414,25 @@ def test_a_promotion_during_a_pause_tells_a_model_whether_it_is_live(started):
     world.target.promote(NAME, max_behind_s=1e9)
     assert pins(world, store) == [name, f"{name}.live"]
     world.target.promote("job", max_behind_s=1e9)
+    assert pins(world, store) == [name]
+
+
+def test_a_demoted_model_stops_being_live_although_another_pin_fails(started, monkeypatch):
+    world = started(has_challenger=True)
+    world.train_to(10, saved=True)
+    world.target.add_model(SOURCE, 0.0, new_columns=False)
+    world.until(lambda: world.target.status().models[1].ready, "the challenger is ready")
+    world.target.promote(NAME, max_behind_s=1e9)
+    world.target.pause("publishing")
+    store = world.cluster.challenger.store
+    name, _ = pins(world, store)
+
+    def fail(*_):
+        raise StoreUnavailableError("no response")
+
+    monkeypatch.setattr(world.coordinator.holds, "_pin_own_checkpoint", fail)
+    with suppress(StoreUnavailableError):
+        world.target.promote("job", max_behind_s=1e9)
     assert pins(world, store) == [name]
 
 

@@ -36,6 +36,7 @@ from trilith.base.errors import (
     TemporaryError,
 )
 from trilith.cli.app import app
+from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.coordinator.publishing import model_choice
 from trilith.ingest.log.writer import LogWriter
 from trilith.job import load_job
@@ -353,6 +354,54 @@ def test_a_warm_start_contains_the_records_of_its_sources(tmp_path, skip):
     cleaned, cleaned_keys = warm_started("cleaned", live)
     with served_with(live, keys) as run:
         add_model(run, cleaned, 0.0, **cleaned_keys)
+
+
+def test_a_rollback_is_rejected_if_the_warm_start_contains_the_records(tmp_path):
+    source, _ = trained_jobs(tmp_path, shares_log=True)
+    # The same job file in a new store has the same name as its source.
+    heir = replace(source, store=tmp_path / "heir", log=tmp_path / "copy" / "clicks")
+    keys = {"init_from": {"store": str(source.store)}}
+    append(heir.log, GOOD)
+    heir.train(**keys)
+    good = heir.checkpoints()[-1].epoch
+    append(heir.log, range(BAD.start, LATER.stop))
+
+    with serving(resolve_plan(load_job(heir.write(**keys)), follow=True)) as run:
+        wait_for_training(run)
+        times = "2023-11-14T22:16:40/2023-11-14T22:17:40"
+        said = admin(heir, "rollback", good, "--skip-time", times, exit_code=2)
+    assert "the model that this job started from had trained on" in said
+
+
+def test_a_rollback_waits_for_a_base_model_without_the_records(tmp_path):
+    base = Job("base", tmp_path / "base", tmp_path / "events" / "clicks")
+    top = replace(base, name="top", store=tmp_path / "top")
+    serve = {"serve": {"listen": "127.0.0.1:0"}}
+    keys = serve | {"base": {"job": str(base.write(**serve))}}
+    for name, records in [("good", GOOD), ("bad", range(BAD.start, LATER.stop))]:
+        append(base.log, records)
+        base.train(**serve)
+        OfflineStore.open(str(base.store)).create_snapshot(name)
+        top.train(**keys)
+
+    def roll_back(job, own_keys, exit_code):
+        with serving(resolve_plan(load_job(job.write(**own_keys)), follow=True)) as run:
+            wait_for_training(run)
+            return admin(job, "rollback", good_epoch(job), "--skip", SKIP, exit_code=exit_code)
+
+    assert "first roll job base back" in roll_back(top, keys, exit_code=2)
+    roll_back(base, serve, exit_code=0)
+    bases = resolve_plan(load_job(top.write(**keys))).builder.bases
+    assert [snapshot.name for snapshot in bases.snapshots()] == ["good"]
+
+
+def test_a_new_reader_of_a_log_needs_consent_if_small_ids_cannot_follow_its_names(tmp_path):
+    live, _ = trained_jobs(tmp_path, shares_log=True)
+    admin(live, "forget", "user", "7")
+    renamed = Job("renamed", tmp_path / "renamed", live.log, "visitor", "visitor")
+    with pytest.raises(IncompatibleModelError, match="no longer reads user, which has deleted IDs"):
+        renamed.train()
+    replace(renamed, user="user").train()
 
 
 def test_a_job_does_not_go_back_by_itself_past_files_that_are_gone(tmp_path):

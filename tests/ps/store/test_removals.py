@@ -316,14 +316,22 @@ def test_a_small_hash_among_others_is_distinctive_but_a_small_integer_never_is()
     assert are_distinctive(hashes[:3]).tolist() == [False, False, True]
 
 
-def test_an_inherited_range_counts_if_another_job_skips_it_and_can_be_lifted():
-    recipe = {"inherited_ranges": InheritedRanges("heir", {LOG: ((0, 200),)}, 2)}
+def warm_started(ranges, offsets_per_record=1):
+    recipe = {"inherited_ranges": InheritedRanges(ranges, offsets_per_record)}
     heir = checkpoint({LOG: 500}, {LOG: ((90, 120),)})
-    heir = replace(heir, description=replace(heir.description, recipe=msgspec.json.encode(recipe)))
-    own, other = (
-        SkipHistory(author=author).with_skipped({LOG: ((90, 120),)}, now_us=1)
-        for author in ("heir", "source")
-    )
-    assert own.inherited_by(heir) == {}
+    return replace(heir, description=replace(heir.description, recipe=msgspec.json.encode(recipe)))
+
+
+def test_a_warm_start_inherits_a_range_that_does_not_bind_its_source_yet():
+    bad = {LOG: ((90, 120),)}
+    history = SkipHistory().with_skipped(bad, now_us=1, is_binding=False)
+    heir = warm_started(history.contained_in(checkpoint({LOG: 200}), first_event_ts_us=0))
+    assert history.inherited_by(heir) == {}
+    assert history.with_skipped(bad, now_us=2).inherited_by(heir) == bad
+
+
+def test_an_inherited_range_counts_if_any_job_skips_it_and_can_be_lifted():
+    heir = warm_started({LOG: ((0, 200),)}, offsets_per_record=2)
+    other = SkipHistory().with_skipped({LOG: ((90, 120),)}, now_us=1)
     assert other.inherited_by(heir) == {LOG: ((90, 100),)}
     assert other.with_lifted(other.liftable_at(heir), now_us=2).inherited_by(heir) == {}

@@ -24,6 +24,9 @@ from trilith.ps.features import feature_differences
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import BEFORE_CHANGE, HELD_BY, LAST_GOOD
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.removals.clean import trained_skips
+from trilith.ps.store.removals.skips import read_skip_history
+from trilith.ps.store.removals.stored import read_removals
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -34,7 +37,8 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features import FeatureLayout
     from trilith.ps.features import Features
-    from trilith.ps.store.manifest import Snapshot
+    from trilith.ps.store.manifest import Skips, Snapshot
+    from trilith.ps.store.removals.skips import SkipHistory
     from trilith.serving.predict.predictor import Predictor
     from trilith.worker.stream.known_records import TrainedRecords
 
@@ -110,17 +114,26 @@ class StoredBases:
     def snapshots(self) -> list[Snapshot]:
         """Return the snapshots, newest first. Raises StoreError, or NoCheckpointError if there are none.
 
-        This omits damaged snapshots, and those that Trilith creates by itself during a pause or before a change.
+        This omits snapshots that are damaged or have trained on skipped records, and those that Trilith creates by
+        itself during a pause or before a change.
         """
+        location = open_location(self.url)
+        history = read_removals(location).skips
         damaged: list[str] = []
-        snapshots = [
+        named = [
             snapshot
-            for snapshot in CheckpointCatalog(open_location(self.url)).snapshots(damaged.append)
+            for snapshot in CheckpointCatalog(location).snapshots(damaged.append)
             if snapshot.name != LAST_GOOD and not snapshot.name.startswith((HELD_BY, BEFORE_CHANGE))
         ]
+        snapshots = [
+            snapshot
+            for snapshot in named
+            if not trained_skips(location, snapshot.manifest, history)
+        ]
         if not snapshots:
+            cause = ", because all of them have trained on skipped records" if named else ""
             raise NoCheckpointError(
-                f"store {redact_url(self.url)} has no snapshot to use as a base model; train job "
+                f"store {redact_url(self.url)} has no snapshot to use as a base model{cause}; train job "
                 f"{self.spec.name}, then run: ps-admin snapshot create -t {redact_url(self.url)}"
             )
 
@@ -181,6 +194,13 @@ class StoredBases:
         return [
             base.records[is_timed] for base in held if base is not None and base.url == self.url
         ]
+
+    def trained_skips(self, history: SkipHistory) -> Skips:
+        """Return the skipped ranges of another job that the newest base model has trained on. Raises StoreError."""
+        location = open_location(self.url)
+        # The base model's job may count another number of offsets for each record.
+        history = read_skip_history(location).merged(history)
+        return trained_skips(location, self._choose_snapshot(0).manifest, history)
 
     def _choose_snapshot(self, number: int) -> Snapshot:
         """Return the snapshot with this number, or else the newest compatible one. The number 0 means any.

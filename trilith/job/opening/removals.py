@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import IncompatibleModelError
@@ -37,6 +38,18 @@ def partitions_with_skips(source: Source, history: SkipHistory, trained: Iterabl
         source.has_retention or source.needs_saved_names or isinstance(source, StagedSource)
     )
     return history.file_parts(trained) if has_only_files else set()
+
+
+def check_log_deletions_follow(spec: ModelSpec, source: Source) -> None:
+    """Call check_deletions_follow() for the deletions that other jobs have left with a source's event logs."""
+    for board in source.removal_boards():
+        notices = board.notices()
+        # An operator may have deleted the IDs under their new column too, in another job.
+        deletions = Removals().with_notices(notices, model_columns(spec)).deletions
+        for notice in notices:
+            check_deletions_follow(
+                str(board.link.folder), replace(notice, removals=Removals(deletions)), spec
+            )
 
 
 def check_deletions_follow(url: str, stored: Notice, spec: ModelSpec) -> None:

@@ -70,6 +70,6 @@ def description_for_warm_start(
     recipe = stored_recipe(stored, spec.builder.job)
     records = checkpoint_records(location, manifest, is_timed=is_timed)
     records = with_inherited(records, recipe.trained_before, is_timed=is_timed)
-    ranges = ranges_to_inherit(location, manifest, history, spec.name)
+    ranges = ranges_to_inherit(location, manifest, history)
     recipe = structs.replace(recipe, trained_before=records, inherited_ranges=ranges)
     return replace(stored, recipe=json.encode(recipe).decode())

@@ -198,18 +198,20 @@ def test_old_replicas_serve_until_the_model_of_an_empty_store_has_caught_up(
 ):
     items = [*range(100), LAST_ITEM]
     rows = "".join(f"7,{item},1\n" for item in items)
-    (tmp_path / "clicks.csv").write_text("user_id,item_id,click\n" + rows)
+    (tmp_path / "clicks.csv").write_text("user_id,item_id,click\n8,0,1\n" + rows)
     address = f"127.0.0.1:{free_port()}"
+    admin = f"127.0.0.1:{free_port()}"
     sections = {
+        "admin": {"listen": admin},
         "source": {"format": "csv", "path": "clicks.csv"},
         "label": {"column": "click"},
         "serve": {"listen": address, "sync_interval": "200ms"},
     }
 
-    def knows_last_item() -> bool:
+    def knows_last_item(user=7) -> bool:
         # A new connection may reach any replica that listens on the port.
         with PredictClient(address, timeout_s=DEADLINE_S) as client:
-            response = client.predict({"user_id": 7}, [{"item_id": LAST_ITEM}])
+            response = client.predict({"user_id": user}, [{"item_id": LAST_ITEM}])
         return not any(response.unknown_fids.values())
 
     with deployed(cluster, write(**sections)) as run:
@@ -238,6 +240,11 @@ def test_old_replicas_serve_until_the_model_of_an_empty_store_has_caught_up(
         is_waiting.clear()
         assert not run.wait_until_serving(is_waiting, note_wait, DEADLINE_S)
         assert all(knows_last_item() for _ in range(10))
+
+        assert knows_last_item(user=8)
+        with AdminClient(admin) as target:
+            target.forget("user", ["8"])
+        until(lambda: not knows_last_item(user=8), "the old replicas get the deletion")
         assert "counts.replica-0" in live_actors()
 
         hold.unlink()
