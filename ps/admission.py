@@ -114,6 +114,8 @@ class AdmissionFilter:
 
         self._half_window_s = None if window_s is None else window_s // 2
         self._slot_policy, self._policies = _policy_arrays(slots)
+        # Whether any slot may reject an ID.
+        self.has_policies = bool(self._slot_policy.any())
         thresholds = [p.occurrences for p in slots.values() if isinstance(p, AdmitAfter)]
         self._needs_counts = any(n > 1 for n in thresholds)
         self._can_grow = self._needs_counts and remembered_fids is None

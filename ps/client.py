@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractContextManager
 
-    from trilith.base.arrays import F32, I64, U16, U64
+    from trilith.base.arrays import F32, I64, U8, U16, U64
     from trilith.ps.messages import DensePull, ExamplePush
     from trilith.ps.shard.handle import PendingCall
     from trilith.ps.stream import Positions
@@ -82,6 +82,7 @@ class _MultiShardPull:
 
     def result(self) -> PulledWeights:
         rows: dict[str, F32] = {}
+        row_kinds: dict[str, U8] = {}
         dense: dict[str, F32] = {}
         collected = collect_results([part for _, part in self.parts])
         for (number, _), pulled in zip(self.parts, collected, strict=True):
@@ -93,12 +94,16 @@ class _MultiShardPull:
                 row_dtype = f"V{shard_rows.itemsize * shard_rows.shape[1]}"
                 positions = route.order[route.shard_slice(number)]
                 rows[table].view(row_dtype).put(positions, shard_rows.view(row_dtype))
+            for table, shard_kinds in pulled.row_kinds.items():
+                route = self.routes[table]
+                if table not in row_kinds:
+                    row_kinds[table] = np.zeros(len(route.fids), np.uint8)
+                row_kinds[table][route.order[route.shard_slice(number)]] = shard_kinds
             dense |= pulled.dense
 
         versions = tuple(version for pulled in collected for version in pulled.versions)
-        return PulledWeights(
-            {table: rows[table] for table in self.routes}, self.join_slices(dense), versions
-        )
+        ordered = {table: rows[table] for table in self.routes}
+        return PulledWeights(ordered, self.join_slices(dense), versions, row_kinds=row_kinds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,6 +334,8 @@ class RoutingClient(ShardHandle):
             projections = None if projections is None else projections[route.order]
             occurrences = gradients.occurrences
             occurrences = None if occurrences is None else occurrences[route.order]
+            row_kinds = gradients.row_kinds
+            row_kinds = None if row_kinds is None else row_kinds[route.order]
 
             for number, part in enumerate(split):
                 if route.has_shard(number):
@@ -339,6 +346,7 @@ class RoutingClient(ShardHandle):
                         counts[owned],
                         None if projections is None else projections[owned],
                         None if occurrences is None else occurrences[owned],
+                        None if row_kinds is None else row_kinds[owned],
                     )
         return split
 

@@ -18,7 +18,7 @@ from trilith.ps.optimizers.kalman import BASE_RATE
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import F32, I64, U32, U64, Bool
+    from trilith.base.arrays import F32, I64, U8, U32, U64, Bool
     from trilith.ps.status import TableStats
     from trilith.ps.stream import Positions, Spans
 
@@ -62,6 +62,8 @@ class RowGradients:
     occurrences: uint32[n], how many of those terms come from new examples, or None if all do. Only these count for
         admission and renew a TTL.
     projections: float32[n] for delay compensation (ps.shard.delay), or None to apply the gradients unchanged.
+    row_kinds: uint8[n], from the pull at which the gradients were computed (PulledWeights), or None if they depend on no
+        earlier pull. The gradient of a ZERO_ROW must be 0 for each weight that does not start at 0.
     For a name that ends in WITH_STATE, `grads` are the offsets and `projections` the retentions: the shard sets each
     row to offset + retention * its current value.
     """
@@ -71,6 +73,7 @@ class RowGradients:
     counts: U32
     projections: F32 | None = None
     occurrences: U32 | None = None
+    row_kinds: U8 | None = None
 
 
 class StateUpdate(NamedTuple):
@@ -188,12 +191,14 @@ class PulledWeights:
     rows: float32[n, width] by table, in request order.
     versions: The number of gradient pushes that each responding shard had applied.
     layer_lag: If requested, the offsets of one shard's layers in the partitions in which they are behind its own.
+    row_kinds: uint8[n] by embedding table, whether each row is stored or a stand-in (ps.kernels.pull).
     """
 
     rows: Mapping[str, F32]
     dense: Mapping[str, F32] = field(default_factory=dict)
     versions: tuple[int, ...] = ()
     layer_lag: Positions | None = None
+    row_kinds: Mapping[str, U8] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, U64, Int
+from trilith.base.arrays import F32, I64, U8, U64, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.admit import has_admission_policy
 from trilith.ps.kernels.index import CLOCK_S
-from trilith.ps.kernels.initialize import init_weights
+from trilith.ps.kernels.initialize import ZEROS, init_weights
 from trilith.ps.kernels.intrinsics import load, prefetch_line, store
 from trilith.ps.kernels.layout import ReadArrays, RowLayout
 from trilith.ps.kernels.lookup import GROUP, STAGES, advance, verified_row
 from trilith.ps.kernels.policy import SlotPolicies, is_row_expired
 from trilith.ps.kernels.rows import copy_floats
+
+# The kinds of row that a pull returns (docs/design/tables.md#stand-ins). The numbers are part of the wire format.
+STORED_ROW = 0
+INITIAL_ROW = 1  # the values with which the ID's row would start
+ZERO_ROW = 2  # zeros, although the ID's row would start with other values
 
 
 @kernel
@@ -23,6 +28,7 @@ def pull(
     policies: SlotPolicies,
     fids: U64,
     out: F32,
+    kinds: U8,
     mixed: U64,
     found: I64,
 ) -> Int:
@@ -30,6 +36,7 @@ def pull(
 
     A missing or expired row reads as its initial value, or as zeros if its feature has an admission policy.
 
+    kinds: uint8[n] filled with STORED_ROW, which receives the kind of each miss. It may be empty instead.
     mixed, found: Scratch for the pipelined lookup (ps.kernels.lookup).
     """
     n = fids.shape[0]
@@ -55,7 +62,11 @@ def pull(
                 continue
 
             missing += 1
-            if has_admission_policy(fid, policies.admit_slot_policy):
+            reads_zeros = has_admission_policy(fid, policies.admit_slot_policy)
+            if kinds.shape[0]:
+                is_initial = not reads_zeros or policies.init_kind == ZEROS
+                store(kinds, i, np.uint8(INITIAL_ROW if is_initial else ZERO_ROW))
+            if reads_zeros:
                 for column in range(width):
                     store(out, i * width + column, np.float32(0.0))
             else:

@@ -118,16 +118,17 @@ def encode_pull_response(pulled: PulledWeights) -> Packed:
     """Encode the weights that one shard returns to a worker. Raises ShapeError."""
     lag = pulled.layer_lag or {}
     numbers = (*(pulled.versions or _NO_VERSION), *lag.values())
-    return pack_message(MessageKind.PULLED, numbers, (pulled.rows, pulled.dense), tuple(lag))
+    groups = pulled.rows, pulled.dense, pulled.row_kinds
+    return pack_message(MessageKind.PULLED, numbers, groups, tuple(lag))
 
 
 def decode_pull_response(message: ArrayMessage) -> PulledWeights:
     _expect_kind(message, MessageKind.PULLED)
-    rows, dense = message.groups
+    rows, dense, row_kinds = message.groups
     version, *lagging_offsets = message.numbers
     versions = (version,) if version >= 0 else ()  # _NO_VERSION is negative
     lag = dict(zip(message.labels, lagging_offsets, strict=True)) if lagging_offsets else None
-    return PulledWeights(rows, dense, versions, lag)
+    return PulledWeights(rows, dense, versions, lag, row_kinds)
 
 
 def encode_push_request(push: Push) -> Packed:
@@ -137,6 +138,7 @@ def encode_push_request(push: Push) -> Packed:
     counts = {}
     projections = {}
     occurrences = {}
+    kinds = {}
     state_fids = {}
     state = {}
     for table, part in push.rows.items():
@@ -153,6 +155,8 @@ def encode_push_request(push: Push) -> Packed:
             projections[table] = part.projections
         if part.occurrences is not None:
             occurrences[table] = part.occurrences
+        if part.row_kinds is not None:
+            kinds[table] = part.row_kinds
     for table, update in push.state.items():
         update.check(table)
         state_fids[table], state[table] = update
@@ -172,7 +176,7 @@ def encode_push_request(push: Push) -> Packed:
     for span in push.spans:
         numbers += span.begin, span.end
 
-    groups = fids, grads, counts, projections, push.dense, state_fids, state, occurrences
+    groups = fids, grads, counts, projections, push.dense, state_fids, state, occurrences, kinds
     return pack_message(
         MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans)
     )
@@ -183,7 +187,7 @@ def decode_push_request(message: ArrayMessage) -> Push:
     _expect_kind(message, MessageKind.PUSH)
     event_ts_us, has_ingest, ingest_us, generation, version, fields, weight = message.numbers[:7]
     examples, after, token, wait_ms, covered_us, layers, *span_bounds = message.numbers[7:]
-    fids, grads, counts, projections, dense, state_fids, state, occurrences = message.groups
+    fids, grads, counts, projections, dense, state_fids, state, occurrences, kinds = message.groups
 
     is_origin_valid = version >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
     if generation < 0 or examples < 0 or covered_us < 0 or not is_origin_valid:
@@ -191,7 +195,7 @@ def decode_push_request(message: ArrayMessage) -> Push:
             "a push has an invalid fencing token, origin, time span or count of examples"
         )
     # Each trained table needs IDs, gradients and counts. Only those tables may have the optional arrays.
-    optional = projections.keys() | occurrences.keys()
+    optional = projections.keys() | occurrences.keys() | kinds.keys()
     are_gradients_complete = fids.keys() == grads.keys() == counts.keys() >= optional
     if not are_gradients_complete or state_fids.keys() != state.keys():
         raise CorruptMessageError("a push lacks some arrays of a table")
@@ -207,7 +211,12 @@ def decode_push_request(message: ArrayMessage) -> Push:
     updates = {}
     for table, ids in fids.items():
         rows[table] = RowGradients(
-            ids, grads[table], counts[table], projections.get(table), occurrences.get(table)
+            ids,
+            grads[table],
+            counts[table],
+            projections.get(table),
+            occurrences.get(table),
+            kinds.get(table),
         )
     for table, ids in state_fids.items():
         updates[table] = StateUpdate(ids, state[table])

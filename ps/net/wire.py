@@ -106,6 +106,7 @@ _GRADIENTS = _ArrayGroup("gradients of table", np.dtype("<f4"), rank=2)
 _COUNTS = _ArrayGroup("counts of table", np.dtype("<u4"), rank=1)
 _PROJECTIONS = _ArrayGroup("projections of table", np.dtype("<f4"), rank=1)
 _OCCURRENCES = _ArrayGroup("occurrences of table", np.dtype("<u4"), rank=1)
+_ROW_KINDS = _ArrayGroup("row kinds of table", np.dtype("u1"), rank=1)
 _ROWS = _ArrayGroup("rows of table", np.dtype("<f4"), rank=2)
 _DENSE = _ArrayGroup("dense variable", np.dtype("<f4"), rank=None)
 
@@ -116,12 +117,22 @@ _FORMATS: dict[int, _MessageFormat] = {
         "6qd6q",
         per_label="2q",  # the first and the end offset in a partition
         # The second _FIDS and _ROWS are the updates of state tables.
-        groups=(_FIDS, _GRADIENTS, _COUNTS, _PROJECTIONS, _DENSE, _FIDS, _ROWS, _OCCURRENCES),
+        groups=(
+            _FIDS,
+            _GRADIENTS,
+            _COUNTS,
+            _PROJECTIONS,
+            _DENSE,
+            _FIDS,
+            _ROWS,
+            _OCCURRENCES,
+            _ROW_KINDS,
+        ),
     ),
     MessageKind.PULLED: _MessageFormat(
         "q",
         per_label="q",  # the offset of the layers in a partition in which they lag
-        groups=(_ROWS, _DENSE),
+        groups=(_ROWS, _DENSE, _ROW_KINDS),
     ),
     MessageKind.RECEIPT: _MessageFormat("4q"),
     MessageKind.REJECTION: _MessageFormat(""),

@@ -17,9 +17,11 @@ from trilith.base.errors import ShapeError
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.kernels.layout import RowLayout
 from trilith.ps.kernels.losses import POISSON, SQUARED, WEIGHTED_LOGISTIC
+from trilith.ps.kernels.pull import INITIAL_ROW, STORED_ROW
 from trilith.ps.messages import WITH_STATE, Push, RowGradients
 from trilith.ps.optimizers import GAINS
 from trilith.ps.shard.example_push import train_on_examples
+from trilith.ps.shard.replaced_rows import without_updates
 from trilith.ps.state.kernels.placed import copy_rows, step_rows
 from trilith.ps.table import Table
 from trilith.ps.table.arrays import as_fids
@@ -29,11 +31,13 @@ from trilith.ps.table.table import KEY_WORDS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32, F64, I64, U32, U64
+    from trilith.base.arrays import F32, F64, I64, U8, U32, U64
     from trilith.ps.messages import ExamplePush, PulledWeights
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.examples import DenseKernelArgs, KalmanState
 
+# A key's slot is in the bits above these.
+_SLOT_SHIFT = np.uint64(48)
 # Retentions assume this multiple of the estimated curvature. Eight workers diverge at a tenth of it.
 _MARGIN = 2.0
 # A gain is a factor of one field's step size. The flat variable GAINS has two values that belong to no field, and then
@@ -95,6 +99,17 @@ class WorkingCopy:
         copy_rows(arrays, self._pulled_layout, empty.policies, as_fids(fids), rows.reshape(-1))
         return rows
 
+    def row_kinds(self, fids: U64, pulled: F32) -> U8:
+        """Return the kind (ps.kernels.pull) of each row that unpack_pulled() returns for these arguments."""
+        layout = self._pulled_layout
+        policies = self._empty.policies
+        is_stored = pulled[:, layout.state_at] != 0  # a variance is never 0
+        if self.spec.has_ttl:
+            ttl_s = policies.ttl_s[policies.slot_policy[(fids >> _SLOT_SHIFT).view(np.int64)]]
+            seen_s = pulled[:, layout.last_seen_at].view(np.uint32)
+            is_stored &= seen_s + ttl_s >= self._empty.clock_s
+        return np.where(is_stored, np.uint8(STORED_ROW), np.uint8(INITIAL_ROW))
+
     def train(
         self,
         examples: ExamplePush,
@@ -118,9 +133,17 @@ class WorkingCopy:
         width = self.spec.width
         dense = weights.dense
         self._empty.advance_clock(examples.event_ts_us // 1_000_000)
-        rows = self.unpack_pulled(fids, weights.rows[examples.table + WITH_STATE])
+        pulled = weights.rows[examples.table + WITH_STATE]
+        rows = self.unpack_pulled(fids, pulled)
+        row_kinds = self.row_kinds(fids, pulled)
         self._rows = rows
         self._row_indexes = places
+
+        # The layers read the rows before the clock advanced, so some of their gradients may be for expired rows.
+        vectors = examples.vectors
+        if vectors is not None and self.spec.has_ttl:
+            has_expired = (vectors.row_kinds == STORED_ROW) & (row_kinds != STORED_ROW)
+            vectors = without_updates(vectors, has_expired, width)
 
         # Copy in the dense variables that the kernel trains: the linear weights, the gains, and the label statistics.
         names = [name for name in (examples.dense, GAINS, examples.known) if name in dense]
@@ -131,7 +154,7 @@ class WorkingCopy:
         pulled_rows = rows.copy() if examples.origin else None
         # This object acts as the table, so train_on_examples() calls train_examples() and update() below, which change
         # `rows` in place. The other dense updates go into the push instead.
-        bare_examples = replace(examples, statistics={}, observed=None)
+        bare_examples = replace(examples, vectors=vectors, statistics={}, observed=None)
         predictions = train_on_examples(
             self, self._dense, bare_examples, now_s=0, salt=0, version=0
         )
@@ -163,10 +186,9 @@ class WorkingCopy:
             offset = trained_dense[name] - retention * pulled_dense[name]
             # If the batch already has an update under this key, it restarts the variable, and takes precedence.
             updates.setdefault(name + WITH_STATE, np.array([offset, retention]))
-        changes = {
-            examples.table + WITH_STATE: RowGradients(fids, rows, counts, retentions, occurrences)
-        }
-        return predictions, examples.to_push(changes, updates)
+
+        changes = RowGradients(fids, rows, counts, retentions, occurrences, row_kinds)
+        return predictions, examples.to_push({examples.table + WITH_STATE: changes}, updates)
 
     def train_examples(
         self,

@@ -42,8 +42,9 @@ def correct_stale_gradients(gradients: RowGradients, rows: F32, fields: int) -> 
     flat = rows.ravel()
     # The kernel replaces the rows in `flat` with the corrected gradients.
     compensate(grads.ravel(), flat, rows.shape[1], counts, as_kernel_input(projections), fields)
+    corrected = flat.reshape(grads.shape)
     return RowGradients(
-        gradients.fids, flat.reshape(grads.shape), counts, occurrences=gradients.occurrences
+        gradients.fids, corrected, counts, None, gradients.occurrences, gradients.row_kinds
     )
 
 

@@ -40,6 +40,10 @@ def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: boo
     if occurrences is not None and (occurrences.shape != (n,) or occurrences.dtype != UINT32):
         raise ShapeError(f"table {spec.name!r}: occurrences must be uint32[{n}]")
 
+    row_kinds = gradients.row_kinds
+    if row_kinds is not None and (row_kinds.shape != (n,) or row_kinds.dtype != np.uint8):
+        raise ShapeError(f"table {spec.name!r}: the kinds of the pulled rows must be uint8[{n}]")
+
     projections = gradients.projections
     if with_state and projections is None:
         raise ShapeError(f"table {spec.name!r}: rows with optimizer state need retentions")

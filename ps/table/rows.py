@@ -77,6 +77,7 @@ class TableRows:
     removed: The feature IDs removed since the last model version, followed by spare capacity.
     recent: The cache of row numbers for per-example training (ps.kernels.example_rows), once that has begun.
     is_closed: Whether training refuses new IDs (ps.table.budget).
+    may_lose_rows: Whether rows can expire, or remove() has freed any.
     """
 
     __slots__ = (
@@ -86,6 +87,7 @@ class TableRows:
         "epoch",
         "is_closed",
         "layout",
+        "may_lose_rows",
         "policies",
         "reading",
         "recent",
@@ -108,6 +110,7 @@ class TableRows:
         self.epoch = np.uint32(2)  # the first stamp of tick 1
         self.recent: U64 | None = None
         self.is_closed = False
+        self.may_lose_rows = spec.has_ttl
         # The number of entries of `removed` that take_new_removals() has returned.
         self._reported = 0
 
@@ -264,6 +267,7 @@ class TableRows:
         expire.remove_rows(self.arrays, self.layout, fids, reserved)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
+        self.may_lose_rows |= len(self) < before
         return before - len(self)
 
     def admission_policies(self) -> SlotPolicies:

@@ -17,6 +17,7 @@ from trilith.base.errors import SpecError
 from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.admission import AdmissionFilter
 from trilith.ps.kernels import index, pull, push
+from trilith.ps.kernels.admit import ADMIT_ALL
 from trilith.ps.kernels.initialize import ZEROS
 from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
 from trilith.ps.optimizers import FtrlProximal
@@ -33,7 +34,7 @@ from trilith.ps.table.sealing import Sealing, export, export_pieces
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from trilith.base.arrays import F32, I64, U32, U64, Bool
+    from trilith.base.arrays import F32, I64, U8, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense.spec import DenseSpec
     from trilith.ps.messages import ExamplePush, RowGradients
@@ -44,6 +45,10 @@ if TYPE_CHECKING:
 
 # A row starts with its feature ID, which takes two 32-bit words.
 KEY_WORDS = 2
+# A key's slot is in the bits above these.
+_SLOT_SHIFT = np.uint64(48)
+# With this argument, the pull kernel does not report the kinds of its rows.
+NO_KINDS: U8 = np.empty(0, np.uint8)
 # The index in `arrays.counters` of each field of TableCounter.
 _COUNTERS = {
     "rows_admitted": index.ADMITTED,
@@ -153,12 +158,19 @@ class Table:
 
     def pull_with_miss_count(self, fids: U64) -> tuple[F32, int]:
         """Return the weights like pull(), and the number of feature IDs that have no row."""
-        rows = self._rows
+        return self._pull_weights(as_fids(fids), NO_KINDS)
+
+    def pull_with_kinds(self, fids: U64) -> tuple[F32, U8]:
+        """Return the weights like pull(), and the kind of each row (ps.kernels.pull), uint8[n]."""
         fids = as_fids(fids)
+        kinds = np.zeros(fids.size, np.uint8)  # STORED_ROW
+        return self._pull_weights(fids, kinds)[0], kinds
+
+    def _pull_weights(self, fids: U64, kinds: U8) -> tuple[F32, int]:
+        rows = self._rows
         out = np.empty((fids.size, rows.layout.width), FLOAT32)
-        mixed, found = scratch()
-        missing = _pull(rows.reading, rows.layout, rows.policies, fids, out.ravel(), mixed, found)
-        return out, int(missing)
+        table = rows.reading, rows.layout, rows.policies
+        return out, int(_pull(*table, fids, out.ravel(), kinds, *scratch()))
 
     def pull_with_state(self, fids: U64) -> F32:
         """Return each row from after its key to the end of its state (ps.kernels.layout). Missing rows are zeros."""
@@ -166,7 +178,7 @@ class Table:
         layout = self._whole_layout
         policies = self._zero_policies
         out = np.empty((fids.size, layout.width), np.float32)
-        _pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), *scratch())
+        _pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), NO_KINDS, *scratch())
         return out
 
     def evidence(self, fids: U64) -> F32:
@@ -179,7 +191,7 @@ class Table:
         layout = rows.layout._replace(weights_at=column, width=1)
         state = np.empty(present.sum(), np.float32)
         evidence = np.zeros(len(fids), np.float32)
-        _pull(rows.reading, layout, rows.policies, fids[present], state, *scratch())
+        _pull(rows.reading, layout, rows.policies, fids[present], state, NO_KINDS, *scratch())
         evidence[present] = optimizer.evidence(state[:, None])
         return evidence
 
@@ -209,6 +221,9 @@ class Table:
 
         Call check() first. Returns the number of rows created and of ID occurrences that were not admitted.
 
+        An ID that waits for admission reads as zeros, so its gradient does not belong to the weights that start at
+        other values. The caller has cleared that part if it sets `gradients.row_kinds`. Otherwise this method does.
+
         If `gradients.grads` is wider than the weights, it was trained on a worker's copy of the rows, and includes
         optimizer state (ps.per_example.working_copy). No optimizer runs then. Each row becomes grads + retention * its
         current value, and `gradients.projections` holds the retentions.
@@ -234,21 +249,34 @@ class Table:
         if retentions is not None and not (rows.is_closed or retentions.any()):
             policies = self._zero_policies
 
-        target = rows.arrays, rows.layout, policies, fids, grads
+        target = rows.arrays, rows.layout, policies, fids
         arguments = occurrences, now_s, np.uint64(salt), rows.epoch
         # The kernels list here the IDs whose expired rows they free.
         removed = rows.reserve_removals(rows.max_removals(fids.size))
         if retentions is not None:
             retentions = as_kernel_input(retentions)
-            _merge_rows(*target, *arguments, retentions, removed, *self._scratch)
+            _merge_rows(*target, grads, *arguments, retentions, removed, *self._scratch)
         else:
             missing = self._update_existing_rows(fids, grads, counts, occurrences, now_s)
             if missing.size:
-                _push_missing(*target, counts, *arguments, missing, missing.size, removed)
+                if gradients.row_kinds is None:
+                    grads = self._without_gradients_of_zeros(fids, grads, missing)
+                _push_missing(*target, grads, counts, *arguments, missing, missing.size, removed)
 
         admitted = counters.item(index.ADMITTED) - admitted_before
         rejected = counters.item(index.REJECTED) - rejected_before
         return admitted, rejected
+
+    def _without_gradients_of_zeros(self, fids: U64, grads: F32, missing: I64) -> F32:
+        """Return flat gradients that are 0 wherever a missing row reads as 0 but would start with another value."""
+        initializer = self.spec.initializer
+        if initializer.kind == "zeros" or not self.admission.has_policies:
+            return grads
+        slots = (fids[missing] >> _SLOT_SHIFT).view(np.int64)
+        is_filtered = self._rows.policies.admit_slot_policy[slots] != ADMIT_ALL
+        cleared = grads.reshape(fids.size, -1).copy()
+        cleared[missing[is_filtered], initializer.leading_zeros :] = 0
+        return cleared.ravel()
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
         """Apply one optimizer step to each feature ID that has a row, and skip the others.

@@ -127,8 +127,8 @@ def test_admission_threshold_above_fifteen_still_admits_fids(occurrences: int) -
     for _ in range(occurrences - 1):
         assert table.push(gradients(fids, 1.0, 2), now_s=0)[0] == 0
     assert table.push(gradients(fids, 1.0, 2), now_s=0) == (8, 0)
-    # The row starts at the fid's own initial value, not at the zeros it read as.
-    open_to_all.push(gradients(fids, 1.0, 2), now_s=0)
+    # The row starts at the fid's own initial value, not at the zeros it read as, and takes no gradient of those.
+    open_to_all.push(gradients(fids, 0.0, 2), now_s=0)
     np.testing.assert_array_equal(table.pull(fids), open_to_all.pull(fids))
 
 

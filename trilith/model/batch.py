@@ -290,6 +290,7 @@ class Inputs:
     products: The layers' implementation of matrix multiplication. Only training may use one that is not float32.
     slates: In training, each example's slate number, or None if each example is its own slate.
     items: In training, the sampled items of a retrieval loss.
+    row_kinds: In training, whether each of `rows` is stored or a stand-in (ps.kernels.pull), by table.
     """
 
     batch: Batch
@@ -299,6 +300,7 @@ class Inputs:
     products: LayerProducts = FLOAT32
     slates: I64 | None = None
     items: SampledItems | None = None
+    row_kinds: Mapping[str, U8] | None = None
 
     @property
     def numbers(self) -> F32:

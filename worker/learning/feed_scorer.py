@@ -93,7 +93,10 @@ class ScorerTraining:
             slates = np.append(slates[rows], -1 - np.arange(len(late_rows)))
         batch = replace(batch, labels=labels)
 
-        trained = self._gradients(Inputs(batch, lookups, pulled.rows, pulled.dense, slates=slates))
+        inputs = Inputs(
+            batch, lookups, pulled.rows, pulled.dense, slates=slates, row_kinds=pulled.row_kinds
+        )
+        trained = self._gradients(inputs)
         step = replace(step, rows=trained.rows, dense=trained.dense)
         has_trained_on_all = trained.dropped is None and trained.spoilers is None
         if has_trained_on_all:

@@ -105,7 +105,13 @@ class Ready(NamedTuple):
         batch = self.prepared.batch
         slates = self.prepared.slates
         return Inputs(
-            batch, self.lookups, pulled.rows, pulled.dense, slates=slates, items=self.items
+            batch,
+            self.lookups,
+            pulled.rows,
+            pulled.dense,
+            slates=slates,
+            items=self.items,
+            row_kinds=pulled.row_kinds,
         )
 
     def with_updates(self, updates: Mapping[str, StateUpdate]) -> Ready:

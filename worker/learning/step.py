@@ -17,6 +17,7 @@ from trilith.model.labeling.outliers import neutralize_outliers
 from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.pipeline import Pipeline
 from trilith.ps.gradients import check_push
+from trilith.ps.kernels.pull import ZERO_ROW
 from trilith.ps.messages import STEP_SCALES, Origin, Push, RowGradients, StateUpdate
 from trilith.ps.shard.delay import row_dot_products
 from trilith.ps.state.names import encode_names
@@ -24,8 +25,8 @@ from trilith.ps.state.names import encode_names
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, I64
-    from trilith.model.batch import Batch
+    from trilith.base.arrays import F32, I64, U8
+    from trilith.model.batch import Batch, Lookup
     from trilith.model.features.lookup import LookupBuilder
     from trilith.model.loss import Loss
     from trilith.model.model import Model
@@ -207,8 +208,26 @@ def add_gradient_projections(gradients: RowGradients, rows: F32) -> RowGradients
     """Return the gradients together with their projections on the pulled embeddings, for delay compensation."""
     projections = row_dot_products(gradients.grads, rows)
     return RowGradients(
-        gradients.fids, gradients.grads, gradients.counts, projections, gradients.occurrences
+        gradients.fids,
+        gradients.grads,
+        gradients.counts,
+        projections,
+        gradients.occurrences,
+        gradients.row_kinds,
     )
+
+
+def own_row_gradients(
+    lookup: Lookup, grads: F32, row_kinds: U8 | None, leading_zeros: int
+) -> RowGradients:
+    """Return a table's gradients without those of stand-ins (docs/design/tables.md#stand-ins). Modifies `grads`.
+
+    An ID that is not admitted reads as zeros. Only the first `leading_zeros` weights of its row start at that value, so
+    only they keep their gradient. The others may be huge or NaN, if the model normalizes the zeros.
+    """
+    if row_kinds is not None and row_kinds.max(initial=0) == ZERO_ROW:
+        grads[row_kinds == ZERO_ROW, leading_zeros:] = 0
+    return RowGradients(lookup.fids, grads, lookup.counts, None, lookup.occurrences, row_kinds)
 
 
 def empty_step(batch: Batch) -> TrainingStep:
@@ -292,6 +311,7 @@ def _step_excluding_rows(
     """Compute a step that trains on all rows except `left_out`. Return None if a logit is not finite."""
     loss = model.loss
     slates = inputs.slates
+    row_kinds = inputs.row_kinds or {}
     # `extremes` and `histogram` are updates of dense variables, which track the labels and the weights.
     batch, extremes = neutralize_outliers(inputs.batch, loss, inputs.dense)
     batch, histogram, metrics_unit = scale_sample_weights(batch, loss, inputs.dense)
@@ -328,8 +348,8 @@ def _step_excluding_rows(
         probabilities=predictions if final is logits else loss.predictions(final),
         unshrunk=None if final is corrected else loss.predictions(corrected),
         rows={
-            table: RowGradients(
-                lookup.fids, gradients.rows[table], lookup.counts, occurrences=lookup.occurrences
+            table: own_row_gradients(
+                lookup, gradients.rows[table], row_kinds.get(table), model.leading_zeros
             )
             for table, lookup in inputs.lookups.items()
         },

@@ -70,7 +70,8 @@ def pushes(draw: st.DrawFn) -> Push:
         n, width = draw(sizes), draw(sizes)
         fids = rng.integers(0, 2**64, n, dtype=np.uint64)
         counts = rng.integers(0, 2**32, n, dtype=np.uint32)
-        rows[table] = RowGradients(fids, floats(draw, n, width), counts)
+        kinds = rng.integers(0, 3, n, dtype=np.uint8) if draw(st.booleans()) else None
+        rows[table] = RowGradients(fids, floats(draw, n, width), counts, row_kinds=kinds)
     return Push(
         tuple(draw(st.lists(spans, max_size=3))),
         draw(times),
@@ -91,7 +92,9 @@ def pushes(draw: st.DrawFn) -> Push:
 def answers(draw: st.DrawFn) -> PulledWeights:
     tables = draw(st.dictionaries(names, st.tuples(sizes, sizes), max_size=3))
     rows = {table: floats(draw, *shape) for table, shape in tables.items()}
-    return PulledWeights(rows, dense_of(draw), tuple(draw(st.lists(numbers, max_size=1))))
+    kinds = {table: np.arange(count, dtype=np.uint8) % 3 for table, (count, _) in tables.items()}
+    versions = tuple(draw(st.lists(numbers, max_size=1)))
+    return PulledWeights(rows, dense_of(draw), versions, row_kinds=kinds)
 
 
 def is_bit_identical(found: Any, expected: Any) -> bool:

@@ -26,6 +26,7 @@ from trilith.ps.optimizers.kernels.stacking import add_terms_holding_gil
 from trilith.ps.optimizers.stacking import examples_until_update, pack_examples
 from trilith.ps.state.kernels.label_counts import add_counts
 from trilith.ps.table.arrays import scratch
+from trilith.ps.table.table import NO_KINDS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -111,7 +112,14 @@ class PlainPairs:
         self._reads = [
             _bind_kernel(write_pair_keys, *key_arguments),
             _bind_kernel(
-                pull, table.reading, table.layout, table.policies, keys, rows.ravel(), *buffers
+                pull,
+                table.reading,
+                table.layout,
+                table.policies,
+                keys,
+                rows.ravel(),
+                NO_KINDS,
+                *buffers,
             ),
             _bind_kernel(
                 read_and_count,
