@@ -459,11 +459,13 @@ class ReplicaProcess:
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
         if self._checkpoints is not None:
+            # Each list has a thread, because a long list of deletions must not delay a withdrawal.
             stored = StoredRemovals(self._checkpoints)
-            poll_in_background(partial(self._poll_removals, stored), self._ended)
+            poll_in_background(partial(self._poll_withdrawals, stored), self._ended)
+            poll_in_background(partial(self._poll_deletions, self._checkpoints), self._ended)
 
-    def _poll_removals(self, stored: StoredRemovals) -> None:
-        """Read the deletions and withdrawals from the store while no coordinator sends them."""
+    def _poll_withdrawals(self, stored: StoredRemovals) -> None:
+        """Read the withdrawals from the store while no coordinator sends them, and all removals during a move."""
         if self.is_behind:
             # The run that replaces this one may have another store, and then leaves notices in this one.
             removals = stored.read()
@@ -472,7 +474,10 @@ class ReplicaProcess:
         elif self._polls_store:
             # The coordinator may return, so use only the lists whose versions it has issued.
             self.withdrawals.update(read_withdrawals(stored.location, self.withdrawals.current))
-            self._stored_deletions = read_deletions(stored.location, self._deletions)
+
+    def _poll_deletions(self, store: Location) -> None:
+        if self._polls_store and not self.is_behind:
+            self._stored_deletions = read_deletions(store, self._deletions)
 
     def _listen_when_ready(self) -> None:
         server = self.server

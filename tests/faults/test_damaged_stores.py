@@ -168,7 +168,7 @@ def damage_each_kind(whole: Whole, seed: int, n: int) -> Iterator[tuple[str, byt
 
 def test_fixture_store_contains_every_file_kind(whole: Whole) -> None:
     kinds = {"examples", "base", "block", "claim", "commit", "definition", "identity", "snapshot"}
-    assert set(whole.kinds()) == kinds
+    assert set(whole.kinds()) == kinds | {"links"}
     assert len(whole.digests) >= 5
 
 

@@ -88,10 +88,10 @@ BUGS = {
         "False",
     ),
     "withdrawal": Bug(
-        "a new coordinator starts without the stored withdrawals",
-        WithdrawalList.load,
-        "self._job.store.read_withdrawals()",
-        "Withdrawals()",
+        "a new coordinator's first change drops the stored withdrawals",
+        WithdrawalList._save,
+        "self.current.apply(changes)",
+        "(Withdrawals(version=self.current.version) if self._failed_writes else self.current).apply(changes)",
     ),
     "item-retry": Bug(
         "each attempt of an item call gets a new time",

@@ -22,9 +22,6 @@ from trilith.ps.store.location import DEADLINE_S, Location
 from trilith.ps.store.names import IDENTITY, LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.lease_record import active_lease, newest_lease, read_leases
-from trilith.ps.store.removals.clean import choose_clean, with_all_offsets
-from trilith.ps.store.removals.skips import write_skip_history
-from trilith.ps.store.removals.stored import read_removals, share_stored_removals
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -159,6 +156,9 @@ class OfflineStore:
 
     def clean_manifest(self, which: str | None) -> Manifest:
         """Return a checkpoint that may leave the store, because it has trained on no skipped records."""
+        from trilith.ps.store.removals.clean import choose_clean
+        from trilith.ps.store.removals.stored import read_removals
+
         history = read_removals(self.location).skips
         manifest = self.manifest(which or default_version(self.location, logger.warning))
         warn_if_held(self.location, manifest.at, logger.warning)
@@ -294,6 +294,7 @@ class OfflineStore:
         from trilith.ps.store.records.definition import read_definition
         from trilith.ps.store.records.deletions import read_deletions, write_deletions
         from trilith.ps.store.records.serving_record import read_serving_record
+        from trilith.ps.store.removals.stored import read_removals, share_stored_removals
 
         location = self.location
         newest = self.manifest(None)
@@ -330,6 +331,7 @@ class OfflineStore:
         """Change the store's withdrawals, which frozen servers and the job's next run obey."""
         from trilith.cluster.admin.offline.changes import hold_lease
         from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
+        from trilith.ps.store.removals.stored import read_removals, share_stored_removals
 
         above = CheckpointCatalog(self.location).newest_cursor().generation
         with hold_lease(self.location, "withdraw", above=above) as lease:
@@ -345,6 +347,9 @@ class OfflineStore:
     def lift_skips(self, which: str, *, dry_run: bool) -> LiftReport:
         """Lift the skipped ranges that a checkpoint has trained on or has not reached, so that a job can start there."""
         from trilith.cluster.admin.offline.changes import hold_lease
+        from trilith.ps.store.removals.clean import with_all_offsets
+        from trilith.ps.store.removals.skips import write_skip_history
+        from trilith.ps.store.removals.stored import read_removals, share_stored_removals
 
         location = self.location
         manifest = with_all_offsets(location, self.manifest(which))

@@ -66,17 +66,13 @@ def read_links(location: Location) -> Links | None:
     """
     try:
         return check_links(location)
-    except CorruptFileError:
+    except (CorruptFileError, FileMissingError):
         return None
 
 
-def check_links(location: Location) -> Links | None:
-    """Read the links like read_links(), but raise CorruptFileError for a corrupt file."""
-    try:
-        payload = decode_record(FileKind.LINKS, location.read(LINKS), LINKS)
-    except FileMissingError:
-        return None
-
+def check_links(location: Location) -> Links:
+    """Read and verify the links. Raises StoreError, also if the file is missing."""
+    payload = decode_record(FileKind.LINKS, location.read(LINKS), LINKS)
     fields = FieldReader(LINKS, payload, "links")
     columns = ModelColumns.decode(fields.read_nested("columns"))
     logs = tuple(

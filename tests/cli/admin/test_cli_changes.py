@@ -145,6 +145,12 @@ def test_rollback_accepts_a_snapshot_name(
     assert "there is no snapshot 'v2'; give a model version, or one of: v1" in result.stderr
 
 
+def test_lift_skips_reaches_the_job(server: AdminServer, job: RecordingJob) -> None:
+    result = run("restore", 5, "--lift-skips", "--yes", "-t", server.address)
+    assert result.exit_code == 0, result.output
+    assert job.calls == [("rollback that lifts", 5, {}, False)]
+
+
 def test_skip_ranges_are_sorted_and_merged(server: AdminServer, job: RecordingJob) -> None:
     skips = ["a:b-c:5-9", "x:7-9", "x:1-3", "x:2-5", "x:5-6"]
     result = run(

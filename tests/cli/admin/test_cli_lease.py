@@ -26,7 +26,7 @@ pytestmark = pytest.mark.system
 def test_command_is_sent_to_the_lease_holder(
     server: AdminServer, job: RecordingJob, tmp_path: Path
 ) -> None:
-    writer = SmallJob(tmp_path, admin=server.address)
+    writer = SmallJob(tmp_path, admin=server.address, secret=server.secret)
     result = run("status", "-t", tmp_path)
     assert result.exit_code == 0, result.output
     assert "clicks  training" in result.output
@@ -43,7 +43,7 @@ def test_command_is_sent_to_the_lease_holder(
 
 
 def test_unreachable_job_exits_with_code_3(server: AdminServer, tmp_path: Path) -> None:
-    writer = SmallJob(tmp_path, admin=server.address)
+    writer = SmallJob(tmp_path, admin=server.address, secret=server.secret)
     server.stop()
     result = run("status", "-t", tmp_path, "--timeout", 5)
     assert result.exit_code == 3
@@ -64,7 +64,7 @@ def test_job_without_an_admin_service_is_reported(tmp_path: Path) -> None:
 def test_an_admin_service_on_the_loopback_of_another_machine_is_not_called(
     server: AdminServer, job: RecordingJob, tmp_path: Path
 ) -> None:
-    writer = SmallJob(tmp_path, admin=server.address, elsewhere=True)
+    writer = SmallJob(tmp_path, admin=server.address, secret=server.secret, elsewhere=True)
     result = run("status", "-t", tmp_path)
     assert result.exit_code == 3
     assert "is reachable on that machine only; run ps-admin there" in result.stderr
@@ -107,7 +107,7 @@ def test_command_waits_for_the_next_coordinator(
     def look_and_take_over(store: OfflineStore) -> str | None:
         seen.append(original(store))
         if len(seen) == 1:
-            successors.append(SmallJob(tmp_path, on_cluster=True))
+            successors.append(SmallJob(tmp_path, on_cluster=True, secret=server.secret))
         elif len(seen) == 2:
             successors[0].lease.renew(admin=server.address)
         return seen[-1]
@@ -161,6 +161,6 @@ def test_folder_that_is_not_a_store_is_reported(tmp_path: Path) -> None:
 def test_finding_the_job_of_a_store_imports_nothing_heavy(
     server: AdminServer, tmp_path: Path
 ) -> None:
-    writer = SmallJob(tmp_path, admin=server.address)
+    writer = SmallJob(tmp_path, admin=server.address, secret=server.secret)
     assert heavy_imports("status", "-t", str(tmp_path)) == []
     writer.close()

@@ -69,7 +69,7 @@ def test_status_reports_a_deploy_between_two_admin_services(tmp_path: Path, has_
 def test_the_old_run_reports_until_it_stops(
     server: AdminServer, job: RecordingJob, tmp_path: Path
 ) -> None:
-    old = SmallJob(tmp_path, admin=server.address, on_cluster=True)
+    old = SmallJob(tmp_path, admin=server.address, secret=server.secret, on_cluster=True)
     with notice(tmp_path, is_deploy=True):
         assert "clicks  training" in run("status", "-t", tmp_path).stdout
         job.state = replace(job.state, state="stopped")
@@ -87,7 +87,7 @@ def test_an_old_run_that_has_just_closed_its_port_is_no_error(tmp_path: Path) ->
 
 
 def test_a_command_waits_for_the_new_run(server: AdminServer, tmp_path: Path, monkeypatch) -> None:
-    new = SmallJob(tmp_path, on_cluster=True)
+    new = SmallJob(tmp_path, on_cluster=True, secret=server.secret)
     original = OfflineStore.find
 
     def find_and_start(store: OfflineStore) -> object:

@@ -9,6 +9,7 @@ import pytest
 from tests.cluster.admin.job import RecordingJob
 from trilith.cluster.admin.client import AdminClient
 from trilith.cluster.admin.server import AdminServer
+from trilith.ps.store.records.lease_record import LeaseHolder
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -21,7 +22,9 @@ def job() -> RecordingJob:
 
 @pytest.fixture
 def server(job: RecordingJob) -> Iterator[AdminServer]:
-    with AdminServer(job) as server:
+    # A job's secret is its lease's nonce, which also tells whether it runs on a cluster.
+    secret = LeaseHolder.for_this_process("clicks", is_replaced=True).nonce
+    with AdminServer(job, secret=secret) as server:
         yield server
 
 

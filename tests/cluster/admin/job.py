@@ -226,8 +226,10 @@ class RecordingJob:
         self._record_call("prune", dry_run)
         return PruneReport(dry_run, (1000, 1001), 44, 55_000, 3)
 
-    def rollback(self, epoch: int, skips: Skips, *, dry_run: bool) -> RollbackReport:
-        self._record_call("rollback", epoch, skips, dry_run)
+    def rollback(
+        self, epoch: int, skips: Skips, *, dry_run: bool, lifts: bool = False
+    ) -> RollbackReport:
+        self._record_call("rollback that lifts" if lifts else "rollback", epoch, skips, dry_run)
         again: Skips = {} if skips else {"clicks/0": ((100, 200), (300, 400))}
         return RollbackReport(dry_run, 1207, epoch, 1209, 4, POSITIONS, skips, 77, 8, 0.5, again)
 

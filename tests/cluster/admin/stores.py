@@ -33,10 +33,13 @@ class SmallJob:
         elsewhere: bool = False,
         dead: bool = False,
         on_cluster: bool = False,
+        secret: str | None = None,
     ) -> None:
         """dead: looks as if its process were gone. on_cluster: another one takes over from it then."""
         self.location = open_location(str(url))
         holder = LeaseHolder.for_this_process("clicks", admin, is_replaced=on_cluster)
+        if secret:
+            holder = replace(holder, nonce=secret)
         if dead:
             holder = replace(holder, started=holder.started + 1)
         if elsewhere:

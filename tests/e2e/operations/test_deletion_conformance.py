@@ -178,14 +178,15 @@ def test_a_deleted_user_is_a_stranger(tmp_path, name):
     np.testing.assert_equal(responses(job, ADA, BOB), [stranger, bob])
     shown = repr(trilith.load(tmp_path / "store").metrics)
     # The base model has trained on the same records, so the metrics leave them out.
-    assert (ADA in shown, BOB in shown) == (False, name not in ("next item", "on a base"))
+    has_groups = name not in ("next item", "on a base")
+    assert (ADA in shown, BOB in shown) == (False, has_groups)
     if name == "exported":
         assert export(job, "--format", "onnx", "--job", job).exit_code == 0
         exported = exported_predict(job)([{"user": ADA, "item": f"i{n}"} for n in range(8)])
         np.testing.assert_allclose(exported[:, 0], stranger["general"], atol=1e-5)
     train(job)
     saved = msgpack.packb(read_worker_state(open_job_store(job).manifest).metrics)
-    assert (ADA.encode() in saved, BOB.encode() in saved) == (False, name != "next item")
+    assert (ADA.encode() in saved, BOB.encode() in saved) == (False, has_groups)
 
 
 def test_a_deleted_id_that_is_also_a_number_becomes_a_missing_number(tmp_path):

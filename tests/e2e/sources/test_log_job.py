@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
+from unittest.mock import MagicMock
 
 import pyarrow as pa
 import pyarrow.ipc
@@ -78,7 +79,8 @@ def test_a_model_learns_the_same_through_the_events_service(tmp_path: Path) -> N
         events={"path": "events"},
         label=LABEL,
     )
-    with EventsServer(tmp_path / "events") as server:
+    # Only the service of a job, which has a catalog, exchanges removals.
+    with EventsServer(tmp_path / "events", catalog=MagicMock()) as server:
         for chunk in source.read(source.partitions()[0], 0):
             server.streams.stream("clicks").append(chunk.columns)
         remote = resolve_plan(load_job(file), events_at=server.address)

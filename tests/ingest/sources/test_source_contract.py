@@ -64,7 +64,7 @@ FIXED_FLAGS = {
 }
 MEMBERS = {name: member for name, member in vars(Source).items() if not name.startswith("_")}
 METHODS = [name for name, member in MEMBERS.items() if callable(member)]
-FLAGS = [name for name in MEMBERS if name not in METHODS]
+FLAGS = [name for name, member in MEMBERS.items() if isinstance(member, bool)]
 
 
 @pytest.fixture(params=WRAPPERS, ids=lambda wrapper: wrapper.__name__)
@@ -121,6 +121,7 @@ def test_all_ways_to_read_a_partition_agree(source, wrapper):
 
 
 def mock_source(**flags):
+    flags = {"offsets_per_record": 1} | flags
     inner = create_autospec(Source, instance=True, **dict.fromkeys(FLAGS, False) | flags)
     inner.partitions.return_value = ["p"]
     inner.count_records.return_value = 1
@@ -135,6 +136,12 @@ def mock_source(**flags):
 def test_wrapper_has_the_flags_of_its_source(wrapper, flag, value):
     wrapped = WRAPPERS[wrapper](mock_source(**{flag: value}))
     assert getattr(wrapped, flag) is FIXED_FLAGS.get(wrapper, {}).get(flag, value)
+
+
+def test_wrapper_counts_the_offsets_of_its_source(wrapper):
+    single, triple = (WRAPPERS[wrapper](mock_source(offsets_per_record=n)) for n in (1, 3))
+    assert triple.offsets_per_record == 3 * single.offsets_per_record
+    assert MEMBERS.keys() == {*METHODS, *FLAGS, "offsets_per_record"}
 
 
 def arguments_for(method, partition, offset):

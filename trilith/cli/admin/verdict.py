@@ -34,6 +34,7 @@ NEXT_STEPS: Mapping[Kind, str | None] = {
     "source": "check that the source is reachable and its data is readable",
     "joining": "check the joiner's input streams and the disk with its folder",
     "learning": "check the job's log, and the CPU load of its machines",
+    "quarantine": None,
     "trainer": "check the job that trains the model; trilith models list shows it",
     "serving": _CHECK_LOG,
     "following": _CHECK_LOG,
