@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from trilith.api.inferred_features import DataSample, infer_kinds
+from trilith.api.inferred_features import DataSample, infer_kinds, strings_in
 from trilith.api.model_keys import job_from_keys, require_keys
 from trilith.api.table_data import required_columns, with_metrics_window
 from trilith.ingest.errors import SourceSpecError
@@ -37,16 +37,15 @@ class FileData:
     def __init__(self, path: str, keys: Keys, folder: Path) -> None:
         path = url_or_path(path, Path.cwd())
         configured = keys["source"]
-        options = {
-            key: configured.get(key) for key in ("delimiter", "header", "columns", "encoding")
-        }
+        format_keys = "format", "delimiter", "header", "columns", "encoding", "envelope"
+        options = FormatOptions(*map(configured.get, format_keys), named=set(strings_in(keys)))
         inferred: Keys = {}
         # A sample of the first records, or None if the configured format is not one that can be sampled.
         self._first: Any = None
         self._is_sample_complete = False
         self._weight_column: str | None = None
         if configured.get("format") in (None, *FORMATS):
-            sample = sample_data(path, FormatOptions(configured.get("format"), **options))
+            sample = sample_data(path, options)
             inferred = sample.source
             self._first = sample.records
             self._is_sample_complete = sample.is_complete

@@ -327,7 +327,7 @@ def _referenced_names(keys: Keys, entries: list[Keys]) -> set[str]:
         {**entry, "name": None, "column": None} for entry in entries if len(entry) > 1
     ]
     other_settings = {key: value for key, value in keys.items() if key not in _ANY_KIND}
-    return set(_strings_in([feature_settings, other_settings]))
+    return set(strings_in([feature_settings, other_settings]))
 
 
 def _accepts_second_feature(keys: Keys, name: str) -> bool:
@@ -446,15 +446,15 @@ class InferenceChecker:
         self.numbers = self.numbers - {name}
 
 
-def _strings_in(setting: Any) -> Iterator[str]:
+def strings_in(setting: Any) -> Iterator[str]:
     """Yield the string values of a nested setting."""
     if isinstance(setting, str):
         yield setting
     elif isinstance(setting, dict):
-        yield from _strings_in(list(setting.values()))
+        yield from strings_in(list(setting.values()))
     elif isinstance(setting, list):
         for item in setting:
-            yield from _strings_in(item)
+            yield from strings_in(item)
 
 
 def _non_feature_columns(keys: Keys) -> Iterator[Any]:

@@ -66,6 +66,9 @@ def _data_lines(draft: Draft, counts: dict[str, Any] | None) -> Iterator[Line]:
     extent = "all" if sample.is_complete else "a sample of"
     settings = _format_settings(sample.source)
     yield "data", f"{settings}; read {extent} {len(sample.records):,} records"
+    for key in ("encoding", "catalog encoding"):
+        if key in draft.reasons:
+            yield "encoding", draft.reasons[key]
 
     if counts is not None:
         summary = (
@@ -133,7 +136,8 @@ def _model_lines(draft: Draft) -> Iterator[Line]:
 
 
 def _format_settings(section: dict[str, Any]) -> str:
-    shown = {key: value for key, value in section.items() if key not in ("path", "columns")}
+    omitted = "path", "columns", "encoding"
+    shown = {key: value for key, value in section.items() if key not in omitted}
     return ", ".join(
         f"{key} {value if key == 'format' else json.dumps(value)}" for key, value in shown.items()
     )

@@ -202,34 +202,55 @@ def test_invalid_formats_are_rejected(options: dict[str, object], message: str) 
         DelimitedFormat(**options)  # type: ignore[arg-type]
 
 
+@pytest.mark.parametrize("enclosed", [0, 1, 5])
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+def test_two_stray_quotes_reject_one_line_and_merge_none(
+    tmp_path: Path, enclosed: int, end: str
+) -> None:
+    lines = ["a,b,c", "0,u,x", '1,"u,v","Best of', *["2,u,x"] * enclosed, '3,u,vinyl 12"', "4,u,x"]
+    data = "".join(line + end for line in lines).encode()
+    source = csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True))
+    rows, rejected = rows_and_rejections(source)
+    assert [row[2] for row in rows] == ["x", *["x"] * enclosed, 'vinyl 12"', "x"]
+    assert [offset for offset, _ in rejected] == [1]
+
+
 @pytest.mark.parametrize(
-    ("value", "is_reported"),
+    "value",
     [
-        ("Best of\n" + "2,u,x\n" * 5 + "3,u,vinyl 12", True),
-        ("Best of\r\n" + "2,u,x\r\n\r\n" * 5 + "2,u\r\n3,u,vinyl 12", True),
-        ("17 Main St, Apt 4\nSpringfield, IL, USA\nThanks, Bob", False),
-        ("Dear Ann,\n" + "red, green, blue\nand more\n" * 9 + "Bob", False),
+        "17 Main St, Apt 4\nSpringfield, IL, USA\nThanks, Bob",
+        "17 Main St\nSpringfield, IL, USA",
+        "Dear Ann\n" + "1, green, blue\nand more\n" * 9 + "Bob",
     ],
-    ids=["records", "records with a short one", "address", "letter"],
+    ids=["commas in the first line", "as many commas as a record", "letter"],
 )
-def test_a_quoted_value_that_encloses_records_is_reported_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, value: str, is_reported: bool
-) -> None:
+def test_lines_of_text_with_commas_stay_one_value(tmp_path: Path, value: str) -> None:
     data = f'a,b,c\n0,u,x\n1,u,"{value}"\n4,u,x\n'.encode()
-    for _ in range(2):
-        source = csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True))
-        rows, rejected = rows_and_rejections(source)
-        assert ([row[2] for row in rows], rejected) == (["x", value, "x"], [])
-    assert caplog.text.count("at least 5, from record 2 on") == is_reported
-    assert len(caplog.records) == is_reported
+    source = csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True))
+    rows, rejected = rows_and_rejections(source)
+    assert ([row[2] for row in rows], rejected) == (["x", value, "x"], [])
 
 
-def test_many_short_spans_between_stray_quotes_are_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    data = b"a,b,c\n" + b'0,u,x\n1,u,"Best of\n2,u,x\n3,u,vinyl 12"\n' * 6
-    rows_and_rejections(csv_of(tmp_path, data, DelimitedFormat(newlines_in_values=True)))
-    assert "at least 6, from record 2 on" in caplog.text
+@pytest.mark.parametrize("select", [["item_id"], ["item_id", "Größe"], ["Größe", "item_id"]])
+def test_a_repeated_header_is_skipped_in_any_spelling(tmp_path: Path, select: list[str]) -> None:
+    lines = [
+        "Item ID,Größe",
+        "a,1",
+        "ITEM_ID,GRÖßE",
+        "\ufeffitemId,größe",
+        "Item ID,Größe",
+        "Item ID,2",
+    ]
+    (tmp_path / "x.csv").write_text("\n".join(lines) + "\n", encoding="utf-8")
+    [chunk] = read(files(tmp_path / "x.csv", DelimitedReader(select=select, known=["Größe"])))
+    assert (chunk.columns["item_id"].to_pylist(), chunk.skipped) == (["a", "Item ID"], 3)
+
+
+def test_a_utf_8_byte_order_mark_overrides_a_legacy_encoding(tmp_path: Path) -> None:
+    source = csv_of(
+        tmp_path, "a,b\nŁódź,1\n".encode("utf-8-sig"), DelimitedFormat(encoding="cp1250")
+    )
+    assert rows_and_rejections(source) == ([["Łódź", "1"]], [])
 
 
 @pytest.mark.parametrize("key", ["delimiter", "quote"])

@@ -1,6 +1,7 @@
 """libsvm and libffm lines are recognized and read as columns."""
 
 import gzip
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import islice
 
@@ -188,13 +189,6 @@ def test_weighted_line_is_rejected_if_the_job_has_no_weights(tmp_path):
     assert "the label has a weight" in rejected.reason
 
 
-@pytest.mark.parametrize(("data", "warnings"), [(b"1:2 2:1\n0:3 2:1\n", 0), (b"1:2 2:1\n" * 2, 1)])
-def test_job_with_weights_is_warned_of_lines_that_may_lack_labels(tmp_path, caplog, data, warnings):
-    file, reader = open_lines(tmp_path / "test", data, ["f1"], ["f1", "f2", "label", "weight"])
-    list(reader.read(file, 0))
-    assert caplog.text.count("if the lines have no label") == warnings
-
-
 @pytest.mark.parametrize(("name", "suffix"), [("train", ".query"), ("train.gz", ".group")])
 def test_companion_files_count_all_lines_but_comments_from_any_offset(tmp_path, name, suffix):
     data = b"# header\n1 1:1\n0 1:2\n\n # note\n1 oops\n0 1:4 # text\n1 1:5\n"
@@ -245,18 +239,28 @@ def test_followed_file_gives_an_idle_marker_at_its_end(tmp_path, entry):
         (b"1:-1 2:3\n", ["weight"], "begin each with 0"),
         (b"1:2 2:3\n2:0.5 3:1\n", ["weight"], "begin each with 0"),
         (b"1:5 1:-1 2:3\n1:2 1:4\n", ["weight"], None),
-        (b"1:5 7:1\n0:2 8:1\n", ["weight"], None),
+        (b"1:5 7:1\n0:2 8:1\n", ["weight"], "begin each with 0"),
+        (b"1:5 7:1\n0 8:1\n", ["weight"], None),
+        (b"0 1:5 7:1\n", ["weight"], None),
         (b"-1:5 7:1\n1:2 8:1\n", ["weight"], None),
     ],
 )
-def test_scoring_warns_if_it_may_confuse_a_weighted_label_and_an_entry(
-    tmp_path, caplog, lines, used, advice
+def test_scoring_fails_if_it_may_confuse_a_weighted_label_and_an_entry(
+    tmp_path, lines, used, advice
 ):
     file, reader = open_lines(tmp_path / "test.txt", lines, ["f1"], used)
-    list(reader.read(file, 0))
-    warnings = [message for message in caplog.messages if "LABEL:WEIGHT" in message]
-    assert len(warnings) == (advice is not None)
-    assert all(advice in warning for warning in warnings)
+    scoring = replace(reader, is_scoring=True)
+    with pytest.raises(SourceError, match=advice) if advice else nullcontext():
+        list(scoring.read(file, 0))
+    # A selected label says that the lines have one.
+    assert list(replace(scoring, select=["f1", "label"]).read(file, 0))
+
+
+@pytest.mark.parametrize("suffix", [".position", ".init", ".base_margin", ".bin"])
+def test_companions_that_are_not_read_are_no_data(tmp_path, suffix):
+    (tmp_path / "train.txt").write_text("1 1:2\n0 1:3\n")
+    (tmp_path / f"train.txt{suffix}").write_text("0.123456789\n0.123456789\n")
+    assert sample_data(str(tmp_path), FormatOptions()).records["label"].to_pylist() == [1, 0]
 
 
 def test_init_does_not_take_a_larger_weight_file_for_the_data(tmp_path):

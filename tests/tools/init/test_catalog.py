@@ -56,6 +56,18 @@ def rows_of(values):
     return InputRows(pa.RecordBatch.from_pydict({"x": values}), np.zeros(len(values), np.int64))
 
 
+@pytest.mark.parametrize("distinct", [5, 60])
+def test_an_amount_with_a_unit_is_a_numeric_attribute(distinct):
+    job = job_for(
+        "sku,brand,protein\n" + "".join(f"p{n},b{n % 3},{n % distinct}g\n" for n in range(60))
+    )
+    [feature] = [
+        section.to_feature() for section in job.settings.features if section.name == "protein"
+    ]
+    assert (feature.kind, feature.number_format) == ("numeric", "#,###.#g")
+    assert items_of(job)[4]["protein"] == "4g"
+
+
 def test_variants_become_one_item_that_no_attribute_drops(caplog):
     job = job_for(SHOP)
     names = "Handle", "Tags", "Size", "Variant Inventory Qty", "Variant Price"

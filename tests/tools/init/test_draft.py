@@ -132,13 +132,53 @@ def test_a_line_break_in_a_value_is_found_beyond_the_start_of_a_file(
 
 
 @pytest.mark.parametrize("inspected_bytes", [2_000, 1 << 20])
-def test_two_stray_quotes_are_reported_once(tmp_path, monkeypatch, caplog, inspected_bytes):
+def test_two_stray_quotes_cost_one_record(tmp_path, monkeypatch, inspected_bytes):
     monkeypatch.setattr(text_format, "_DECODED_BYTES", inspected_bytes)
     users = {3: '"u3"', 4: '"u4"', 500: '"Best of', 520: 'vinyl 12"'}
     rows = [[row[0], users.get(at, row[1]), *row[2:]] for at, row in enumerate(ROWS)]
     (tmp_path / "log.csv").write_text(text(rows=rows))
-    draft_and_validate(tmp_path / "log.csv")
-    assert caplog.text.count("at least 19, from record 501 on") == 1
+    _, facts = draft_and_validate(tmp_path / "log.csv")
+    assert facts.examples == N - 1
+
+
+@pytest.mark.parametrize("delimiter", ["\t", ";", "|", " "])
+@pytest.mark.parametrize("form", ["[{}]", "({})", "{{{}}}", "[[{}],[1,2]]"])
+def test_commas_in_lists_are_no_delimiter(tmp_path, delimiter, form):
+    rows = [[str(n), form.format(f"{n},2,3,4"), form.format("0,1,0,0")] for n in range(20)]
+    (tmp_path / "log.txt").write_text(text(delimiter, header=(), rows=rows))
+    records = sample.sample_data(str(tmp_path / "log.txt"), sample.FormatOptions()).records
+    assert [[*row.values()] for row in records.to_pylist()] == rows
+
+
+def test_tabs_separate_columns_of_lists_without_brackets(tmp_path):
+    (tmp_path / "log.txt").write_text("7\t1,2,3,4\t0,1,0,0\n" * 20)
+    found = sample.sample_data(str(tmp_path / "log.txt"), sample.FormatOptions())
+    assert (found.source["format"], found.records.num_columns) == ("tsv", 3)
+
+
+@pytest.mark.parametrize("line", ["7,[1, 2, 3],[0, 1, 0]", "7 [1, 2, 3] [0, 1, 0]", "(1,2,0)"])
+def test_a_delimiter_that_would_split_lists_is_rejected(tmp_path, line):
+    (tmp_path / "log.txt").write_text(f"{line}\n" * 20)
+    with pytest.raises(InitError, match="inside of brackets"):
+        sample.sample_data(str(tmp_path / "log.txt"), sample.FormatOptions())
+
+
+@pytest.mark.parametrize("name", ['size "EU"', "a\\b", "a\tb", "a\x1bb"])
+def test_a_json_member_may_have_any_name(tmp_path, name):
+    records = ({name: user, "clicked": int(y)} for _, user, _, y in ROWS)
+    (tmp_path / "log.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
+    draft, facts = draft_and_validate(tmp_path / "log.jsonl")
+    assert [feature.column for feature in draft.features] == [name]
+    assert (len(draft.sample.columns[name].values), facts.usable) == (40, N)
+
+
+def test_a_reaction_that_excludes_a_click_is_left_out_or_noted(tmp_path):
+    names = "ad_closed", "was_dismissed", "ad_reported", "discontinued", "out_of_stock"
+    columns = {name: (Y == 0) & (random(30 + n).random(N) < 0.2) for n, name in enumerate(names)}
+    columns["store_closed"] = random(40).random(N) < 0.2
+    draft, _ = draft_from_columns(tmp_path, columns, label="clicked")
+    assert {entry.column for entry in draft.left_out} == {"ad_closed", "was_dismissed"}
+    assert {note.column for note in draft.notes} == {"ad_reported"}
 
 
 def test_a_folder_has_its_hive_partitions_as_columns(tmp_path):

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from confluent_kafka import Message
 
     from trilith.base.arrays import I64
+    from trilith.ingest.sources.formats.change_records import DeleteFilter
 
 _ObjectFormat = Literal["json", "msgpack", "tf_example"]
 PayloadFormat = Literal[_ObjectFormat, "arrow"]
@@ -71,12 +72,14 @@ class PayloadDecoder(Protocol):
         ...
 
 
-def make_payload_decoder(kind: PayloadFormat, columns: Sequence[str] | None) -> PayloadDecoder:
+def make_payload_decoder(
+    kind: PayloadFormat, columns: Sequence[str] | None, deletes: DeleteFilter | None = None
+) -> PayloadDecoder:
     """Return the message decoder for a payload format. `columns=None` selects all fields but no metadata."""
     payload_columns, meta = split_metadata(columns)
     if kind == "arrow":
         return _ArrowPayload(payload_columns, meta)
-    return _ObjectPayload(kind, payload_columns, meta)
+    return _ObjectPayload(kind, payload_columns, meta, deletes)
 
 
 def split_metadata(columns: Sequence[str] | None) -> tuple[Sequence[str] | None, Sequence[str]]:
@@ -91,7 +94,11 @@ class _ObjectPayload:
     stride = 1
 
     def __init__(
-        self, encoding: _ObjectFormat, columns: Sequence[str] | None, meta: Sequence[str]
+        self,
+        encoding: _ObjectFormat,
+        columns: Sequence[str] | None,
+        meta: Sequence[str],
+        deletes: DeleteFilter | None,
     ) -> None:
         self.columns = (*(columns or ()), *meta)
         if encoding == "tf_example":
@@ -99,7 +106,7 @@ class _ObjectPayload:
 
             self._parser: ExampleParser | ObjectParser = ExampleParser(columns)
         else:
-            self._parser = ObjectParser(columns, encoding=encoding)
+            self._parser = ObjectParser(columns, encoding=encoding, deletes=deletes)
         self._is_json = encoding == "json"
         self._meta = meta
 

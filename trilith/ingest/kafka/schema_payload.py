@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
     from trilith.ingest.kafka.decoding import Decoder
     from trilith.ingest.kafka.schemas import SchemaCache
+    from trilith.ingest.sources.formats.change_records import DeleteFilter
     from trilith.ingest.stream.events import EventChunk
 
 _HEADER = "__value_schema_id"
@@ -59,6 +60,7 @@ class SchemaPayload:
         columns: Sequence[str] | None,
         most_bytes: int,
         counted_us: str | None,
+        deletes: DeleteFilter | None = None,
     ) -> None:
         """Create the converter. Messages larger than `most_bytes` are rejected.
 
@@ -66,7 +68,7 @@ class SchemaPayload:
         """
         payload_columns, self._meta = split_metadata(columns)
         self.columns = (*(payload_columns or ()), *self._meta)
-        self._parser = ObjectParser(payload_columns)
+        self._parser = ObjectParser(payload_columns, deletes=deletes)
         self._schemas = schemas
         self._most_bytes = most_bytes
         self._counted_us = counted_us

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from trilith.ingest.kafka.connection import KafkaTopic
     from trilith.ingest.kafka.payload import PayloadDecoder, PayloadFormat
     from trilith.ingest.kafka.registry import Registry, SchemaFormat
+    from trilith.ingest.sources.formats.change_records import DeleteFilter
     from trilith.ingest.stream.events import EventChunk
 
 logger = logging.getLogger(__name__)
@@ -75,6 +76,7 @@ class KafkaSettings:
     vouch: Keep confirming that a partition is idle. Otherwise a broker outage can look like idleness.
     counted_us: An Avro or Protobuf timestamp field to return as microseconds since the Unix epoch.
     section: The job file section that configures this topic, "source" or "join". Error messages name it.
+    deletes: The job's rule for the deletes of a change stream, as in ObjectParser.
     """
 
     payload: PayloadFormat | SchemaFormat = "json"
@@ -86,6 +88,7 @@ class KafkaSettings:
     registry: Registry | None = None
     counted_us: str | None = None
     section: str = "source"
+    deletes: DeleteFilter | None = None
 
 
 class KafkaTopicSource(Source):
@@ -195,7 +198,7 @@ class KafkaTopicSource(Source):
     def _open_payload_decoder(self) -> PayloadDecoder:
         view = self._view
         if view.payload != "avro" and view.payload != "protobuf":  # spelled out for mypy
-            return make_payload_decoder(view.payload, view.columns)
+            return make_payload_decoder(view.payload, view.columns, view.deletes)
         if view.registry is None:
             raise SourceSpecError(f"{view.payload} messages need a schema registry")
         self._schemas = SchemaCache(view.registry, view.payload, self._topic.topic, self._clock)
@@ -204,7 +207,11 @@ class KafkaTopicSource(Source):
         except RegistryError as error:
             raise SourceError(self._topic.topic, 0, error.reason) from None
         return SchemaPayload(
-            self._schemas, view.columns, view.registry.max_record_bytes, view.counted_us
+            self._schemas,
+            view.columns,
+            view.registry.max_record_bytes,
+            view.counted_us,
+            view.deletes,
         )
 
     def _discover_columns(self, wanted: Sequence[str]) -> list[str]:

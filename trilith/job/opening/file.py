@@ -15,7 +15,8 @@ from trilith.ingest.sources.file_access.constant_columns import ConstantColumnsR
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_access.fingerprint import read_blocks
 from trilith.job.opening.formats import FILE_FORMATS, FORMATS, ReadOptions, make_reader
-from trilith.job.schema.columns import number_columns, used_columns
+from trilith.job.schema.columns import interpreted_columns, number_columns
+from trilith.job.schema.live_sources import KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
     CsvSource,
@@ -112,9 +113,11 @@ class JobDataFile:
             is_movielens = isinstance(section, MovieLensSource)
             opened = open_movielens if is_movielens else open_movietweetings
             return opened(self._path, order_by=None).reader
-        used = used_columns(self._job)
+        used = interpreted_columns(self._job)
         numbers = number_columns(self._job)
-        options = ReadOptions(list(columns), numbers, sorted(used), are_final=True, used=used)
+        options = ReadOptions(
+            list(columns), numbers, sorted(used), are_final=True, used=used, is_scoring=True
+        )
         reader = make_reader(section, options)
         return ConstantColumnsReader(reader, list(columns))
 
@@ -151,4 +154,6 @@ class JobDataFile:
         are_both_delimited = seems_delimited and section.format in _DELIMITED_FORMATS
         if file_format == section.format or are_both_delimited:
             return section
+        if file_format == "jsonl" and isinstance(section, KafkaSourceSection):
+            return source_section(format="jsonl", path=self._path, envelope=section.envelope)
         return source_section(format=file_format, path=self._path)

@@ -27,6 +27,7 @@ class ReadOptions:
     are_final: Whether the files are complete, so that a last line without a newline is a whole record.
     ids: The columns that the reader may hash directly to feature IDs, without creating strings.
     used: All columns that the job uses, even if this reader needs only some of them.
+    is_scoring: Whether the records are read for predictions, and so may lack their labels.
     """
 
     columns: Sequence[str] | None = None
@@ -35,6 +36,7 @@ class ReadOptions:
     are_final: bool = False
     ids: IdColumns | None = None
     used: frozenset[str] = frozenset()
+    is_scoring: bool = False
 
 
 @dataclass(frozen=True)
@@ -90,6 +92,7 @@ def _delimited(section: CsvSource | TsvSource, options: ReadOptions) -> Reader:
 
 
 def _json_lines(section: JsonlSource, options: ReadOptions) -> Reader:
+    from trilith.ingest.sources.formats.change_records import DeleteFilter
     from trilith.ingest.sources.formats.jsonl import JsonLinesReader
     from trilith.ingest.sources.text.last_line import LastLinePolicy
 
@@ -98,6 +101,7 @@ def _json_lines(section: JsonlSource, options: ReadOptions) -> Reader:
         types=section.columns,
         max_record_bytes=section.max_record_bytes,
         last_lines=LastLinePolicy(are_final=options.are_final),
+        deletes=DeleteFilter(section.envelope, options.used or frozenset(options.columns or ())),
     )
 
 
@@ -137,7 +141,9 @@ def _libsvm(section: Any, options: ReadOptions) -> Reader:
     last_lines = LastLinePolicy(are_final=options.are_final)
     usage = entry_usage(section.path, options.used) if options.used else None
     has_fields = section.format == "libffm"
-    return LibsvmReader(has_fields, options.columns, last_lines, options.used, usage)
+    return LibsvmReader(
+        has_fields, options.columns, last_lines, options.used, usage, options.is_scoring
+    )
 
 
 def _has_entries(head: bytes, keys: int) -> bool:

@@ -11,6 +11,7 @@ from trilith.ingest.kafka.connection import KafkaTopic
 from trilith.ingest.kafka.producer import TopicProducer
 from trilith.ingest.kafka.registry import Registry
 from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
+from trilith.ingest.sources.formats.change_records import DeleteFilter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -30,12 +31,23 @@ _TOKEN = re.compile(r"[!-~]+")
 
 
 def open_kafka(
-    section: KafkaSection, document: Document, columns: Sequence[str], *, follow: bool
+    section: KafkaSection,
+    document: Document,
+    columns: Sequence[str],
+    *,
+    follow: bool,
+    used: frozenset[str],
 ) -> KafkaTopicSource:
     """Open the topic as a source of the given columns. `follow` applies unless the job file sets it.
 
+    used: All columns that the job uses.
     Raises JobFileError, or SourceError if the broker or registry is unreachable or the topic does not exist.
     """
+    if section.envelope is not None and section.payload in ("arrow", "tf_example"):
+        document.reject(
+            ("source", "envelope"),
+            f"{section.payload} messages have no envelope, and no deletes are skipped; remove the key",
+        )
     return KafkaTopicSource(
         KafkaTopic(
             section.servers, section.topic, kafka_client_settings(section, document, "source")
@@ -47,6 +59,7 @@ def open_kafka(
             begin=section.begin,
             skip_lost=section.on_lost == "skip",
             registry=resolve_registry(section, document, "source"),
+            deletes=DeleteFilter(section.envelope, used),
         ),
     )
 

@@ -35,10 +35,10 @@ from trilith.job.opening.formats import ReadOptions, make_reader
 from trilith.job.recipe.examples import resolve_timestamps
 from trilith.job.schema.columns import (
     attribute_columns,
+    interpreted_columns,
     number_columns,
     reject_missing_column,
     serving_columns,
-    used_columns,
 )
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
@@ -46,8 +46,6 @@ from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSectio
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
     JsonlSource,
-    LibffmSource,
-    LibsvmSource,
     MovieLensSource,
     MovieTweetingsSource,
     ParquetSource,
@@ -123,7 +121,8 @@ def open_source(
                     part for name in also for part in packed_statistic_names(name) or [name]
                 ]
                 fields = [*wanted, *optional, *_JOINER_MARKS]
-                topic = open_kafka(section, job.document, fields, follow=follow)
+                used = interpreted_columns(job)
+                topic = open_kafka(section, job.document, fields, follow=follow, used=used)
                 _check_columns(job, wanted, topic.known_columns())
                 return topic
 
@@ -150,8 +149,7 @@ def _open_files(
             if table is not None:
                 return _open_table_source(job, section, table, wanted, also, shuffle)
 
-        has_companions = isinstance(section, LibsvmSource | LibffmSource)
-        list_files = DataFileFinder(path, COMPANION_SUFFIXES if has_companions else ())
+        list_files = DataFileFinder(path, COMPANION_SUFFIXES)
         if also:
             # The first reader serves to find the optional columns that exist. Replace it with one that reads them too.
             present = _present_optional_columns(job, file_reader, list_files(), also)
@@ -220,7 +218,8 @@ def _make_job_reader(
     # A name such as "user.id" may refer to JSON inside another column, whose text is then needed.
     if section.order_by or any("." in name for name in columns):
         ids = None
-    options = ReadOptions(columns, number_columns(job), known, are_final, ids, used_columns(job))
+    used = interpreted_columns(job)
+    options = ReadOptions(columns, number_columns(job), known, are_final, ids, used)
     return make_reader(section, options)
 
 

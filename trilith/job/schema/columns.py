@@ -60,6 +60,13 @@ def used_columns(job: LoadedJob) -> frozenset[str]:
     return frozenset([*features, *named, *computed])
 
 
+def interpreted_columns(job: LoadedJob) -> frozenset[str]:
+    """Return used_columns(), with the column of a recommender's event types and those that group the metrics."""
+    settings = job.settings
+    event: str | None = getattr(settings.model, "event", None)
+    return used_columns(job).union(settings.train.metrics.group_by, filter(None, [event]))
+
+
 def attribute_columns(job: LoadedJob) -> set[str]:
     """Return the raw columns of the features that set `attribute_of`."""
     computed = job.settings.computed or {}

@@ -65,6 +65,15 @@ def path_field() -> Any:
     )
 
 
+def envelope_field() -> Any:
+    return key(
+        "Envelope of a change stream, whose deletes are skipped (docs/reference/input-data.md#change-streams). "
+        "maxwell also covers Canal. If null, a record is skipped only if it has a whole envelope that marks a delete.",
+        "debezium",
+        default=None,
+    )
+
+
 def order_by_field(default: str | None = None) -> Any:
     return key(
         "Column to sort each file by, in memory. If null, the records must already be in time order.",

@@ -3,7 +3,8 @@
 from typing import Any, Literal
 
 from trilith.base.section import Text, key
-from trilith.job.schema.event_source import EventSource
+from trilith.ingest.sources.formats.change_records import Envelope
+from trilith.job.schema.event_source import EventSource, envelope_field
 from trilith.job.schema.section import PydanticSection
 
 _Begin = Literal["beginning", "end"]
@@ -173,6 +174,7 @@ class KafkaSourceSection(EventSource):
         default="json",
     )
     registry: RegistrySection | None = registry_field()
+    envelope: Envelope | None = envelope_field()
     begin: _Begin = _begin_field()
     follow: bool | None = _follow_field()
     on_lost: OnLost = on_lost_field()

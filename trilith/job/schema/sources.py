@@ -6,8 +6,15 @@ from pydantic import Discriminator, Field
 
 from trilith.base.section import Text, key
 from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, WideStreamSpec
+from trilith.ingest.sources.formats.change_records import Envelope
 from trilith.ingest.sources.formats.json_types import JsonType
-from trilith.job.schema.event_source import EventSource, FilesSource, order_by_field, path_field
+from trilith.job.schema.event_source import (
+    EventSource,
+    FilesSource,
+    envelope_field,
+    order_by_field,
+    path_field,
+)
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.section import PydanticSection
 
@@ -94,6 +101,7 @@ class JsonlSource(FilesSource):
         {"user_id": "string", "price": "number"},
         default=None,
     )
+    envelope: Envelope | None = envelope_field()
     max_record_bytes: int = _record_bytes_field()
 
 

@@ -117,6 +117,9 @@ def _attribute_entry(column: ColumnProfile, kind: str) -> dict[str, Any]:
 def _kind_and_separator(column: ColumnProfile, *, varies: bool) -> tuple[str, str | None]:
     """Return an attribute's kind, and the separator that splits its plain strings, if any does."""
     guess = infer_feature(column).entry["kind"]
+    # A unit shows a quantity, which users filter by range, however few values it has.
+    if column.number_format and not column.is_id:
+        return _number_kind(column, "numeric"), None
     if column.numbers is not None:
         return _number_kind(column, guess), None
     if column.is_typed_list or column.is_stringified_list:

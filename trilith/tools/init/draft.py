@@ -80,7 +80,7 @@ def draft_job(path: str, options: Options) -> Draft:
         if feed is not None:
             return feed
 
-    sample = sample_data(path, options.source)
+    sample = sample_data(path, options.source_with_names)
     reject_wrapped_records(path, sample.source["format"], len(sample.records))
     item = None
     if options.may_be_feed:

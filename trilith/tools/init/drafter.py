@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -78,6 +78,12 @@ class Options:
     sold_out: Sequence[str] = ()
 
     @property
+    def source_with_names(self) -> FormatOptions:
+        """The options of the source, with the columns that the other options name."""
+        named = [*self.keep, *self.drop, *self.kinds, *filter(None, (self.label, self.event))]
+        return replace(self.source, named=named)
+
+    @property
     def has_catalog_rules(self) -> bool:
         return any((self.export not in (None, "none"), self.parent, self.hidden, self.sold_out))
 
@@ -135,6 +141,8 @@ class Drafter:
         self._options = options
         self._sections: dict[str, Any] = {"source": dict(sample.source)}
         self._reasons: dict[str, str] = {}
+        if sample.encoding is not None:
+            self._reasons["encoding"] = f"{sample.encoding}; to correct this, give --encoding"
         self._train: dict[str, Any] = {}
         self._notes = [Note(NoteKind.FILE_FORMAT, text) for text in sample.notes]
         self._excluded: list[ExcludedColumn] = []

@@ -23,6 +23,7 @@ from trilith.job.data_notes.label_leakage import (
     sorted_codes,
 )
 from trilith.model.columns.arrow import as_lists
+from trilith.model.features.availability import AVAILABLE_WORDS, UNAVAILABLE_WORDS
 from trilith.tools.init.columns import ITEM_WORDS, USER_WORDS, word_set
 from trilith.tools.init.label import ACTIONS, NEGATIVE, RATINGS, has_outcome_name, may_be_rating
 
@@ -37,6 +38,12 @@ _ACTIVITIES = word_set("read reading watch play view stay listen engagement")
 _EXTENTS = word_set("time seconds secs sec s ms minutes duration ratio percentage pct")
 _REACTIONS = ACTIONS | word_set(
     "comment commented forward forwarded share shared hate disliked positive"
+)
+# These reactions dismiss an item, so that no positive one can follow.
+_DISMISSALS = word_set(
+    "close closed dismiss dismissed hide hid hidden skip skipped ignore ignored bounce bounced swipe swiped "
+    "dislike disliked reject rejected decline declined cancel canceled cancelled mute muted abandon abandoned "
+    "exit exited unsubscribe unsubscribed"
 )
 # A name with one of these words describes earlier events, or an estimate, and so is known in time.
 _PAST = word_set(
@@ -79,13 +86,19 @@ def detect_leak(column: ColumnProfile, label: Label) -> Leak | None:
         return Leak(f"it is a function of {label.column.name}", is_certain=True)
 
     # The remaining evidence is certain only together with a name.
-    is_opposite = _has_opposite_name(column, label.column)
+    is_opposite = _has_opposite_name(column, label.column) or _is_dismissal(column)
     if is_opposite and (leak is not None or rules_out_positives(_values(column), label.target)):
         return _OTHER_OUTCOME
     if auc > _RATING_AUC and has_outcome_name(column, RATINGS):
         return _OTHER_OUTCOME
     if leak is None and auc > _RATING_AUC and _is_rating_of_an_aspect(column, label.column):
         return Leak(f"it looks like a rating that is given together with {label.column.name}")
+    if (
+        leak is None
+        and _may_be_event(column)
+        and rules_out_positives(_values(column), label.target)
+    ):
+        return Leak("it looks like another reaction, which rules out a positive label")
     if leak is None and label.is_binary and auc > _ANY_NAME_AUC:
         return Leak(f"it alone predicts the label very well ({auc:.2f})")
     return leak
@@ -119,6 +132,19 @@ def _has_opposite_name(column: ColumnProfile, label: ColumnProfile) -> bool:
     """Return whether a name is like skipped or not_clicked."""
     differing_words = set(column.words) ^ set(label.words)
     return has_outcome_name(column, NEGATIVE) or differing_words in ({"not"}, {"no"})
+
+
+def _is_dismissal(column: ColumnProfile) -> bool:
+    """Return whether a column is a flag like ad_closed, but not like closed_last_ad."""
+    is_flag = len(column.values) <= 2
+    return is_flag and column.name_has_any_word(_DISMISSALS) and not column.name_has_any_word(_PAST)
+
+
+def _may_be_event(column: ColumnProfile) -> bool:
+    """Return whether a column is a flag like ad_reported. A state such as in_stock or discontinued is no event."""
+    states = AVAILABLE_WORDS | UNAVAILABLE_WORDS
+    has_past_tense = any(word.endswith("ed") and word not in states for word in column.words)
+    return len(column.values) <= 2 and has_past_tense
 
 
 def _is_rating_of_an_aspect(column: ColumnProfile, label: ColumnProfile) -> bool:

@@ -97,7 +97,7 @@ def _group_by_columns(path: str, options: Options) -> list[list[Path]]:
 def draft_with_catalog(logs: list[str], catalogs: list[str], options: Options) -> Draft:
     """Draft a feed from the first of `logs` that has events whose items one of `catalogs` lists. Raises InitError."""
     samples = {
-        path: sample_data(path, options.source if path in logs else FormatOptions())
+        path: sample_data(path, options.source_with_names if path in logs else FormatOptions())
         for path in {*logs, *catalogs}
     }
     if options.catalog is not None and options.catalog in samples:
@@ -223,11 +223,18 @@ def _combine(log: Draft, catalog: Draft) -> Draft:
         if not (note.kind is NoteKind.IGNORED_KIND and note.column in used)
     ]
 
-    model_reason = f"{log.data} has the events, and {catalog.data} the items"
+    reasons = catalog.reasons | log.reasons
+    reasons["model"] = f"{log.data} has the events, and {catalog.data} the items"
+    if log.sample.encoding is None:
+        reasons.pop("encoding", None)
+    if catalog.sample.encoding is not None:
+        reasons["catalog encoding"] = (
+            f"the catalog is in {catalog.sample.encoding}; to correct this, edit stages.items.encoding"
+        )
     return replace(
         log,
         sections=_merge_sections(log, catalog, reserved),
-        reasons=catalog.reasons | log.reasons | {"model": model_reason},
+        reasons=reasons,
         features=[*ids, *used.values()],
         left_out=_merge_exclusions(log, catalog, attributes, reserved),
         notes=[*log_notes, *catalog.notes, *note_split_elements(used.values(), catalog)],

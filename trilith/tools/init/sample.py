@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.events import EventChunk, RejectedRecord
+    from trilith.tools.init.encoding import TextEncoding
 
     # Yields the chunks of one file, starting at the given record offset.
     Read = Callable[[int], Iterator[EventChunk]]
@@ -89,6 +90,7 @@ class Sample:
     notes, rejected: Messages for the user about the data, and the sampled records that were invalid.
     pattern: A glob pattern that matches the data files within their folder, if there is one.
     has_unnamed_index: Whether the first column is not read, because it has no name.
+    encoding: The encoding of delimited text.
     """
 
     source: dict[str, Any]
@@ -99,6 +101,7 @@ class Sample:
     rejected: Sequence[RejectedRecord] = ()
     pattern: str | None = None
     has_unnamed_index: bool = False
+    encoding: TextEncoding | None = None
 
     @property
     def weight_column(self) -> str | None:
@@ -197,6 +200,7 @@ def _read_files(
         pattern=_glob_pattern(largest, files),
         notes=[*notes, *sample.notes],
         has_unnamed_index=has_index,
+        encoding=inferred.encoding,
     )
 
 

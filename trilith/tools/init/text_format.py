@@ -15,21 +15,25 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.csv.headers import normalize_name
 from trilith.ingest.sources.csv.localized_numbers import NumberNormalizer, NumberSeparators
 from trilith.ingest.sources.datasets.click_logs import CRITEO_COLUMNS
 from trilith.ingest.sources.file_access.content import BrokenStreamError, TextContent
+from trilith.ingest.sources.formats.change_records import describes_deletes, recognize_envelope
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 from trilith.ingest.sources.text.quoting import required_fields
 from trilith.model.columns.missing import USUAL
 from trilith.model.columns.numbers import parse_numbers
 from trilith.tools.init.columns import ID_WORDS, ITEM_WORDS
+from trilith.tools.init.encoding import TextEncoding, infer_encoding
 from trilith.tools.init.errors import InitError
 from trilith.tools.init.json_documents import unreadable_json_error
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.formats.change_records import Envelope
     from trilith.model.columns.arrow import Column
 
 # In order of preference. Hive writes \x01.
@@ -46,6 +50,9 @@ _SEPARATED_DIGITS = r"\d[, \x{a0}\x{202f}]\d"
 _TYPED = re.compile(r"[^:]+:[A-Za-z_]\w*")
 # An object or an array of objects, which may follow a few comments.
 _JSON = re.compile(r'(\s*(#|//|```).*\n){0,5}\s*(\[\s*)?\{\s*["}]')
+# A list in one line that has no list of its own kind inside. Lists are recognized up to this depth of nesting.
+_INNERMOST_LIST = re.compile(r"\[[^][\n]*\]|\([^()\n]*\)|\{[^{}\n]*\}")
+_DEEPEST_LIST = 3
 _RATINGS = ("user_id", "item_id", "rating", "timestamp")
 # A usual column name without its punctuation, such as sku or productid.
 _NAME = re.compile(f"(?i)({'|'.join(ID_WORDS | ITEM_WORDS)}|name|title|url){{1,3}}")
@@ -66,8 +73,8 @@ _VW = re.compile(
 
 # A numeric column may have a few invalid values.
 _INVALID_NUMBER_SHARE = 0.01
-# The first bytes of a file suffice to recognize UTF-16.
-_ENCODING_PROBE_BYTES = 200
+# A delimiter must give the same number of fields in this share of the lines.
+_EVEN_SHARE = 0.5
 # Criteo's files start with a label and 13 numbers.
 _CRITEO_NUMBERS = 14
 # A file of ratings has at most ten points, in half steps, and may have Unix times.
@@ -77,11 +84,12 @@ _SECONDS_IN_1973 = 1e8
 
 
 class Inferred(NamedTuple):
-    """A file's `source` settings, its column names, and messages for the user."""
+    """A file's `source` settings, its column names, messages for the user, and the encoding of delimited text."""
 
     settings: dict[str, Any]
     columns: list[str]
     notes: list[str]
+    encoding: TextEncoding | None = None
 
 
 class _FieldCount(NamedTuple):
@@ -93,13 +101,18 @@ class _FieldCount(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FormatOptions:
-    """Source settings that the user gave. None means that the setting is inferred."""
+    """Source settings that the user gave. None means that the setting is inferred.
+
+    named: The columns that the user has named. They are read even if they describe the deletes of a change stream.
+    """
 
     format: str | None = None
     delimiter: str | None = None
     header: bool | None = None
     columns: Sequence[str] | None = None
     encoding: str | None = None
+    envelope: Envelope | None = None
+    named: Collection[str] = ()
 
 
 def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
@@ -109,14 +122,12 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
     """
     kind = options.format
     delimiter = options.delimiter
-    text, encoding = _read_first_lines(file, options.encoding)
+    encoding = infer_encoding(file, options.encoding)
+    text = _read_first_lines(file, encoding.name)
     if not text.strip():
         raise InitError("the file is empty; give a file with records")
     if kind == "jsonl" or (kind is None and delimiter is None and _JSON.match(text)):
-        members = list(JsonLinesReader().columns(file))
-        if not members:
-            raise unreadable_json_error(file)
-        return Inferred({"format": "jsonl"}, members, [])
+        return _infer_json_settings(file, options)
 
     unsupported_lines = max(len(pattern.findall(text)) for pattern in (_VW, _LIBSVM_VARIANT))
     if not (kind or delimiter) and unsupported_lines > text.count("\n") / 2:
@@ -129,8 +140,7 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
     settings: dict[str, Any] = {"format": "tsv" if delimiter == "\t" else "csv"}
     if delimiter not in ("\t", ","):
         settings["delimiter"] = delimiter
-    if encoding != "utf-8":
-        settings["encoding"] = encoding
+    settings["encoding"] = encoding.name
 
     is_quoted = not _has_stray_quotes(text, delimiter)
     rows = _split_rows(text, delimiter, quoted=is_quoted)
@@ -140,7 +150,21 @@ def infer_text_settings(file: DataFile, options: FormatOptions) -> Inferred:
         settings["newlines_in_values"] = True
 
     header = _infer_header(rows, delimiter, options)
-    return header._replace(settings=settings | header.settings)
+    return header._replace(settings=settings | header.settings, encoding=encoding)
+
+
+def _infer_json_settings(file: DataFile, options: FormatOptions) -> Inferred:
+    reader = JsonLinesReader()
+    members = reader.columns(file)
+    if not members:
+        raise unreadable_json_error(file)
+
+    # A feature on a member such as `op` would make the job train on the deletes.
+    envelope = options.envelope or recognize_envelope(reader.first_objects(file))
+    columns = [
+        name for name in members if name in options.named or not describes_deletes(name, envelope)
+    ]
+    return Inferred({"format": "jsonl", "envelope": envelope}, columns, [])
 
 
 def has_quoted_fields(source: Mapping[str, Any]) -> bool:
@@ -192,7 +216,8 @@ def _split_first_row(rows: list[list[str]], width: int) -> tuple[list[str], list
     # in which more than half of the cells are filled and distinct.
     filled = [index for index, row in enumerate(rows[:5]) if len(set(row) - {""}) > width / 2]
     start = min(filled, default=0)
-    return rows[start], [row for row in rows[start + 1 :] if row != rows[start]]
+    names = [*map(normalize_name, rows[start])]
+    return rows[start], [row for row in rows[start + 1 :] if [*map(normalize_name, row)] != names]
 
 
 def infer_separators(file: DataFile, records: pa.RecordBatch, delimiter: str) -> dict[str, str]:
@@ -245,31 +270,16 @@ def _is_numeric(column: Column) -> bool:
     return failed is None or bool(failed.mean() < _INVALID_NUMBER_SHARE)
 
 
-def _read_first_lines(file: DataFile, encoding: str | None) -> tuple[str, str]:
-    """Return the first lines of a file, and the value for `source.encoding`."""
+def _read_first_lines(file: DataFile, encoding: str) -> str:
     blocks: list[bytes] = []
-    with TextContent(file, encoding or "utf-8") as content, suppress(BrokenStreamError):
+    with TextContent(file, encoding) as content, suppress(BrokenStreamError):
         blocks.extend(islice(content.blocks(), _BLOCKS))
     data = b"".join(blocks)
 
-    # In UTF-16, every other byte of an ASCII text is zero.
-    has_many_zeros = data[:_ENCODING_PROBE_BYTES].count(0) > len(data[:_ENCODING_PROBE_BYTES]) / 3
-    if encoding is None and has_many_zeros:
-        return _read_first_lines(file, "utf-16-le" if data[0] else "utf-16-be")
-
-    read_as = content.encoding
-    if encoding is None:
-        # The file has a legacy encoding if most of its non-ASCII characters are invalid in UTF-8.
-        text = data.decode("utf-8", "replace")
-        invalid = text.count("\ufffd")
-        valid_non_ascii = len(text) - len(text.encode("ascii", "ignore")) - invalid
-        if invalid > valid_non_ascii:
-            read_as = "latin-1" if "\ufffd" in data.decode("cp1252", "replace") else "cp1252"
-
     # If the data is cut, drop the incomplete last line, unless it is the only one.
-    text = data[:_DECODED_BYTES].decode(read_as, "replace")
+    text = data[:_DECODED_BYTES].decode(content.encoding, "replace")
     end = len(text) if len(data) <= _DECODED_BYTES else text.rfind("\n") + 1
-    return text[:end] or text, encoding or read_as
+    return text[:end] or text
 
 
 def _split_rows(text: str, delimiter: str, *, quoted: bool = True) -> list[list[str]]:
@@ -322,18 +332,44 @@ def _modal_field_count(rows: Sequence[Sequence[str]]) -> _FieldCount:
 
 
 def _infer_delimiter(text: str) -> str:
+    """Return the delimiter that splits the most lines evenly outside of brackets. Raises InitError."""
+    outside = _without_lists(text)
+    delimiter = _best_delimiter(outside)
+    width = _modal_field_count(_split_rows(outside, delimiter)).width
+    as_read = _modal_field_count(_split_rows(text, delimiter))
+    if as_read.width != width and as_read.share >= _EVEN_SHARE:
+        raise InitError(
+            f"the delimiter {delimiter!r} also occurs inside of brackets, and would split those lists; quote the "
+            "lists, or separate the columns with tabs. To split the lists, give --delimiter"
+        )
+    return delimiter
+
+
+def _without_lists(text: str) -> str:
+    """Replace each bracketed list with an underscore."""
+    for _ in range(_DEEPEST_LIST):
+        text = _INNERMOST_LIST.sub("_", text)
+    return text
+
+
+def _best_delimiter(text: str) -> str:
     """Return the delimiter that splits the most lines evenly. A space is the last resort."""
-    first_line = text.lstrip().partition("\n")[0]
+    first_line = text.strip().partition("\n")[0].strip()
     if " " not in first_line and not any(delimiter in text for delimiter in _DELIMITERS):
         return ","  # one column, such as a list of items
 
     for choices in (_DELIMITERS, (" ",)):
-        field_counts = {
-            delimiter: _modal_field_count(_split_rows(text, delimiter)) for delimiter in choices
-        }
-        # The largest share wins, and the number of fields breaks a tie.
-        best = max(field_counts, key=lambda delimiter: field_counts[delimiter])
-        if field_counts[best].share >= 0.5:
+        # The largest share wins. In a tie, a tab or \x01 wins, because no list has them between its entries. Otherwise
+        # the number of fields decides.
+        ranks = {}
+        for delimiter in choices:
+            share, width = _modal_field_count(_split_rows(text, delimiter))
+            is_invisible = not delimiter.isprintable() and delimiter in first_line
+            ranks[delimiter] = share, is_invisible, width
+
+        best = max(ranks, key=ranks.__getitem__)
+        share, _, _ = ranks[best]
+        if share >= _EVEN_SHARE:
             return best
     raise InitError(
         "no delimiter splits the lines into the same number of fields; give --delimiter or --format"

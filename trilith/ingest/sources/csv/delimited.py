@@ -13,7 +13,6 @@ from trilith.ingest.sources.csv.delimited_format import DelimitedFormat
 from trilith.ingest.sources.csv.delimited_text import RecordParser
 from trilith.ingest.sources.csv.headers import MOST_LINES, find_header, header_names, split_fields
 from trilith.ingest.sources.csv.localized_numbers import CHECKED_RECORDS
-from trilith.ingest.sources.csv.stray_quotes import warn_of_merged_records
 from trilith.ingest.sources.file_access.content import BLOCK_BYTES
 from trilith.ingest.sources.text.last_line import LastLinePolicy
 from trilith.ingest.sources.text.records import PREVIEW_BYTES, RecordScanner
@@ -110,7 +109,6 @@ class DelimitedReader:
                 if parse is None:  # the encoding is known now
                     parse = self._chunk_parser(file, file_format, records.encoding, names)
                 chunk = parse(text)
-                warn_of_merged_records(file, text, file_format, len(names))
 
                 if self._numbers is not None:
                     if is_first:

@@ -11,7 +11,7 @@ import codecs
 import re
 from dataclasses import replace
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -21,7 +21,7 @@ import pyarrow.csv as pc
 from trilith.base import phrases
 from trilith.ingest.arrow import as_arrow_file, filter_rows, table_to_batch
 from trilith.ingest.sources.csv.delimited_format import DelimitedFormat
-from trilith.ingest.sources.csv.headers import split_fields
+from trilith.ingest.sources.csv.headers import normalize_name, split_fields
 from trilith.ingest.sources.text.quoting import FieldRewriter, without_quoted_values
 from trilith.ingest.sources.text.records import printable_text, split_records
 from trilith.ingest.stream.events import EventChunk, RejectedRecord
@@ -173,16 +173,9 @@ class RecordParser:
         if not self._found_columns or not len(chunk.offsets):
             return chunk
 
-        # A header has the column's name as its value. Only such records are compared in full.
+        # Only the records that may have the column's name as their value are compared in full.
         name = self._found_columns[-1]
-        column = chunk.columns[name]
-        # Fast path: no value can equal the name if none has its length. Buffer 1 holds the strings' offsets.
-        bounds = np.frombuffer(cast("memoryview[int]", column.buffers()[1]), np.int32)
-        lengths = np.diff(bounds[column.offset : column.offset + len(column) + 1])
-        if not (lengths == len(name.encode())).any():
-            return chunk
-        is_name = compute.equal(column, pa.scalar(name)).to_numpy(zero_copy_only=False)
-        rows = np.flatnonzero(is_name)
+        rows = _find_name(chunk.columns[name], name)
         if not len(rows):
             return chunk
 
@@ -205,7 +198,8 @@ class RecordParser:
 
     def _is_header(self, record: bytes) -> bool:
         line = record.decode(self._encoding).rstrip("\r\n").lstrip("\ufeff")
-        return split_fields(line, self._format) == self._all_names
+        fields = split_fields(line, self._format)
+        return [*map(normalize_name, fields)] == [*map(normalize_name, self._all_names)]
 
     def _parse_string_columns(self, data: bytes, indices: I64, bad: list[_Bad]) -> pa.RecordBatch:
         """Parse records with Arrow, and add the invalid ones to `bad`."""
@@ -377,6 +371,27 @@ def arrow_parse_options(
         ignore_empty_lines=False,
         invalid_row_handler=on_invalid,
     )
+
+
+def _find_name(column: Any, name: str) -> I64:
+    """Return the rows of a string column whose value is a spelling of a column's name."""
+    _, starts, text = column.buffers()
+    bounds = np.frombuffer(starts, np.int32)[column.offset : column.offset + len(column) + 1]
+    # Nearly all values are ruled out by their length and their last byte.
+    rows = np.flatnonzero(np.diff(bounds) >= max(1, len(normalize_name(name))))
+    if not len(rows):
+        return rows
+    last_bytes = np.frombuffer(text, np.uint8)[bounds[rows + 1] - 1]
+    is_ending = np.zeros(256, np.bool_)
+    is_ending[[*name.lower().encode()[-1:], *name.upper().encode()[-1:]]] = True
+    rows = rows[is_ending[last_bytes]]
+    if not len(rows):
+        return rows
+
+    letters = map(re.escape, re.sub(r"[\s_-]", "", name))
+    spelling = r"[\s_\x{feff}-]*".join(["^", *letters, "$"])
+    is_name = compute.match_substring_regex(column.take(rows), spelling, ignore_case=True)
+    return rows[np.asarray(is_name)]
 
 
 def _join_lines(lines: Any) -> bytes:

@@ -101,8 +101,8 @@ def _guess_header(lines: Sequence[str], first: Header) -> Header:
 
 def _match_known_columns(names: Sequence[str], known: Collection[str]) -> list[str]:
     """Map names to known columns that differ only in case, spaces, hyphens or underscores."""
-    normalized = [_normalize_name(name) for name in names]
-    absent_by_key = {_normalize_name(name): name for name in sorted(known) if name not in names}
+    normalized = [normalize_name(name) for name in names]
+    absent_by_key = {normalize_name(name): name for name in sorted(known) if name not in names}
 
     matched = []
     for name, key in zip(names, normalized, strict=True):
@@ -111,7 +111,8 @@ def _match_known_columns(names: Sequence[str], known: Collection[str]) -> list[s
     return matched
 
 
-def _normalize_name(name: str) -> str:
+def normalize_name(name: str) -> str:
+    """Return the form in which column names are compared, without case, spaces, hyphens and underscores."""
     return re.sub(r"[\s_-]", "", name).casefold()
 
 

@@ -24,13 +24,7 @@ if TYPE_CHECKING:
 BLOCK_BYTES = 1 << 20
 # How many bytes are reread to verify that the file's earlier content is unchanged.
 _SAMPLE_BYTES = 4_096
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, None),
-    (codecs.BOM_UTF32_LE, "utf-32"),  # before UTF-16, whose mark is a prefix of this one
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+_LONGEST_BYTE_ORDER_MARK = 4
 
 # Signatures of binary formats, which are rejected whatever the file name and the job file say.
 _SIGNATURES = (
@@ -210,17 +204,14 @@ class TextContent:
         if is_tfrecord(block):
             raise SourceError(self._file.partition, 0, f"{self._file} needs format: tfrecord")
 
-        # `encoding` becomes the encoding to transcode from, or None if the text needs no transcoding. A byte order
-        # mark overrides the configured encoding in this choice.
-        encoding = None if is_ascii_compatible(self.encoding) else self.encoding
-        for mark, marked_encoding in _BYTE_ORDER_MARKS:
-            if block.startswith(mark):
-                encoding = marked_encoding
-                block = block.removeprefix(codecs.BOM_UTF8)
-                break
-
-        if encoding is None:
+        marked = _encoding_of_mark(block[:_LONGEST_BYTE_ORDER_MARK])
+        if marked == "utf-8-sig":
+            self.encoding = "utf-8"
+            return block.removeprefix(codecs.BOM_UTF8), None
+        if marked is None and is_ascii_compatible(self.encoding):
             return block, None
+
+        encoding = marked or self.encoding
         self.encoding = "utf-8"
         return block, codecs.getincrementaldecoder(encoding)("surrogatepass")
 
@@ -245,6 +236,18 @@ class TextContent:
             if rest:
                 yield rest
         raise BrokenStreamError(str(failure)) from failure
+
+
+def _encoding_of_mark(start: bytes) -> str | None:
+    """Return the encoding that a file's first bytes declare, or None if they are no byte order mark."""
+    if start.isascii():  # most files need not wait for the import
+        return None
+    import chardet
+
+    with_marks = ("utf-8-sig", "utf-16", "utf-32")
+    return chardet.detect(
+        start, include_encodings=with_marks, no_match_encoding=None, compat_names=False
+    )["encoding"]
 
 
 def is_ascii_compatible(encoding: str) -> bool:
@@ -276,5 +279,5 @@ def read_error(file: DataFile, at: int, error: Exception) -> SourceError:
 def _as_utf8(decoder: codecs.IncrementalDecoder, data: bytes, *, final: bool = False) -> bytes:
     try:
         return decoder.decode(data, final).encode("utf-8", "surrogatepass")
-    except UnicodeDecodeError as error:
+    except UnicodeError as error:
         raise BrokenStreamError(str(error)) from error

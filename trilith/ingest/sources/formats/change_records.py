@@ -1,104 +1,178 @@
-"""Recognize the deletes in a change-data-capture (CDC) stream, which are not training examples."""
+"""Recognize the deletes in a change-data-capture (CDC) stream, which are not training examples.
+
+An *envelope* is the object in which a CDC tool wraps each changed row. The job's `source.envelope` names it. Whether a
+record is skipped depends only on the job and that record, so every reader agrees, wherever it starts.
+"""
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING, Any
-
-import msgspec
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
 
-# Every record of a change stream has an operation member, so checking a few per chunk suffices.
-_SAMPLED_RECORDS = 4
+Envelope = Literal["none", "debezium", "mongodb", "dynamodb", "maxwell"]
+_Record = dict[str, Any]
 
-
-class _CdcEnvelope(msgspec.Struct, gc=False):
-    """The envelope fields of change records from Debezium, MongoDB, DynamoDB, Maxwell and Canal."""
-
-    op: Any = None
-    source: Any = None
-    after: Any = None
-    payload: Any = None
-    flattened: Any = msgspec.field(default=None, name="__deleted")
-    operation_type: Any = msgspec.field(default=None, name="operationType")
-    full_document: Any = msgspec.field(default=None, name="fullDocument")
-    event_name: Any = msgspec.field(default=None, name="eventName")
-    dynamodb: Any = None
-    type: Any = None
-    database: Any = None
-    table: Any = None
-
-
-_decode = msgspec.json.Decoder(_CdcEnvelope).decode
-# The members that hold the operation. A job that reads one of them also trains on deletes.
-_OPERATION_MEMBERS = {"op", "payload.op", "__deleted", "operationType", "eventName"}
-# Maxwell and Canal have the operation in this member. In other streams it is an ordinary column, so a job that reads it
-# trains only on the deletes of those two.
-TYPE_MEMBER = "type"
-_TELLTALE_PATTERN = re.compile(rb'"(op|__deleted|operationType|eventName|database)"')
+# With its schemas enabled, Kafka Connect writes each record as {"schema": …, "payload": RECORD}.
+_PAYLOAD = "payload"
+# Debezium adds this member to a deleted row from which it has removed the envelope.
+_DELETED = "__deleted"
 # Debezium's operations without a row: delete, truncate and message.
 _ROWLESS_OPERATIONS = ("d", "t", "m")
-ENVELOPE_MEMBERS = tuple(field.encode_name for field in msgspec.structs.fields(_CdcEnvelope))
-_TELLTALE_MEMBERS = frozenset(
-    ["op", "payload", "__deleted", "operationType", "eventName", "database"]
-)
+_MAXWELL_MEMBERS = frozenset({"database", "table", "type", "ts", "data", "old"})
+# Members that Maxwell or Canal writes, and that an audit log with a database and a table does not have.
+_BINLOG_MEMBERS = frozenset({"xid", "xoffset", "commit", "position", "gtid", "isDdl", "pkNames"})
 
 
-def should_keep_deletes(columns: Sequence[str]) -> bool:
-    """Return whether the columns refer to change-data-capture metadata, in which case deletes are kept."""
-    return any(name in _OPERATION_MEMBERS or "before" in name.split(".")[:2] for name in columns)
+class _Layout(NamedTuple):
+    """The rules of one envelope.
 
-
-def are_cdc_records(objects: Sequence[bytes]) -> bool:
-    """Return whether the first few JSON texts look like change-data-capture records, such as Debezium's."""
-    return any(map(_TELLTALE_PATTERN.search, objects[:_SAMPLED_RECORDS]))
-
-
-def are_cdc_lines(data: bytes) -> bool:
-    """Like are_cdc_records(), for JSON texts that are separated by newlines."""
-    end = 0
-    for _ in range(_SAMPLED_RECORDS):
-        newline = data.find(b"\n", end)
-        end = len(data) if newline < 0 else newline + 1
-    return _TELLTALE_PATTERN.search(data, 0, end) is not None
-
-
-def is_cdc_delete(text: bytes, *, reads_type: bool) -> bool:
-    """Return whether a JSON text is a change-data-capture record for a deleted row.
-
-    reads_type: Whether the job reads TYPE_MEMBER. If so, the deletes of Maxwell and Canal do not count.
+    marker: A member that each delete has, by which chunks without deletes are recognized without parsing them.
+    of_deletes: The members that tell deletes from rows. A job that reads one of them trains on the deletes.
+    members: The other members that the two tests use.
     """
-    try:
-        change = _decode(text)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+
+    is_whole: Callable[[_Record], bool]
+    is_delete: Callable[[_Record], bool]
+    marker: str
+    of_deletes: tuple[str, ...]
+    members: Collection[str] = ()
+
+
+def _is_debezium(record: _Record) -> bool:
+    source = record.get("source")
+    if "op" not in record:
         return False
-    return _is_delete_envelope(change, reads_type=reads_type)
+    if isinstance(source, dict) and "connector" in source:
+        return True
+
+    rows = [record[name] for name in ("before", "after") if name in record]
+    are_rows = all(row is None or isinstance(row, dict) for row in rows)
+    has_enough_members = len(rows) + isinstance(source, dict) >= 2
+    return are_rows and has_enough_members
 
 
-def is_delete_object(value: dict[str, Any], *, reads_type: bool) -> bool:
-    """Like is_cdc_delete(), for a decoded object."""
-    if value.keys().isdisjoint(_TELLTALE_MEMBERS):
+def _is_mongodb(record: _Record) -> bool:
+    documents = record.get("documentKey"), record.get("fullDocument")
+    return "operationType" in record and any(isinstance(part, dict) for part in documents)
+
+
+def _is_dynamodb(record: _Record) -> bool:
+    return "eventName" in record and isinstance(record.get("dynamodb"), dict)
+
+
+def _is_maxwell(record: _Record) -> bool:
+    has_origin = record.keys() >= {"database", "table", "type"}
+    if not (has_origin and isinstance(record.get("data"), dict | list)):
         return False
-    change = _CdcEnvelope(*map(value.get, ENVELOPE_MEMBERS))
-    return _is_delete_envelope(change, reads_type=reads_type)
+    return record.keys() <= _MAXWELL_MEMBERS or not _BINLOG_MEMBERS.isdisjoint(record)
 
 
-def _is_delete_envelope(change: _CdcEnvelope, *, reads_type: bool) -> bool:
-    if isinstance(change.payload, dict) and "op" in change.payload:
-        inner = change.payload
-        return inner["op"] in _ROWLESS_OPERATIONS and inner.get("after") is None
-    if change.source is not None and change.op in _ROWLESS_OPERATIONS:
-        return change.after is None
-    return (
-        change.flattened in (True, "true")
-        or (change.operation_type == "delete" and change.full_document is None)  # MongoDB
-        or (change.event_name == "REMOVE" and change.dynamodb is not None)
-        or (  # Maxwell and Canal
-            not reads_type
-            and change.type in ("delete", "DELETE")
-            and change.database is not None
-            and change.table is not None
-        )
-    )
+_LAYOUTS: dict[Envelope, _Layout] = {
+    "debezium": _Layout(
+        _is_debezium,
+        lambda record: record.get("op") in _ROWLESS_OPERATIONS and record.get("after") is None,
+        marker="op",
+        of_deletes=("op", "before"),
+        members=("after", "source"),
+    ),
+    "mongodb": _Layout(
+        _is_mongodb,
+        lambda record: record.get("operationType") == "delete",
+        marker="operationType",
+        of_deletes=("operationType", "fullDocumentBeforeChange"),
+        members=("documentKey", "fullDocument"),
+    ),
+    "dynamodb": _Layout(
+        _is_dynamodb,
+        lambda record: record.get("eventName") == "REMOVE",
+        marker="dynamodb",
+        of_deletes=("eventName",),
+    ),
+    "maxwell": _Layout(
+        _is_maxwell,
+        lambda record: record.get("type") in ("delete", "DELETE"),
+        marker="database",
+        of_deletes=("type",),
+        members=_MAXWELL_MEMBERS | _BINLOG_MEMBERS,
+    ),
+    # Any record is a row, so this comes last.
+    "none": _Layout(
+        lambda _: True,
+        lambda record: record.get(_DELETED) in (True, "true"),
+        marker=_DELETED,
+        of_deletes=(_DELETED,),
+    ),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteFilter:
+    """The rule by which one job skips deletes.
+
+    envelope: The stream's envelope. If None, a record is a delete only if it has a whole envelope that says so.
+    columns: All columns that the job uses, even if a reader needs only some of them.
+    """
+
+    envelope: Envelope | None = None
+    columns: frozenset[str] = frozenset()
+
+    def markers(self) -> list[str]:
+        """Return names of members, of which every skipped record has at least one."""
+        return [layout.marker for layout in self._skipping_layouts()]
+
+    def members(self) -> set[str]:
+        """Return the top-level members that a decoder must keep for the filter."""
+        names = {_PAYLOAD}
+        for layout in self._skipping_layouts():
+            names.update([layout.marker, *layout.of_deletes, *layout.members])
+        return names
+
+    def kept_indices(self, records: Iterable[object]) -> list[int]:
+        """Return the indices of the decoded records that are not skipped. Invalid records are kept."""
+        layouts = self._skipping_layouts()
+        is_declared = self.envelope is not None
+
+        def is_skipped(record: _Record) -> bool:
+            for layout in layouts:
+                if layout.is_delete(record) and (is_declared or layout.is_whole(record)):
+                    return True
+            return False
+
+        return [
+            index
+            for index, record in enumerate(records)
+            if not (isinstance(record, dict) and any(map(is_skipped, _with_payload(record))))
+        ]
+
+    def _skipping_layouts(self) -> list[_Layout]:
+        """Return the stream's possible envelopes, except those whose deletes the job reads."""
+        envelopes = _LAYOUTS if self.envelope is None else [self.envelope]
+        return [
+            _LAYOUTS[envelope]
+            for envelope in envelopes
+            if not any(describes_deletes(column, envelope) for column in self.columns)
+        ]
+
+
+def describes_deletes(column: str, envelope: Envelope) -> bool:
+    """Return whether a job that reads this column trains on the deletes of a stream with this envelope."""
+    member = column.removeprefix(f"{_PAYLOAD}.").partition(".")[0]
+    return member in _LAYOUTS[envelope].of_deletes
+
+
+def recognize_envelope(records: Sequence[_Record]) -> Envelope:
+    """Return the envelope that most of these records have whole. The others may be heartbeats or schema changes."""
+    for envelope, layout in _LAYOUTS.items():
+        whole = sum(any(map(layout.is_whole, _with_payload(record))) for record in records)
+        if 2 * whole > len(records):
+            return envelope
+    return "none"
+
+
+def _with_payload(record: _Record) -> tuple[_Record, ...]:
+    """Return the objects that may be a record's envelope: the record, and its payload if it has one."""
+    payload = record.get(_PAYLOAD)
+    return (record, payload) if isinstance(payload, dict) else (record,)

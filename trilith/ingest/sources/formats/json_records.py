@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -11,15 +12,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base import phrases
-from trilith.ingest.sources.formats.change_records import (
-    ENVELOPE_MEMBERS,
-    TYPE_MEMBER,
-    are_cdc_lines,
-    are_cdc_records,
-    is_cdc_delete,
-    is_delete_object,
-    should_keep_deletes,
-)
+from trilith.ingest.sources.formats.change_records import DeleteFilter
 from trilith.ingest.sources.formats.fast_json import LEAST_BYTES, supports_fast_path, try_fast_parse
 from trilith.ingest.sources.formats.json_types import find_type_errors
 from trilith.ingest.sources.nested.json_columns import (
@@ -44,6 +37,8 @@ if TYPE_CHECKING:
 _REJECTIONS = (msgspec.MsgspecError, UnicodeError, RecursionError)
 # null in JSON and in msgpack.
 _NOTHING = (b"null", b"\xc0")
+# msgspec cannot decode a member into a struct if JSON escapes a character of its name.
+_ESCAPED = re.compile(r'["\\\x00-\x1f]')
 
 
 class ObjectParser:
@@ -54,6 +49,7 @@ class ObjectParser:
 
     select: The members to read, in order, such as "user.id" for a nested one. None reads all.
     types: The required types of members. Records with other values are rejected.
+    deletes: The job's rule for deletes. None stands for a job that has no envelope and uses only `select`.
     """
 
     def __init__(
@@ -61,6 +57,7 @@ class ObjectParser:
         select: Sequence[str] | None = None,
         types: Mapping[str, JsonType] | None = None,
         encoding: Encoding = "json",
+        deletes: DeleteFilter | None = None,
     ) -> None:
         self._members = (
             _AllMembersDecoder(encoding)
@@ -68,17 +65,18 @@ class ObjectParser:
             else _SelectedMembersDecoder(select, encoding)
         )
         self._types = types or {}
-        self._skips_deletes = (
-            select is not None and encoding == "json" and not should_keep_deletes(select)
-        )
-        self._reads_type = select is not None and TYPE_MEMBER in select
+        self._deletes = deletes or DeleteFilter(columns=frozenset(select or ()))
+        # The encoded names of which a skipped record has at least one. A reader of all members skips no deletes.
+        encode = msgspec.json.encode if encoding == "json" else msgspec.msgpack.encode
+        self._delete_markers = [] if select is None else [*map(encode, self._deletes.markers())]
 
         # The top-level members that are used, or None for all.
         self.members: Collection[str] | None = None
         if select is not None:
             prefixes = {name[:end] for name in select for end in _dotted_prefix_ends(name)}
-            self.members = prefixes.union(ENVELOPE_MEMBERS)
+            self.members = prefixes | self._deletes.members()
 
+        self._decode_whole = parse_json_object if encoding == "json" else _parse_msgpack_object
         self._parse_object = parse_object_leniently if encoding == "json" else _parse_msgpack_object
         # The schema of the last chunk if the fast path supports it. This is only a hint, so any thread may set it.
         self._last_schema: pa.Schema | None = None
@@ -92,12 +90,8 @@ class ObjectParser:
     ) -> EventChunk:
         """Parse JSON objects into columns. `rejected` lists the invalid records in the offset range `span`."""
         count = len(offsets) + len(rejected)
-        if self._skips_deletes and are_cdc_records(objects):
-            kept = [
-                i
-                for i, record in enumerate(objects)
-                if not is_cdc_delete(record, reads_type=self._reads_type)
-            ]
+        if self._may_have_deletes(b"".join(objects)):
+            kept = self._deletes.kept_indices(map(self._decode_whole, objects))
             objects = [objects[i] for i in kept]
             offsets = offsets[kept]
 
@@ -116,7 +110,7 @@ class ObjectParser:
     ) -> EventChunk:
         """Parse newline-terminated JSON objects, with a fast path if they match the previous schema."""
         schema = self._last_schema
-        if schema is not None and len(data) >= LEAST_BYTES and not self._has_cdc_records(data):
+        if schema is not None and len(data) >= LEAST_BYTES and not self._may_have_deletes(data):
             columns = try_fast_parse(data, schema)
             if columns is not None:
                 return self._reject_wrong_types(EventChunk(span, offsets, columns, rejected))
@@ -126,8 +120,8 @@ class ObjectParser:
         self._last_schema = chunk.columns.schema if may_use_fast_path else None
         return chunk
 
-    def _has_cdc_records(self, data: bytes) -> bool:
-        return self._skips_deletes and are_cdc_lines(data)
+    def _may_have_deletes(self, data: bytes) -> bool:
+        return any(marker in data for marker in self._delete_markers)
 
     def _reject_wrong_types(self, chunk: EventChunk) -> EventChunk:
         if not self._types:
@@ -142,12 +136,8 @@ class ObjectParser:
         rejected: Sequence[RejectedRecord],
     ) -> EventChunk:
         """Build a chunk from decoded objects. Offsets in `span` that are not listed count as skipped."""
-        if self._skips_deletes:
-            kept = [
-                i
-                for i, record in enumerate(objects)
-                if not is_delete_object(record, reads_type=self._reads_type)
-            ]
+        if self._delete_markers:
+            kept = self._deletes.kept_indices(objects)
             if len(kept) < len(objects):
                 objects = [objects[i] for i in kept]
                 offsets = offsets[kept]
@@ -211,14 +201,21 @@ class _SelectedMembersDecoder:
         outer = dict.fromkeys(name[:i] for name in select for i in _dotted_prefix_ends(name))
         # Member names need not be identifiers, so the struct's fields are called f0, f1 and so on.
         self._fields = {name: f"f{i}" for i, name in enumerate(outer)}
+        has_plain_names = not any(map(_ESCAPED.search, outer))
         self._struct = msgspec.defstruct(
             "Members",
             [(field, object, None) for field in self._fields.values()],
-            rename={field: name for name, field in self._fields.items()},
+            rename=dict(zip(self._fields.values(), outer, strict=True))
+            if has_plain_names
+            else None,
             gc=False,
         )
         self._select = select
-        self.decode = _make_decoder(encoding, self._struct)
+        self._decode_all = _make_decoder(encoding, dict)
+        self.decode = _make_decoder(encoding, self._struct) if has_plain_names else self._via_dict
+
+    def _via_dict(self, record: bytes) -> Any:
+        return self.select_from(self._decode_all(record))
 
     def select_from(self, value: dict[str, Any]) -> Any:
         return self._struct(*map(value.get, self._fields))

@@ -15,8 +15,10 @@ from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
+    from typing import Any
 
     from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.formats.change_records import DeleteFilter
     from trilith.ingest.sources.formats.json_types import JsonType
     from trilith.ingest.sources.text.records import RecordText
 
@@ -48,6 +50,7 @@ class JsonLinesReader:
 
     select: The members to read, in order, such as "user.id" for a nested one. None reads all.
     types: The required types of members. Records with other values are rejected.
+    deletes: The job's rule for the deletes of a change stream, as in ObjectParser.
     """
 
     def __init__(
@@ -58,23 +61,27 @@ class JsonLinesReader:
         chunk_rows: int = DEFAULT_CHUNK_ROWS,
         max_record_bytes: int = 1 << 20,
         last_lines: LastLinePolicy | None = None,
+        deletes: DeleteFilter | None = None,
     ) -> None:
         """Create the reader. `last_lines` decides whether a last line without a newline is read or awaited."""
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
-        self._parser = ObjectParser(select, types)
+        self._parser = ObjectParser(select, types, deletes=deletes)
         self._select = select
         self._chunk_rows = chunk_rows
         self._last_lines = last_lines or LastLinePolicy()
         self._framing = Framing(max_record_bytes=max_record_bytes, objects=True)
 
-    def columns(self, file: DataFile) -> Sequence[str]:
-        """Return the member names found in a file's first records. Without `select`, a map is one column."""
+    def first_objects(self, file: DataFile) -> list[dict[str, Any]]:
+        """Return the valid ones among a file's first records, whole."""
         with RecordScanner(file, self._framing) as records:
             text = next(records.read(0, _NAMED_RECORDS), None)
             values = map(parse_object_leniently, text.data.split(b"\n") if text else ())
-            objects = [value for value in values if isinstance(value, dict)]
+            return [value for value in values if isinstance(value, dict)]
 
+    def columns(self, file: DataFile) -> Sequence[str]:
+        """Return the member names found in a file's first records. Without `select`, a map is one column."""
+        objects = self.first_objects(file)
         nested = {name for value in objects for name in value if isinstance(value[name], dict)}
         if self._select is None:
             maps = [name for name in sorted(nested) if _are_maps([o.get(name) for o in objects])]

@@ -1,6 +1,5 @@
 """A reader for libsvm lines, such as `1 qid:7 3:0.5`, and libffm lines, such as `1 0:3:0.5`."""
 
-import logging
 import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -11,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.base.arrays import I64, Bool
+from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.file_access.files import DataFile
 from trilith.ingest.sources.file_access.reader import Reader
 from trilith.ingest.sources.formats.sparse.column_choice import choose_entry_columns
@@ -31,8 +31,6 @@ from trilith.ingest.stream.events import (
     RejectedRecord,
 )
 from trilith.ps.stream import Span
-
-logger = logging.getLogger(__name__)
 
 # The column with the text of each valid line, which may begin with LABEL:WEIGHT.
 LINE = "line"
@@ -69,6 +67,7 @@ class LibsvmReader(Reader):
 
     used: All columns of the job. If `weight` is among them or in `select`, a line's first token is its label.
     usage: If set, it counts the entries that the job does not use, in the further column UNUSED_ENTRIES.
+    is_scoring: Whether lines may lack their labels, unless `label` is selected.
     """
 
     has_fields: bool
@@ -76,6 +75,7 @@ class LibsvmReader(Reader):
     last_lines: LastLinePolicy
     used: Collection[str] = ()
     usage: EntryUsage | None = None
+    is_scoring: bool = False
 
     def columns(self, file: DataFile) -> Sequence[str]:
         """Return the columns that suit the first lines, and the selected ones, which any line may have."""
@@ -120,7 +120,7 @@ class LibsvmReader(Reader):
                 if not is_complete:
                     continue
                 if text.begin == 0:
-                    self._check_line_starts(file, lines.texts, names, has_weights=has_weights)
+                    self._check_line_starts(file, lines.texts, names)
 
                 line_numbers = text.offsets - comments - lines.is_comment.cumsum()
                 comments += chunk.skipped
@@ -158,43 +158,26 @@ class LibsvmReader(Reader):
         look_like_indices = distinct == 1 or are_one_hot
         return not (look_like_indices and self._are_valid_without_weights(lines))
 
-    def _check_line_starts(
-        self, file: DataFile, lines: Any, names: Sequence[str], *, has_weights: bool
-    ) -> None:
-        """Warn if LABEL:WEIGHT and a line's first entry may have been confused. They look alike only in libsvm."""
+    def _check_line_starts(self, file: DataFile, lines: Any, names: Sequence[str]) -> None:
+        """Raise SourceError if LABEL:WEIGHT and a line's first entry may be confused. They look alike only in libsvm."""
         # Training quarantines a line without a label, but scoring would not notice a misread one.
-        is_scoring = "label" not in names
-        if self.has_fields or not is_scoring:
+        if self.has_fields or not self.is_scoring or "label" in names:
             return
 
-        if self._reads_weights:
-            self._warn_if_unlabeled(file, lines)
-        elif not has_weights:
-            self._warn_if_weighted(file, lines)
-
-    def _warn_if_unlabeled(self, file: DataFile, lines: Any) -> None:
-        """Warn if the first entry of each line may have been read as LABEL:WEIGHT."""
-        parts = _split_parts(lines, has_weights=True)
-        if not len(lines) or parts[WEIGHT].null_count or self._prove_weights(lines):
-            return
-
-        # Indices usually start at 1, so lines that begin with 0 and with 1 more likely have binary labels.
-        have_binary_labels = set(parts["label"].tolist()) == {0, 1}
-        if not have_binary_labels:
-            logger.warning(
-                "the job has weights, so each line of %s is read as LABEL:WEIGHT and then its entries; "
-                "if the lines have no label, begin each with 0",
-                file,
+        has_pairs = _split_parts(lines, has_weights=True)[WEIGHT].null_count < len(lines)
+        are_weighted = self._prove_weights(lines)
+        if self._reads_weights and has_pairs and not are_weighted:
+            problem = (
+                f"the job has weights, and the first pair in the lines of {file} may be LABEL:WEIGHT or an entry; "
+                "if the lines have no label, begin each with 0. Otherwise remove their weights, or give --keep label"
             )
-
-    def _warn_if_weighted(self, file: DataFile, lines: Any) -> None:
-        """Warn if LABEL:WEIGHT was read as the first entry of a line."""
-        if self._prove_weights(lines):
-            logger.warning(
-                "lines of %s seem to begin with LABEL:WEIGHT, but the job has no weights and reads that pair "
-                "as an entry; remove the weights from the file",
-                file,
+            raise SourceError(file.partition, 0, problem)
+        if not self._reads_weights and are_weighted:
+            problem = (
+                f"lines of {file} seem to begin with LABEL:WEIGHT, but the job has no weights; remove the weights "
+                "from the file, and begin each line with a label such as 0"
             )
+            raise SourceError(file.partition, 0, problem)
 
     def _prove_weights(self, lines: Any) -> bool:
         """Return whether some lines begin with a pair of numbers that is out of place as an entry."""

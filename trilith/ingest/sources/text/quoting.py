@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 # WooCommerce appends these columns as it meets them, and does not extend the rows that it has written.
 _LATE_COLUMN = re.compile(r"M[eé]ta\s?: .+|(Attribute?|Download) \d+ \D+|.+\bat+ributo? \d+")
+_DIGIT = re.compile(rb"\d")
+# Quotes are stray if this share of the lines after the first look like records. The margin allows for invalid ones.
+_COMPLETE_SHARE = 0.8
 
 
 def required_fields(names: Sequence[str]) -> int:
@@ -137,7 +140,7 @@ def find_record_ends(
 
     `ends` holds all newline positions, and `is_whole` means that the last record is complete. A quote opens a
     value only at its start and must close as in RFC 4180, so an inch mark or unclosed quote affects only its
-    line.
+    line. So do two stray quotes that would enclose other records.
     """
     # A record of several lines runs from one line with an odd number of quotes to the next such line.
     quotes = np.flatnonzero(np.frombuffer(data, np.uint8) == ord(quote))
@@ -158,11 +161,45 @@ def find_record_ends(
             # More data may still close it, so return only the records before this line.
             return ends[:first][is_end[:first]]
         last = odd[following]
-        if record.fullmatch(data, begin, int(ends[last])):
+        joined = record.fullmatch(data, begin, int(ends[last]))
+        if joined and not _are_separate_records(joined[0], quote.encode(), delimiter.encode()):
             is_end[first:last] = False
             # The closing line cannot also start a record.
             next(lines)
     return ends[is_end]
+
+
+def _are_separate_records(record: bytes, quote: bytes, delimiter: bytes) -> bool:
+    """Return whether the lines of a valid multi-line record are really records, between two stray quotes."""
+
+    def split(text: bytes) -> list[bytes]:
+        plain = without_quoted_values(text, quote, delimiter) if quote in text else text
+        return plain.split(delimiter)
+
+    first_line, _, rest = record.partition(b"\n")
+    first = split(first_line)
+    # Any line is a record of one field, so a single column gives no evidence.
+    if len(first) == 1 or len(first) != len(split(record)):
+        return False
+
+    lines = list(filter(None, rest.splitlines()))
+    alike = sum(_resembles(split(line), first, quote) for line in lines)
+    return alike >= _COMPLETE_SHARE * len(lines)
+
+
+def _resembles(fields: list[bytes], first: list[bytes], quote: bytes) -> bool:
+    """Return whether a line has as many fields as the first, and digits in mostly the same ones.
+
+    A line of an address or a letter can have the right number of commas by chance, but not the IDs and numbers.
+    """
+    if len(fields) != len(first):
+        return False
+    agreements = [
+        bool(_DIGIT.search(field)) == bool(_DIGIT.search(above))
+        for field, above in zip(fields, first, strict=True)
+        if field and above and quote not in above
+    ]
+    return 2 * sum(agreements) > len(agreements)
 
 
 @lru_cache(maxsize=8)

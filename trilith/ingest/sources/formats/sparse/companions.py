@@ -23,7 +23,10 @@ if TYPE_CHECKING:
 
 # The column that each kind of file supplies. A .query or .group file lists the number of lines of each slate.
 _COLUMN_OF_SUFFIX = {".query": "qid", ".group": "qid", ".weight": FILE_WEIGHT}
-COMPANION_SUFFIXES = tuple(_COLUMN_OF_SUFFIX)
+# The other companions are not read. They hold display positions, another model's initial scores, and binary copies
+# of the data.
+_UNREAD_SUFFIXES = (".position", ".init", ".base_margin", ".bin", ".buffer", ".cache")
+COMPANION_SUFFIXES = (*_COLUMN_OF_SUFFIX, *_UNREAD_SUFFIXES)
 # Far above any real slate, and small enough that the sum of the sizes cannot overflow.
 _LARGEST_SLATE = 1e9
 
