@@ -79,6 +79,28 @@ def test_same_records_from_any_source_give_the_same_model(
 
 
 @pytest.mark.system
+def test_the_envelope_of_a_topic_decides_which_messages_are_deletes(
+    tmp_path: Path, servers: str
+) -> None:
+    marks = [{}, {}, {"__deleted": "true"}, {"op": "d"}, {"op": "d"}]
+    records = [record | marks[n % 5] for n, record in enumerate(clicks(100))]
+    make_topic(servers, "changes", 1)
+    produce(servers, "changes", [json.dumps(record).encode() for record in records])
+
+    source = {"format": "kafka", "servers": servers, "topic": "changes"}
+    for envelope, examples in ((None, 80), ("none", 80), ("debezium", 60)):
+        job = write_job(
+            tmp_path, source=source | {"envelope": envelope}, event_time=TIMED, label=LABEL
+        )
+        with LocalRun(resolve_plan(load_job(job)), clock=ManualClock(), serve=False) as run:
+            assert run.run().examples == examples
+
+    job = write_job(tmp_path, source=source | {"envelope": "none", "payload": "arrow"}, label=LABEL)
+    with pytest.raises(JobFileError, match="arrow messages have no envelope"):
+        resolve_plan(load_job(job))
+
+
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("train", "most_batches"),
     [({}, 3), ({"metrics": {"impression": "user_id"}}, 3), ({"workers": 2}, 200)],
