@@ -233,7 +233,6 @@ def test_followed_file_gives_an_idle_marker_at_its_end(tmp_path, entry):
     ("lines", "used", "advice"),
     [
         (b"1:5 1:-1 2:3\n0:2 1:4\n", [], "remove the weights"),  # a label repeats an index
-        (b"1:5 7:1\n0 8:1\n", [], "remove the weights"),  # other lines have a plain label
         (b"1:5 2:3\n2:4\n", [], None),
         (b"9:1 3:1 2:1\n1:1 8:1 4:1\n", [], None),  # the indices are not sorted
         (b"1:-1 2:3\n", ["weight"], "begin each with 0"),
@@ -254,6 +253,13 @@ def test_scoring_fails_if_it_may_confuse_a_weighted_label_and_an_entry(
         list(scoring.read(file, 0))
     # A selected label says that the lines have one.
     assert list(replace(scoring, select=["f1", "label"]).read(file, 0))
+
+
+def test_scoring_warns_if_only_some_lines_have_a_plain_label(tmp_path, caplog):
+    file, reader = open_lines(tmp_path / "test.txt", b"1:5 7:1\n0 8:1\n", ["f1"])
+    [chunk] = replace(reader, is_scoring=True).read(file, 0)
+    assert chunk.columns["f1"].to_pylist() == [5, 0]
+    assert "remove the weights" in caplog.text
 
 
 @pytest.mark.parametrize("suffix", [".position", ".init", ".base_margin", ".bin"])

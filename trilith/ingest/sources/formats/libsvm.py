@@ -1,5 +1,6 @@
 """A reader for libsvm lines, such as `1 qid:7 3:0.5`, and libffm lines, such as `1 0:3:0.5`."""
 
+import logging
 import re
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -31,6 +32,8 @@ from trilith.ingest.stream.events import (
     RejectedRecord,
 )
 from trilith.ps.stream import Span
+
+logger = logging.getLogger(__name__)
 
 # The column with the text of each valid line, which may begin with LABEL:WEIGHT.
 LINE = "line"
@@ -164,31 +167,34 @@ class LibsvmReader(Reader):
         if self.has_fields or not self.is_scoring or "label" in names:
             return
 
-        has_pairs = _split_parts(lines, has_weights=True)[WEIGHT].null_count < len(lines)
+        parts = _split_parts(lines, has_weights=True)
+        is_pair = np.asarray(parts[WEIGHT].is_valid())
+        if not is_pair.any():
+            return
+        has_plain_labels = (np.asarray(parts["label"].is_valid()) & ~is_pair).any()
         are_weighted = self._prove_weights(lines)
-        if self._reads_weights and has_pairs and not are_weighted:
-            problem = (
-                f"the job has weights, and the first pair in the lines of {file} may be LABEL:WEIGHT or an entry; "
-                "if the lines have no label, begin each with 0. Otherwise remove their weights, or give --keep label"
-            )
+
+        if self._reads_weights:
+            if not (are_weighted or has_plain_labels):
+                problem = (
+                    f"the job has weights, and the first pair in the lines of {file} may be LABEL:WEIGHT or an entry; "
+                    "if the lines have no label, begin each with 0. Otherwise remove their weights, or give --keep label"
+                )
+                raise SourceError(file.partition, 0, problem)
+            return
+
+        problem = (
+            f"lines of {file} seem to begin with LABEL:WEIGHT, but the job has no weights and reads that pair "
+            "as an entry; remove the weights from the file"
+        )
+        if are_weighted:
             raise SourceError(file.partition, 0, problem)
-        if not self._reads_weights and are_weighted:
-            problem = (
-                f"lines of {file} seem to begin with LABEL:WEIGHT, but the job has no weights; remove the weights "
-                "from the file, and begin each line with a label such as 0"
-            )
-            raise SourceError(file.partition, 0, problem)
+        if has_plain_labels:  # the label is optional in each line, so the file may be right
+            logger.warning("%s", problem)
 
     def _prove_weights(self, lines: Any) -> bool:
         """Return whether some lines begin with a pair of numbers that is out of place as an entry."""
-        parts = _split_parts(lines, has_weights=True)
-        has_label = np.asarray(parts["label"].is_valid())
-        is_pair = np.asarray(parts[WEIGHT].is_valid())
-        if not is_pair.any():
-            return False
-
-        has_plain_labels = (has_label & ~is_pair).any()
-        if has_plain_labels or not self._are_valid_without_weights(lines):
+        if not self._are_valid_without_weights(lines):
             return True
 
         # Most writers sort a line's indices. In such a file, only a label can break the order.
