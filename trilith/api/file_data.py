@@ -38,7 +38,8 @@ class FileData:
         path = url_or_path(path, Path.cwd())
         configured = keys["source"]
         format_keys = "format", "delimiter", "header", "columns", "encoding", "envelope"
-        options = FormatOptions(*map(configured.get, format_keys), named=set(strings_in(keys)))
+        given = {key: configured.get(key) for key in format_keys}
+        options = FormatOptions(**given, named=set(strings_in(keys)))
         inferred: Keys = {}
         # A sample of the first records, or None if the configured format is not one that can be sampled.
         self._first: Any = None

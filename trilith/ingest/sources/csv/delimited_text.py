@@ -391,7 +391,7 @@ def _find_name(column: Any, name: str) -> I64:
     letters = map(re.escape, re.sub(r"[\s_-]", "", name))
     spelling = r"[\s_\x{feff}-]*".join(["^", *letters, "$"])
     is_name = compute.match_substring_regex(column.take(rows), spelling, ignore_case=True)
-    return rows[np.asarray(is_name)]
+    return rows.compress(np.asarray(is_name))
 
 
 def _join_lines(lines: Any) -> bytes:
