@@ -204,14 +204,19 @@ def test_moved_table_is_read_from_its_new_location(tmp_path: Path) -> None:
 def test_job_that_read_the_data_folder_as_plain_files_can_resume(
     tmp_path: Path,
     offline_store: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
     plain = FileSource(find_files(str(offline_store)), ParquetReader()).partitions()
     source = plan_of(tmp_path, offline_store).source
     assert source.match_partitions(plain) == []
     assert {*source.partitions()} < {*plain}
+
+
+def test_data_folder_is_never_read_as_plain_files(
+    tmp_path: Path, offline_store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    features = [{"name": "city", "kind": "categorical", "column": "town"}]
+    with pytest.raises(JobFileError, match="town"):
+        plan_of(tmp_path, offline_store, features=features)
     monkeypatch.setitem(sys.modules, "pyiceberg.table.metadata", None)
-    assert len(keys_read(plan_of(tmp_path, offline_store))) == 251
-    assert "is read as plain files" in caplog.text
-    assert "install Trilith with the 'iceberg' extra" in caplog.text
+    with pytest.raises(JobFileError, match="install Trilith with the 'iceberg' extra"):
+        plan_of(tmp_path, offline_store)

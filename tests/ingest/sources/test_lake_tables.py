@@ -175,6 +175,33 @@ def test_unreadable_table_is_named_in_the_error(
         find_files(str(table))
 
 
+@pytest.mark.parametrize(
+    ("log", "part", "reported"),
+    [
+        ("_delta_log/0.json", "day=1", "part of a Delta table.* the table's folder"),
+        ("_delta_log/0.json", "day=1/hour=2", "part of a Delta table"),
+        ("_delta_log/0.json", "exports", None),
+        ("metadata/v1.metadata.json", "data/day=1", "part of an Iceberg table"),
+        ("metadata/v1.metadata.json", "data/0110/1001", "part of an Iceberg table"),
+        ("metadata/v1.metadata.json", "exports", None),
+        (".hoodie/hoodie.properties", "2026/01/02", "is a Hudi table"),
+        ("schema/schema-0", "bucket-0", "is a Paimon table"),
+    ],
+)
+def test_folder_or_pattern_among_a_tables_files_is_rejected(tmp_path, log, part, reported) -> None:
+    (tmp_path / log).parent.mkdir()
+    (tmp_path / log).write_text("{}")
+    (tmp_path / part).mkdir(parents=True)
+    pq.write_table(CLICKS, tmp_path / part / "part.parquet")
+    assert open_table(str(tmp_path / part / "part.parquet")) is None
+    for path in (tmp_path / part, tmp_path / part / "*.parquet"):
+        if reported is None:
+            assert open_table(str(path)) is None
+        else:
+            with pytest.raises(SourceSpecError, match=reported):
+                open_table(str(path))
+
+
 def test_table_cannot_be_followed(tmp_path: Path) -> None:
     delta = pytest.importorskip("deltalake", reason="deltalake is not installed")
     delta.write_deltalake(str(tmp_path), CLICKS)

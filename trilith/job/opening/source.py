@@ -145,7 +145,7 @@ def _open_files(
         optional_attributes = sorted(attribute_columns(job).intersection(also))
         file_reader = _make_job_reader(job, wanted, ids, optional_attributes)
         if isinstance(section, ParquetSource):
-            table = _try_open_table(section, path, wanted)
+            table = _try_open_table(section, path)
             if table is not None:
                 return _open_table_source(job, section, table, wanted, also, shuffle)
 
@@ -250,20 +250,13 @@ def _apply_order_by(job: LoadedJob, reader: Reader) -> Reader:
     return OrderedReader(reader, order_by, by_time)
 
 
-def _try_open_table(section: ParquetSource, path: str, wanted: Sequence[str]) -> LakeTable | None:
+def _try_open_table(section: ParquetSource, path: str) -> LakeTable | None:
     """Open the source as a Delta or Iceberg table, or return None if it consists of plain files."""
-    from trilith.ingest.sources.tables.opening import (
-        enclosing_table,
-        open_catalog_table,
-        open_table,
-    )
+    from trilith.ingest.sources.tables.opening import open_catalog_table, open_table
 
     if section.catalog is not None:
         return open_catalog_table(section.path, section.catalog)
-    table = open_table(path)
-    if table or section.follow:
-        return table
-    return enclosing_table(path, wanted)
+    return open_table(path)
 
 
 def _open_table_source(
@@ -290,7 +283,7 @@ def _open_table_source(
         opener=cast("ColumnarReader", make_reader(section, ReadOptions(wanted))).opener,
         ordered=lambda reader: _apply_order_by(job, reader),
         event_time=resolve_timestamps(job),
-        reopen=partial(_try_open_table, section, source_path(job) or "", wanted),
+        reopen=partial(_try_open_table, section, source_path(job) or ""),
         shuffle=shuffle,
     )
 

@@ -1,7 +1,8 @@
-"""Detection of folders that are Delta Lake, Iceberg or Hudi tables, whose log lists the current files."""
+"""Detection of folders that are Delta Lake, Iceberg, Hudi or Paimon tables, whose log lists the current files."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import islice
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
@@ -12,10 +13,12 @@ if TYPE_CHECKING:
 DELTA = "a Delta table"
 ICEBERG = "an Iceberg table"
 HUDI = "a Hudi table"
+PAIMON = "a Paimon table"
 # The name of each format's log folder.
 DELTA_LOG = "_delta_log"
 ICEBERG_LOG = "metadata"
 _HUDI_LOG = ".hoodie"
+_PAIMON_FIRST_SCHEMA = "schema/schema-0"
 ICEBERG_SUFFIXES = (".metadata.json", ".metadata.json.gz")
 # The folder of an Iceberg table's data files, next to its log folder.
 ICEBERG_DATA = "data"
@@ -42,7 +45,33 @@ def table_format(filesystem: Any, folder: str) -> str | None:
         return DELTA
     if filesystem.isdir(f"{folder}/{_HUDI_LOG}"):
         return HUDI
+    if filesystem.isfile(f"{folder}/{_PAIMON_FIRST_SCHEMA}"):
+        return PAIMON
     return ICEBERG if list_metadata_files(filesystem, folder) else None
+
+
+def find_parent_table(filesystem: Any, path: str) -> tuple[str, str] | None:
+    """Return the folder and format of the table among whose data files a folder or a pattern lies, or None.
+
+    A single file is no such part, because its path says exactly which rows to read.
+    """
+    if filesystem.isfile(path):
+        return None
+    folder = path
+    while "/" in folder.lstrip("/"):
+        folder, _, child = folder.rpartition("/")
+        kind = None
+        with suppress(Exception):  # permission to read a folder need not include its parents
+            kind = table_format(filesystem, folder)
+
+        # Iceberg and Delta keep their data in certain folders, so other folders beside these are not theirs.
+        if kind == ICEBERG and child != ICEBERG_DATA:
+            continue
+        if kind == DELTA and "=" not in child:
+            continue
+        if kind is not None:
+            return folder, kind
+    return None
 
 
 def list_metadata_files(filesystem: Any, folder: str) -> list[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -14,10 +13,10 @@ from trilith.ingest.errors import SourceSpecError
 from trilith.ingest.sources.file_access.files import resolve_filesystem
 from trilith.ingest.sources.file_access.table_logs import (
     DELTA,
-    HUDI,
     ICEBERG,
     ICEBERG_DATA,
     ICEBERG_SUFFIXES,
+    find_parent_table,
     table_format,
 )
 from trilith.ingest.sources.tables.columns import FIELD_ID
@@ -31,13 +30,12 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.tables.lake_table import LakeTable
 
-logger = logging.getLogger(__name__)
-
 
 def open_table(url: str) -> LakeTable | None:
     """Open the table in a folder, or the version in an Iceberg metadata file. Return None if the path is neither.
 
-    Raises SourceSpecError for a table that cannot be read.
+    An Iceberg table's folder `data` stands for the table. Raises SourceSpecError for a table that cannot be read,
+    and for any other folder or pattern among a table's data files.
     """
     filesystem, root = resolve_filesystem(url)
     root = root.rstrip("/")
@@ -45,9 +43,20 @@ def open_table(url: str) -> LakeTable | None:
     try:
         kind = ICEBERG if is_metadata else table_format(filesystem, root)
         lacks_metadata = kind is None and _holds_only_iceberg_data(filesystem, root)
+        parent = None if kind else find_parent_table(filesystem, root)
     except Exception:  # noqa: BLE001  # reported when the folder is listed
         return None
 
+    if parent is not None:
+        folder, kind = parent
+        if kind == ICEBERG and root == f"{folder}/{ICEBERG_DATA}":
+            root = folder  # this folder has all of the table's files, and SageMaker's offline store names it
+        elif kind in (DELTA, ICEBERG):
+            folder = filesystem.unstrip_protocol(folder) if "://" in url else folder
+            raise SourceSpecError(
+                f"{redact_url(url)} is part of {kind}, and may include files that the table has deleted or "
+                f"rewritten. Set source.path to the table's folder, {redact_url(folder)}"
+            )
     if lacks_metadata:
         raise SourceSpecError(
             f"{redact_url(url)} holds the data files of an Iceberg table, but not the metadata that lists the current "
@@ -57,7 +66,7 @@ def open_table(url: str) -> LakeTable | None:
         return None
 
     shown = f"{redact_url(url)} is {kind}"
-    if kind == HUDI:
+    if kind not in (DELTA, ICEBERG):
         raise SourceSpecError(
             f"{shown}, which is not supported; export the training data to plain Parquet files"
         )
@@ -88,43 +97,6 @@ def open_catalog_table(identifier: str, catalog: str | Mapping[str, str | bool |
         f"{redact_url(identifier)} is {ICEBERG} in a catalog", "iceberg", secrets
     ):
         return open_in_catalog(identifier, properties)
-
-
-def enclosing_table(url: str, columns: Sequence[str]) -> LakeTable | None:
-    """Open the Iceberg table that contains the folder `data` at `url`, as in a SageMaker offline store.
-
-    Returns None if there is no such table. Also returns None, with a warning, if pyiceberg is missing or the
-    table lacks one of `columns`. Raises SourceSpecError if the table cannot be read.
-    """
-    folder, _, name = url.rstrip("/").rpartition("/")
-    if name != ICEBERG_DATA or not folder:
-        return None
-
-    filesystem, root = resolve_filesystem(folder)
-    try:
-        if table_format(filesystem, root.rstrip("/")) != ICEBERG:
-            return None
-    except Exception:  # noqa: BLE001  # permission to read a folder need not include its parent
-        return None
-
-    try:
-        table = open_table(folder)
-    except SourceSpecError as error:
-        if not isinstance(error.__cause__, ImportError):
-            raise
-        reason = str(error)
-    else:
-        lacking = [] if table is None else table.missing_columns(columns)
-        if not lacking:
-            return table
-        reason = f"the table has no column {lacking[0]}"
-
-    logger.warning(
-        "%s is read as plain files, including files that its table has deleted or rewritten: %s",
-        redact_url(url),
-        reason,
-    )
-    return None
 
 
 @contextmanager
