@@ -394,9 +394,16 @@ class AdminClient(CloseOnExit):
                 "the job stopped before it responded, so a requested change may have taken effect",
             )
         if code is grpc.StatusCode.UNAVAILABLE:
+            why = explain_connection_failure(details)
+            if why is not None or _is_nobody_there(details):
+                return AdminUnreachableError(
+                    target, f"cannot reach the job ({why or details}){self._tls_hint(details)}"
+                )
+            # The connection was made, so both sides agree on TLS.
+            effect = ", so a requested change may have taken effect" if changes_job else ""
             return AdminUnreachableError(
                 target,
-                f"cannot reach the job ({explain_connection_failure(details) or details}){self._tls_hint(details)}",
+                f"cannot reach the job ({details}): it stopped responding during the call{effect}",
             )
         if code is grpc.StatusCode.UNAUTHENTICATED:
             return AdminRefusedError(target, f"{details}; {_REFUSED_ADVICE}")
@@ -419,7 +426,7 @@ class AdminClient(CloseOnExit):
 
     def _tls_hint(self, details: str) -> str:
         """Return a hint for a likely TLS mismatch between client and job, or ""."""
-        if self._tls_ca_given or any(fragment in details.lower() for fragment in _NOBODY_THERE):
+        if self._tls_ca_given or _is_nobody_there(details):
             return ""
         if self._is_plaintext:
             return (
@@ -430,6 +437,10 @@ class AdminClient(CloseOnExit):
             "; the client used TLS with the system's certificate authorities: if a private CA signed "
             "the job's certificate, give --tls-ca"
         )
+
+
+def _is_nobody_there(details: str) -> bool:
+    return any(fragment in details.lower() for fragment in _NOBODY_THERE)
 
 
 def _is_unauthenticated(error: grpc.RpcError) -> bool:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
+import grpc
 import pytest
 
 from tests.cluster.admin.job import DEADLINE_S, STATUS, TOKEN, RecordingJob
@@ -12,7 +14,7 @@ from tests.ports import refusing_address
 from tests.serving.world import make_world
 from tests.stopping_server import stopping_server
 from trilith.base.rpc.tokens import TokenSource
-from trilith.cluster.admin.client import replicas_from_admin
+from trilith.cluster.admin.client import AdminClient, replicas_from_admin
 from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
 from trilith.cluster.admin.server import AdminServer
 from trilith.job.schema.operator_sections import AdminSection
@@ -83,6 +85,18 @@ def test_a_client_tries_the_next_address_if_the_job_stops_during_the_call() -> N
         assert replicas_from_admin(f"{stopping},{admin.address}", TOKEN)() == ("replica:8500",)
         with pytest.raises(AdminUnreachableError, match="the job stopped before it responded"):
             replicas_from_admin(stopping, TOKEN)()
+
+
+def test_a_job_that_dies_during_a_call_gets_no_advice_about_tls() -> None:
+    closed = Mock(
+        code=lambda: grpc.StatusCode.UNAVAILABLE,
+        details=lambda: "Socket closed",
+        trailing_metadata=tuple,
+    )
+    with AdminClient(refusing_address()) as client:
+        error = client._translate_error(closed, 1.0, changes_job=True)
+    assert "during the call, so a requested change may have taken effect" in str(error)
+    assert "tls" not in str(error).lower()
 
 
 def test_wrong_token_and_unreachable_job_are_errors() -> None:
