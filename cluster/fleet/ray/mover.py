@@ -151,6 +151,14 @@ class RayMover:
                 return slot.current.process != process
         return False
 
+    def placement_obstacles(self) -> dict[str, str]:
+        """Return why each actor that has lost its machine has no new one yet, by the actor's name."""
+        return {
+            slot.current.name: self._describe_shortage(slot, slot.current)
+            for slot in self._slots.active
+            if not slot.current.is_started
+        }
+
     def move_coordinator(self) -> None:
         self._services.move_coordinator()
 
@@ -194,11 +202,7 @@ class RayMover:
             fault = member.greeting.status.last_error
 
         if not incoming.is_started:
-            apart = ", and no copy of it" if self._slots.must_be_apart(slot.role) else ""
-            fault = (
-                f"no other machine has capacity for {self._request(slot, incoming)}{apart}; add a "
-                "machine, or wait for the cluster's autoscaler"
-            )
+            fault = self._describe_shortage(slot, incoming)
         elif fault:
             fault = f"its replacement does not start: {fault}"
 
@@ -207,6 +211,16 @@ class RayMover:
             # A replica rejects the requests that name a challenger which it has not loaded yet.
             is_ready = not _lacks_served_model(incoming, slot.current)
         return Replacement(incoming.name, incoming.is_started, is_ready, fault)
+
+    def _describe_shortage(self, slot: Slot, instance: ActorInstance) -> str:
+        shortage = f"no other machine has capacity for {self._request(slot, instance)}"
+        if not self._slots.must_be_apart(slot.role):
+            return f"{shortage}; add a machine, or wait for the cluster's autoscaler"
+        # Version 1 ignores label selectors, so it sees capacity on the machine of a copy.
+        return (
+            f"{shortage}, and no copy of it; add a machine, or wait for the cluster's autoscaler, which must "
+            "be version 2"
+        )
 
     def _has_time_left(self, notice: Notice | None) -> bool:
         deadline_us = None if notice is None else notice.deadline_us

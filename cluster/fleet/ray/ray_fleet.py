@@ -284,7 +284,8 @@ class RayFleet:
     def down_reasons(self) -> Mapping[str, str]:
         """Return why each failed actor is down. Actors that are starting for the first time are omitted."""
         faults = ((member.name, self._watch.actor_fault(member)) for member in self.watched_actors)
-        return {name: fault for name, fault in faults if fault is not None}
+        obstacles = self.mover.placement_obstacles()
+        return {name: obstacles.get(name, fault) for name, fault in faults if fault is not None}
 
     def restart_failure(self) -> EventsDownError | ProcessStartError | None:
         """Return an error if the events service's machine stays away, or a process's replacements keep failing to start."""

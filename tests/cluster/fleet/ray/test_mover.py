@@ -97,3 +97,13 @@ def test_a_replica_may_move_to_the_machine_that_its_copy_has_left(monkeypatch) -
     mover = make_mover(slot, Mock(), ManualClock())
     mover._slots.active.append(copy)
     assert mover._avoided_nodes(slot) == {"added"}
+
+
+def test_a_replica_without_a_machine_reports_what_it_waits_for() -> None:
+    lost = Mock(is_started=False, reservation=Reservation("replica-0", "own"))
+    lost.name = "replica-0"
+    mover = make_mover(Slot("replica-0", "replica", lost), Mock(), ManualClock())
+    mover._slots.needs = lambda _: Mock(to_ray_bundle=lambda: {"CPU": 1.0})
+    assert "autoscaler, which must be version 2" in mover.placement_obstacles()["replica-0"]
+    lost.is_started = True
+    assert mover.placement_obstacles() == {}
