@@ -1,6 +1,7 @@
 """A job's only worker trains large layers as the shards would, and sends them only when it publishes them."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.worker.layers import choice
 from trilith.worker.layers.keeper import ON_SHARDS
+from trilith.worker.layers.worker_keeper import WorkerKeeper
 
 LARGE = (1_025, 1_025)
 
@@ -136,3 +138,10 @@ def test_layers_that_exceed_a_message_stay_on_the_shards_with_a_warning(monkeypa
     _, _, client = keeping(specs_for(2))
     assert type(client) is RoutingClient
     assert "set cluster.shards to at least 3" in caplog.text
+
+
+def test_a_failed_publication_does_not_replace_the_error_of_training() -> None:
+    keeper = WorkerKeeper({}, lambda _: None)
+    keeper.kept = Mock(**{"publish.side_effect": RuntimeError("CUDA error")})
+    with pytest.raises(IndexError), keeper.keep(Mock(), Mock()):
+        raise IndexError

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager, suppress
+import logging
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base.errors import NotLeadingError, PsError, ShardUnavailableError
+from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.client import RoutingClient
 from trilith.ps.gradients import check_push
 from trilith.ps.messages import LayerUpdate
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
     # Returns the function that creates a store, or None if the layers should stay on these shards.
     ChooseStore = Callable[[Sequence[ShardHandle]], Callable[[], LayerStore] | None]
+
+logger = logging.getLogger(__name__)
 
 
 class WorkerKeeper(LayerKeeper):
@@ -66,8 +69,11 @@ class WorkerKeeper(LayerKeeper):
             raise  # a publication would only wait for the same shard
         except Exception:
             # The job may end with this error, and its last checkpoint needs the layers of the earlier batches.
-            with suppress(PsError):
+            # A failed publication must not replace it. After a CUDA error, for example, every copy from the GPU fails.
+            try:
                 self.publish()
+            except Exception as error:  # noqa: BLE001
+                logger.info("cannot publish the layers after an error: %s", error)
             raise
         else:
             self.publish()
