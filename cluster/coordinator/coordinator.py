@@ -644,7 +644,7 @@ class Coordinator:
         job = self.job
         location = job.store.require_store("resuming").location
         positions = load_retired_offsets(location, manifest.positions)
-        self._partitions.restore_starts(location)
+        self._partitions.restore_starts(location, positions)
         self._partitions.resume_at(positions, manifest.event_ts_us, self.plan.train.passes)
 
         state = read_worker_state(manifest)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import PsError, error_signature
-from trilith.base.formatting import format_timestamp
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.ordering.passes import pass_number
 from trilith.ps.stream import parse_stage_partition
@@ -44,7 +44,7 @@ class HistorySwitch:
     Live partitions are assigned only after a checkpoint covers the whole history in every shard. This ensures
     that a shard restored after the switch never lacks part of the history.
 
-    1. Wait until the workers have finished all passes over the history.
+    1. Wait until the workers have finished all passes over the history, and find the time of its last event.
     2. Lock out admin operations and check again, because a rollback may have happened.
     3. Commit a checkpoint of all shards.
     4. Compare it with the workers' stream offsets. A shard that was just replaced must catch up first.
@@ -77,12 +77,13 @@ class HistorySwitch:
         self._first_progress: _Progress | None = None
         # The signature of the last error that was logged.
         self._reported: str | None = None
+        self._has_live_start = False
         self.checkpoint: Cursor | None = None
         self.heartbeats: dict[int, WorkerHeartbeat] = {}
 
     @property
     def until_us(self) -> int:
-        """The first event time that belongs to the live stream."""
+        """The event time from which on all events come from the live stream."""
         return self._source.until_us
 
     def run(self) -> None:
@@ -99,8 +100,20 @@ class HistorySwitch:
 
             crash_point("history.wait")
             has_read_all = job.members.wait_for(lambda: self._training.has_read_all, _POLL_S)
-            if has_read_all and not self.step():
+            if not has_read_all:
+                continue
+            if not self._has_live_start:
+                self._choose_live_start()
+            if not self.step():
                 job.lifecycle.stopped.wait(_AGAIN_S)
+
+    def _choose_live_start(self) -> None:
+        """Find where the live stream takes over, and report a gap. This reads the history, so it holds no lock."""
+        self._has_live_start = True
+        with suppress(SourceError):  # step() tries again, and reports the error
+            self._source.choose_boundary("live")
+            if gap := self._source.describe_gap():
+                self._job.notify(gap)
 
     def step(self) -> bool:
         """Switch to the live stream if the history is finished, and return whether that happened."""
@@ -195,12 +208,7 @@ class HistorySwitch:
         source = self._source
         try:
             self._first_us = source.stage_source("history").first_event_time_us()
-            live_us = source.stage_source("live").first_event_time_us()
+            if gap := source.describe_late_start():
+                self._job.notify(gap)
         except SourceError as error:
             logger.info("%s: cannot estimate how long the history takes", error)
-            return
-        if live_us is not None and live_us > source.until_us:
-            self._job.notify(
-                f"history ends at {format_timestamp(source.until_us)}, but the live stream's oldest event is "
-                f"from {format_timestamp(live_us)} (UTC); events in between are not trained on"
-            )

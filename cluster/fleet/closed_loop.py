@@ -131,6 +131,7 @@ class ClosedLoop:
 
     def _record_progress(self, process: JoinerProcess) -> None:
         self._watch.record(process.counts, process.watermark_us, process.watermark_delay_s)
+        self._watch.waits_for = process.waits_for
 
     def _run_joiner(self) -> None:
         from trilith.ingest.joiner.process import JoinerProcess

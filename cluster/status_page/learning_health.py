@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.base.formatting import format_elapsed, summarize_reasons
 from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.reports import Problem
+from trilith.ingest.errors import OPEN_TRANSACTION
 from trilith.ingest.joiner.status import RECENT_MINUTES
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.accounting.usability import advice_for_rejection
@@ -41,6 +42,7 @@ _UNMATCHED_SHARE = 0.1
 _FEW_ACTIONS = 10
 # A shorter backlog is normal after a burst of events.
 _BACKLOG_S = 60.0
+_TRANSACTION_ADVICE = "no data is lost; reading resumes when that transaction ends or times out"
 # The advice for each reason for which a replica or the joiner drops impressions.
 _REMEDIES = {
     "write failed": "free space on the disk of the events, or check the events service or broker",
@@ -192,6 +194,10 @@ def stall_problems(
 def _source_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
     # `unread` says why a worker cannot read its stream. The dict removes duplicates and keeps the order.
     reasons = dict.fromkeys(worker.unread for worker in workers if worker.unread)
+    if reasons and all(OPEN_TRANSACTION in reason for reason in reasons):
+        text = f"Training is delayed: {summarize_reasons(reasons)}"
+        yield Problem("warning", text, _TRANSACTION_ADVICE, "source")
+        return
     if reasons:
         text = f"The stream cannot be read: {summarize_reasons(reasons)}"
         yield Problem(
@@ -243,11 +249,15 @@ def _joiner_problems(joining: JoinStatus) -> Iterator[Problem]:
             "unless the job file must change, the joiner retries, and resumes with the stored events",
             "joining",
         )
+    elif joining.waits_for and OPEN_TRANSACTION in joining.waits_for:
+        text = f"The joiner keeps its label windows open: {joining.waits_for}"
+        yield Problem("warning", text, _TRANSACTION_ADVICE, "joining")
     elif joining.stalled_s:
         yield Problem(
             "bad",
             f"The joiner has produced no examples for {joining.stalled_s:,.0f} s, although events are "
             "waiting",
-            "an input stream does not respond, or the disk with the joiner's folder hangs",
+            joining.waits_for
+            or "an input stream does not respond, or the disk with the joiner's folder hangs",
             "joining",
         )

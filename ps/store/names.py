@@ -15,7 +15,7 @@ removals.links                                 the event logs and stores with wh
 handover/v00001799067232000000.list            another job's withdrawals in an earlier format, until merged
 model.definition                               the job keys that concern the model
 model.origin                                   a hash of the init_from that the model started from
-stream.partitions                              where the job began to read a topic
+stream.partitions                              where the job began to read a topic, and the topic's ID
 serving.models                                 the models to serve, and any pause or hold
 deletions/v00000000008589934592.list           the deleted IDs; the highest version wins
 replicas.addresses                             the addresses of a cluster job's ready replicas

@@ -46,7 +46,12 @@ def validate(
       trilith job validate my-job.yaml --no-data
       trilith job validate my-job.yaml --json | jq .data.columns
     """
-    from trilith.cli.job_summary import print_data_summary, print_plan, validation_to_json
+    from trilith.cli.job_summary import (
+        describe_stages,
+        print_data_summary,
+        print_plan,
+        validation_to_json,
+    )
     from trilith.cli.terminal.console import make_console
     from trilith.cluster.coordinator.checkpointing.recovery import check_plan
     from trilith.ingest.errors import SourceError
@@ -89,16 +94,20 @@ def validate(
             for note in collect_data_warnings(job, plan.examples, None, workers=plan.train.workers):
                 screen.print(f"  {note}", soft_wrap=True)
         elif isinstance(fitted.plan, Plan):  # only resolve_plan() gives one, with an open source
-            from trilith.base import formatting
             from trilith.ingest.sources.staged import StagedSource
             from trilith.job.data_notes.data_facts import profile_data
 
             # The default spinner uses characters that an ASCII terminal lacks.
             with make_console(stderr=True).status("checking the data", spinner="line"):
                 profile = profile_data(fitted.plan)
-            if isinstance(fitted.plan.source, StagedSource):
-                until = formatting.format_timestamp(fitted.plan.source.until_us)
-                screen.print(f"stages  history up to {until} UTC, then the live stream")
+                source = fitted.plan.source
+                stages = (
+                    describe_stages(source, fitted.partitions)
+                    if isinstance(source, StagedSource)
+                    else []
+                )
+            for line in stages:
+                screen.print(line, soft_wrap=True)
             print_data_summary(screen, profile)
 
     if as_json:

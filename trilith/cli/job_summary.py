@@ -14,6 +14,7 @@ from trilith.cli.outcome import show_recipe
 from trilith.job import facts
 from trilith.job.model_recipe import explained_decisions
 from trilith.ps.shard.layer_sync import layer_interval_s
+from trilith.ps.stream import current_stream_stage
 from trilith.serving.predict.cell_features import general_path_reasons
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from trilith.cluster.coordinator.checkpointing.recovery import FittedPlan
+    from trilith.ingest.sources.staged import StagedSource
     from trilith.job.data_notes.data_facts import ColumnFacts, DataFacts
     from trilith.job.plan import JobConfig
     from trilith.model.models.options import ModelOptions
@@ -30,6 +32,20 @@ if TYPE_CHECKING:
 _MOST_FEATURES = 50
 # The summary of such a table of columns has this many rows.
 _COLUMNS_SHOWN = 10
+
+
+def describe_stages(source: StagedSource, trained: Sequence[str]) -> list[str]:
+    """Return lines that say where the history ends, given the partitions that the job has trained on."""
+    source.match_partitions(trained)
+    gap = None
+    if current_stream_stage(dict.fromkeys(trained, 0)) != "live":
+        source.choose_boundary("history")
+        source.choose_boundary("live")
+        gap = source.describe_gap() or source.describe_late_start()
+
+    until = formatting.format_timestamp(source.live_from_us)
+    line = f"stages  history up to {until} UTC, then the live stream"
+    return [line] if gap is None else [line, f"  {gap}"]
 
 
 def print_plan(screen: Console, plan: JobConfig, model: ModelOptions) -> None:

@@ -137,4 +137,7 @@ def _format_progress(process: JoinerProcess) -> str:
         for label, count in counts_by_label.items()
         if count or label in always_shown
     ]
-    return "\n".join(pack_lines(fields, separator=", "))
+    lines = [*pack_lines(fields, separator=", ")]
+    if reason := process.waits_for:
+        lines.append(reason)
+    return "\n".join(lines)

@@ -59,6 +59,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.lifecycle.retention import PrunePlan
     from trilith.ps.store.manifest import Manifest, ShardChain
     from trilith.ps.store.merging.tasks import RunTasks
+    from trilith.ps.store.records.partition_names import PartitionNames
     from trilith.ps.store.records.serving_record import ServingRecord
     from trilith.ps.store.settings import InitFromSection, StoreSection
     from trilith.ps.store.writer import WrittenEpoch
@@ -415,7 +416,7 @@ class CheckpointStore:
         self._lease.check()
         write_serving_record(self.location, record)
 
-    def save_partition_names(self, names: Sequence[str]) -> None:
+    def save_partition_names(self, names: PartitionNames) -> None:
         """Write the names of a topic's partitions. Raises FencedError, StoreUnavailableError."""
         from trilith.ps.store.records.partition_names import write_partition_names
 

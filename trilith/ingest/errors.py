@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 # The advice for deleted records. It also identifies their error, of which the events service sends only the text.
 SKIP_DELETED = "on_lost: skip to resume at the oldest remaining"
+# This phrase identifies a wait that ends by itself, among the reasons why a source cannot be read.
+OPEN_TRANSACTION = "waits for a producer's open transaction"
 
 
 class WorkerError(TrilithError):
@@ -50,7 +52,7 @@ class SourceError(WorkerError, DataError):
 
 
 class OffsetsReusedError(SourceError):
-    """A topic was recreated or truncated. Once it has grown again, a new reader would not notice."""
+    """A topic was recreated or truncated, so its offsets identify other messages. Retrying does not help."""
 
 
 class ListingError(SourceError):

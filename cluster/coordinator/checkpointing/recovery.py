@@ -7,7 +7,13 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Generic
 
 from trilith.base import phrases
-from trilith.base.errors import IncompatibleModelError, TrilithError
+from trilith.base.errors import (
+    CorruptFileError,
+    FileMissingError,
+    ForeignFileError,
+    IncompatibleModelError,
+    TrilithError,
+)
 from trilith.base.module_calls import keeping_module_process, runs_module
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.checkpointing.starting_removals import (
@@ -17,7 +23,7 @@ from trilith.cluster.coordinator.checkpointing.starting_removals import (
 )
 from trilith.job.changes.review import Review, Use, review_change
 from trilith.job.model_spec import ModelSpec, TrainedModel
-from trilith.job.plan import AnyConfig
+from trilith.job.plan import AnyConfig, Plan
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.reset_filter import build_reset_filter
@@ -25,6 +31,7 @@ from trilith.ps.store.lifecycle.change_snapshots import KEPT_DAYS, keep_model_be
 from trilith.ps.store.names import GUARD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.ownership import check_store_owner
+from trilith.ps.store.records.partition_names import read_partition_names
 from trilith.ps.store.records.verdict import delete_normal_verdict
 from trilith.ps.store.resume import Restorer, ResumeSpec
 
@@ -34,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.engine.warm_start import WarmStart
-    from trilith.job.plan import JobConfig, Plan
+    from trilith.job.plan import JobConfig
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.changes.centering import Centering
     from trilith.ps.store.manifest import Manifest, ShardChain
@@ -74,6 +81,7 @@ class FittedPlan(Generic[AnyConfig]):
     changes: tuple[str, ...] = ()
     start: WarmStart | None = None
     rows: Mapping[str, int] | None = None  # of each table in the checkpoint
+    partitions: tuple[str, ...] = ()  # those that have offsets in the checkpoint
 
 
 def adapt_plan_to_checkpoint(
@@ -132,7 +140,7 @@ def check_plan(
     """Check that a job is compatible with its checkpoint store, without locking the store.
 
     Weights are read only if the model has changed. `notify` then receives progress messages.
-    Raises IncompatibleModelError, SpecError, and the errors of adapt_plan_to_checkpoint().
+    Raises IncompatibleModelError, SpecError, SourceError, and the errors of adapt_plan_to_checkpoint().
     """
     fitted = FittedPlan(plan)
     if plan.store is not None:
@@ -160,6 +168,12 @@ def check_plan(
                 notify=notify,
             )
             messages += review.messages
+            fitted = replace(fitted, partitions=tuple(manifest.positions))
+            if isinstance(plan, Plan) and plan.source.needs_saved_names:
+                # The run itself reports a damaged file, and resumes without it.
+                with suppress(FileMissingError, CorruptFileError, ForeignFileError):
+                    stream_ids = read_partition_names(location).stream_ids
+                    plan.source.check_stream_ids(stream_ids, manifest.positions)
         fitted = replace(fitted, changes=tuple(messages))
 
     if fitted.plan.parts().make_recommender:

@@ -284,7 +284,9 @@ def switch_to_checkpoint(
 
     uneven = misaligned_in_checkpoint(target)
     crash_point("rollback.revoke_partitions")
-    job.ownership.revoke(all_skips, read_worker_state(target), stage=stage, uneven=uneven)
+    job.ownership.revoke(
+        all_skips, read_worker_state(target), stage=stage, uneven=uneven, positions=target.positions
+    )
 
     crash_point("rollback.route")
     for shard, leader in job.leaders.by_shard().items():

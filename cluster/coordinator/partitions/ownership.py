@@ -20,7 +20,7 @@ from trilith.ingest.sources.ordering.passes import (
 )
 from trilith.ingest.sources.staged import StagedSource
 from trilith.ps.store.names import retired_offset_files
-from trilith.ps.store.records.partition_names import read_partition_names
+from trilith.ps.store.records.partition_names import PartitionNames, read_partition_names
 from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.stream import parse_stage_partition
 from trilith.worker.metrics.progressive import state_kept_after_reset
@@ -82,6 +82,8 @@ class Partitions:
         self.is_live = source.is_live
         self._has_reported_shuffle = False
         self.drifting: Sequence[str] = ()
+        # The IDs of the topics that earlier runs have read.
+        self._earlier_ids: Mapping[str, str] = {}
         self.poll_s = _LIVE_POLL_S if self.is_live else _POLL_S
 
     def names(self, known: Collection[str]) -> Sequence[str]:
@@ -103,6 +105,7 @@ class Partitions:
         for note in self.source.match_partitions(known):
             self._notify(note)
         if self.staged is not None and stage is not None:
+            self.staged.choose_boundary(stage)
             return self.staged.stage_source(stage).partitions()
         return self.source.partitions()
 
@@ -117,18 +120,29 @@ class Partitions:
                 "the historical data has no records; check stages.history in the job file",
             )
 
-    def restore_starts(self, location: Location) -> None:
+    def restore_starts(self, location: Location, positions: Positions) -> None:
         """Make a Kafka source use the same first offset for each partition as the job's earlier runs did.
 
-        These offsets are part of the partition names that the store keeps. Raises StoreUnavailableError.
+        These offsets are part of the partition names that the store keeps. `positions` are the offsets to resume at.
+        Raises StoreUnavailableError, or SourceError if the topic was recreated.
         """
+        if not self.source.needs_saved_names:
+            return
         try:
-            if self.source.needs_saved_names:
-                self.source.keep_starts(read_partition_names(location))
+            saved = read_partition_names(location)
         except FileMissingError:
-            pass  # no names were saved: an earlier release wrote the store, or the job has not read yet
+            return  # no names were saved: an earlier release wrote the store, or the job has not read yet
         except (CorruptFileError, ForeignFileError) as error:
             self._notify(f"{error}; partitions that were never trained on start as in a new job")
+            return
+
+        self.source.check_stream_ids(saved.stream_ids, dict.fromkeys(saved.names, 0) | positions)
+        self.source.keep_starts(saved.names)
+        self._earlier_ids = saved.stream_ids
+
+    def names_to_save(self, names: Sequence[str]) -> PartitionNames:
+        """Return the record that restore_starts() needs. Raises SourceError if the topic was recreated meanwhile."""
+        return PartitionNames(names, {**self._earlier_ids, **self.source.stream_ids()})
 
     def resume_at(self, positions: Positions, event_ts_us: int, passes: int) -> None:
         """Resume reading at a checkpoint's stream offsets. `event_ts_us` is the last event time trained on.
@@ -217,7 +231,7 @@ class PartitionOwnership:
         self._owners: dict[int, _Owner] = {}
         # The partition names from the latest listing, those last saved to the store, and those that have offsets.
         self._known_partitions: tuple[str, ...] = ()
-        self._saved_names: tuple[str, ...] = ()
+        self._saved_names = PartitionNames((), {})
         self._in_use: frozenset[str] = frozenset()
         # The time of the latest listing. None makes the next rebalance() list the partitions.
         self._polled_s: float | None = None
@@ -311,9 +325,12 @@ class PartitionOwnership:
         self._load_retired_offsets()
         self._poll_partitions()
         names = self._known_partitions
-        if names != self._saved_names and self._partitions.source.needs_saved_names:
-            self._store.save_partition_names(names)
-            self._saved_names = names
+        if self._partitions.source.needs_saved_names:
+            # After a topic is recreated this raises, so that no restarted worker reads it at the old offsets.
+            to_save = self._partitions.names_to_save(names)
+            if to_save != self._saved_names:
+                self._store.save_partition_names(to_save)
+                self._saved_names = to_save
 
         limit, takes_turns = self._sharing.choose(names, self._parallelism, self._fleet.workers)
         self.returned = self._retired.intersection(self._known_partitions)
@@ -340,6 +357,7 @@ class PartitionOwnership:
         *,
         stage: Stage | None = None,
         uneven: frozenset[str] = frozenset(),
+        positions: Positions | None = None,
     ) -> None:
         """Take all partitions from the workers. The next rebalance() reassigns them with a new fencing token.
 
@@ -347,9 +365,15 @@ class PartitionOwnership:
         state: Replaces the workers' accumulated metrics.
         stage: The stage (history or live) to continue with, or None to keep the current stage.
         uneven: The partitions in which the shards are now at different offsets.
+        positions: The offsets to which the shards have returned. Their names hold the boundaries of the stages.
         Raises SourceError, without changing anything, if the stage's partitions cannot be listed.
         """
         changes_stage = stage is not None and self._partitions.stage not in (None, stage)
+        staged = self._partitions.staged
+        if staged is not None and positions:
+            with self._listing_lock:
+                self.record_positions(positions)
+                changes_stage |= staged.restore_boundaries(positions) and stage is not None
         with self._listing_lock if changes_stage else nullcontext(), self._lock:
             if changes_stage:
                 self._known_partitions = tuple(

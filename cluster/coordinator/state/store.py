@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.status import StoreStatus
     from trilith.ps.store.manifest import Manifest, ShardChain
+    from trilith.ps.store.records.partition_names import PartitionNames
 
 
 class NoStore:
@@ -90,7 +91,7 @@ class NoStore:
         del record
         raise NoStoreError("serving several models")
 
-    def save_partition_names(self, names: Sequence[str]) -> None:
+    def save_partition_names(self, names: PartitionNames) -> None:
         """Do nothing, because no run will resume."""
 
     def read_withdrawals(self) -> Withdrawals:

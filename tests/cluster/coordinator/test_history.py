@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pyarrow as pa
 import pytest
 
 from tests.simulation.threads import Lock
@@ -11,12 +12,16 @@ from trilith.base.errors import FencedError, StoreUnavailableError
 from trilith.cluster.coordinator.context import Lifecycle
 from trilith.cluster.coordinator.history import HistorySwitch
 from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.memory import MemorySource
 from trilith.ingest.sources.ordering.passes import partition_name_in_pass
+from trilith.ingest.sources.staged import AbsentHistory, StagedSource
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.ps.block.block import Cursor
 from trilith.worker.metrics.progress import HistoryProgress
 
 HISTORY = "history@300000000/a"
 FIRST_US, UNTIL_US = 100_000_000, 300_000_000
+UNREADABLE = AbsentHistory(SourceError("live", 0, "unreadable"))
 
 
 class Job:
@@ -30,14 +35,14 @@ class Job:
         self.metrics_positions, self.saved, self.error = {}, {}, None
         self.ownership = self.members = self
         self.operating = Lock()
-        self.first_us = {"history": FIRST_US, "live": live_us}
-        source = SimpleNamespace(until_us=UNTIL_US, stage_source=self.stage_source)
+        history = MemorySource(pa.table({"at": [FIRST_US]}), ["at"])
+        live = (
+            MemorySource(pa.table({"at": pa.array([live_us], pa.int64())}), ["at"])
+            if live_us != "unreadable"
+            else UNREADABLE
+        )
+        source = StagedSource(history, live, EventTimeSpec("at", "us"), until_us=lambda: UNTIL_US)
         self.switch = HistorySwitch(self, source, self, self, self.operating)
-
-    def stage_source(self, name):
-        if self.first_us[name] == "unreadable":
-            raise SourceError(name, 0, "unreadable")
-        return SimpleNamespace(first_event_time_us=lambda: self.first_us[name])
 
     def worker_heartbeats(self):
         return {n: SimpleNamespace(event_ts_us=at) for n, at in enumerate(self.times_us)}

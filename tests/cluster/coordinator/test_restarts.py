@@ -106,7 +106,8 @@ def partitions(*, is_staged, history=("history@5/a",)):
     found = Partitions(source := RetainingSource("a", "b"), pytest.fail)
     if is_staged:
         stages = {"history": RetainingSource(*history), "live": RetainingSource("live@5/a")}
-        found.staged, found.stage = SimpleNamespace(stage_source=stages.get), "history"
+        found.staged = SimpleNamespace(stage_source=stages.get, choose_boundary=lambda _: None)
+        found.stage = "history"
     return found, source
 
 

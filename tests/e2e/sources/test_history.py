@@ -130,6 +130,77 @@ def test_each_event_is_trained_on_from_either_backfill_or_the_live_stream(
     assert "the history is finished; continuing with the live stream" in messages
 
 
+def write_early_export(folder: Path, **changes: Any) -> Path:
+    """A job whose history was exported in the middle of second 100, although `until` is second 130."""
+    stages = {"history": PAST, "until": second_as_timestamp(130)}
+    job = write(folder, stages=stages, store={"url": "kept"}, **changes)
+    export = folder / "past" / "0.jsonl"
+    export.write_text("".join(export.read_text().splitlines(keepends=True)[:-1]))
+    return job
+
+
+@pytest.mark.system
+def test_live_stream_fills_the_gap_after_an_early_export(tmp_path: Path) -> None:
+    job = write_early_export(tmp_path, train={"workers": 2, "active_workers": "all"})
+    (tmp_path / "present" / "0.jsonl").write_text("".join(lines(60, 150).splitlines(True)[::2]))
+    (tmp_path / "present" / "1.jsonl").write_text("".join(lines(60, 150).splitlines(True)[1::2]))
+    validated = CliRunner().invoke(app, ["job", "validate", str(job)]).output
+    assert f"history up to {second_as_timestamp(100).replace('T', ' ')}" in validated
+    assert "the live stream fills the gap" in validated
+
+    progress, before, messages = run_job(job)
+    assert progress.examples == 300
+    assert any("the live stream fills the gap" in message for message in messages)
+
+    shutil.rmtree(tmp_path / "past")
+    with (tmp_path / "present" / "0.jsonl").open("a") as stream:
+        stream.write(lines(150, 160))
+    progress, after, _ = run_job(job)
+    assert (progress.examples, after.keys()) == (320, before.keys())
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("stage", "examples"), [("history", 300), ("live", 242)])
+def test_store_with_the_configured_boundary_resumes(tmp_path, monkeypatch, stage, examples) -> None:
+    """Earlier releases cut both stages at `until`. The gap can be filled until the live stage has begun."""
+    job = write(
+        tmp_path, stages={"history": PAST, "until": second_as_timestamp(130)}, store={"url": "kept"}
+    )
+    later = {"present/1.jsonl": lines(140, 150)}
+    (tmp_path / "present" / "0.jsonl").write_text(lines(60, 140))
+    if stage == "history":
+        later |= {"past/0.jsonl": lines(50, 101), "present/0.jsonl": lines(60, 140)}
+    for name in later:
+        (tmp_path / name).write_text("")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(StagedSource, "choose_boundary", lambda *_: None)
+        assert current_stream_stage(run_job(job)[1]) == stage
+
+    for name, text in later.items():
+        (tmp_path / name).write_text(text)
+    assert run_job(job)[0].examples == examples
+
+
+@pytest.mark.system
+def test_gap_that_the_live_stream_lacks_too_is_reported_with_its_size(tmp_path: Path) -> None:
+    job = write(tmp_path, stages={"history": PAST, "until": second_as_timestamp(130)})
+    (tmp_path / "present" / "0.jsonl").write_text(lines(120, 150))
+    progress, _, messages = run_job(job)
+    assert progress.examples == 2 * (101 + 30)
+    assert any("about 40 events in this gap are not trained on" in message for message in messages)
+
+
+def test_boundaries_follow_the_checkpoint_to_which_a_job_returns(tmp_path: Path) -> None:
+    source = resolve_plan(load_job(write_early_export(tmp_path))).source
+    source.choose_boundary("history")
+    source.choose_boundary("live")
+    chosen = source.partitions()
+    other = [stage_partition_name(stage, 17, "a") for stage in STAGES]
+    assert not source.restore_boundaries([*chosen, *other])
+    assert source.restore_boundaries(other)
+    assert (source.until_us, source.live_from_us) == (17, 17)
+
+
 class Watched(Source):
     """A source that notes whether its job looks finished whenever it is asked for its partitions."""
 
@@ -179,7 +250,7 @@ def test_live_stage_resumes_with_the_stored_cutoff_and_no_backfill_files(
 
 @pytest.mark.system
 def test_rollback_can_return_to_the_backfill_stage(tmp_path: Path) -> None:
-    job = write(tmp_path, store={"url": "kept"}, source={**PRESENT, "follow": True})
+    job = write_early_export(tmp_path, source={**PRESENT, "follow": True})
     plan, stop = resolve_plan(load_job(job)), threading.Event()
     with LocalRun(plan, clock=SystemClock(), serve=False) as run:
         run.start_servers()

@@ -97,6 +97,17 @@ def test_an_idle_stream_stops_holding_the_watermark_and_then_the_clock_moves_it(
     assert (inputs.positions, inputs.watermark_delay_s) == ({0: {"0": 1}, 1: {"0": 2}}, 0)
 
 
+def test_the_clock_does_not_move_the_watermark_past_a_stream_that_is_away(scheduler):
+    clicks, views = Live(scheduler), Live(scheduler)
+    inputs = open_inputs(scheduler, clicks, views)
+    for second in range(100, 160):
+        views.add(second)
+        read_for(scheduler, inputs, 1.0)
+    clicks.is_away = True
+    read_for(scheduler, inputs, 60.0)
+    assert inputs.watermark_us() < 160 * SECOND_US
+
+
 @pytest.mark.parametrize(("away_s", "held_s"), [(0.8, 0), (1.5, 1.5), (30, 30)])
 def test_a_pause_holds_the_watermark_back_by_its_length_for_ten_seconds(scheduler, away_s, held_s):
     source = Live(scheduler)

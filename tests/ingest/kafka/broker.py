@@ -119,3 +119,16 @@ def produce(
             except BufferError:
                 producer.poll(0.1)
     assert producer.flush(CALL_TIMEOUT_S) == 0
+
+
+def open_transaction(servers: str, topic: str, value: bytes) -> Any:
+    """Append a message to partition 0 in a transaction, and return its producer without committing."""
+    from confluent_kafka import Producer
+
+    settings = {"bootstrap.servers": servers, "transactional.id": f"other-{topic}", "log_level": 0}
+    producer = Producer(settings)
+    producer.init_transactions(CALL_TIMEOUT_S)
+    producer.begin_transaction()
+    producer.produce(topic, value, partition=0)
+    assert producer.flush(CALL_TIMEOUT_S) == 0
+    return producer

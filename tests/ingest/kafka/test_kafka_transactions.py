@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import json
-import logging
+from functools import cache
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
 import pytest
 
-from tests.conditions import until
 from tests.ingest.kafka.aborts import hide_aborted_messages
-from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, produce
+from tests.ingest.kafka.broker import CALL_TIMEOUT_S, broker, make_topic, open_transaction, produce
 from tests.ingest.kafka.mock_cluster import FETCH, MockCluster, mock_cluster
 from trilith.ingest.errors import SinkError
 from trilith.ingest.kafka import sink as kafka_sink
@@ -90,22 +90,18 @@ def test_replaced_sink_can_no_longer_write(loses_errors: bool) -> None:
     ("request_", "codes"),
     [(INIT_PRODUCER_ID, [NOT_AUTHORIZED]), (FIND_COORDINATOR, [NOT_COORDINATOR] * 100)],
 )
-def test_broker_without_transactions_is_used_with_a_warning(
+@pytest.mark.parametrize("settings", [{}, {"enable.idempotence": "false"}])
+def test_broker_without_transactions_is_rejected(
     cluster: MockCluster,
-    caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
     request_: int,
     codes: list[int],
+    settings: dict[str, str],
 ) -> None:
     monkeypatch.setattr(kafka_sink, "_CALL_TIMEOUT_S", 1.5)
     cluster.respond(request_, codes)
-    topic = KafkaTopic(cluster.servers, "examples")
-    with caplog.at_level(logging.WARNING):
-        sink = KafkaSink(topic, "joiner")
-    assert "written without transactions" in caplog.text
-    sink.append(records(0, 5), 1)
-    assert KafkaSink(topic, "joiner").last_sequence == 1
-    assert ids(cluster.servers) == list(range(5))
+    with pytest.raises(SinkError, match=r"transactions are unavailable.*leave join\.kafka out"):
+        KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner")
 
 
 class SlowCoordinator:
@@ -130,24 +126,6 @@ class SlowCoordinator:
         monkeypatch.setattr(kafka_sink, "make_client", lambda _, settings: Producer(settings))
 
 
-def test_transactions_start_once_a_slow_coordinator_responds(
-    cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    coordinator = SlowCoordinator(monkeypatch)
-    coordinator.is_away = True
-    sink = KafkaSink(KafkaTopic(cluster.servers, "examples"), "joiner")
-    sink.append(records(0, 1), 1)
-    assert coordinator.commits == 0
-    coordinator.is_away = False
-
-    def is_committed() -> bool:
-        sink.append(records(sink.last_sequence, sink.last_sequence + 1), sink.last_sequence + 1)
-        return coordinator.commits > 0
-
-    until(is_committed)
-    assert ids(cluster.servers) == list(range(sink.last_sequence))
-
-
 def test_a_timeout_does_not_turn_transactions_off(
     cluster: MockCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,19 +141,21 @@ def test_a_timeout_does_not_turn_transactions_off(
     assert (coordinator.commits, ids(cluster.servers)) == (1, [0])
 
 
-def test_a_sink_does_not_write_past_an_open_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    coordinator = SlowCoordinator(monkeypatch)
+def test_restarted_sink_finds_its_append_behind_another_producers_transaction(monkeypatch) -> None:
     with broker() as servers:
         make_topic(servers, "examples", 1)
         topic = KafkaTopic(servers, "examples")
-        mortal = MortalSink(topic, "joiner")
-        mortal.append(records(0, 1), 1)
-        mortal.dies_at = 2
-        with pytest.raises(CrashError):
-            mortal.append(records(1, 5), 2)
-        coordinator.is_away = True
-        with pytest.raises(SinkError, match="a Kafka transaction is still open"):
-            KafkaSink(topic, "joiner")
+        sink = KafkaSink(topic, "joiner")
+        other = open_transaction(servers, "examples", b'{"id": -1}')
+        sink.append(records(0, 3), 1)
+
+        # The transaction ends only once the new sink waits for it.
+        waiting = SimpleNamespace(wait=lambda _: commit_once())
+        commit_once = cache(lambda: other.commit_transaction(CALL_TIMEOUT_S))
+        monkeypatch.setattr(kafka_sink, "threading", SimpleNamespace(Event=lambda: waiting))
+        KafkaSink(topic, "joiner").append(records(0, 3), 1)
+        commit_once()
+        assert ids(servers) == [-1, 0, 1, 2]
 
 
 @pytest.mark.parametrize("situation", ["whole", "followed by others", "partly expired"])
@@ -192,16 +172,6 @@ def test_restarted_sink_finds_its_last_sequence_number_after_a_large_append(
     elif situation == "partly expired":
         cluster.delete_before("examples", 0, 30)
     assert KafkaSink(topic, "joiner").last_sequence == 2
-
-
-def test_a_job_without_idempotence_runs_on_a_broker_without_transactions(cluster, caplog):
-    cluster.respond(
-        22, [confluent_kafka.KafkaError.CLUSTER_AUTHORIZATION_FAILED] * 100
-    )  # InitProducerId
-    settings = {"enable.idempotence": "false", "acks": "1"}
-    KafkaSink(KafkaTopic(cluster.servers, "examples", settings), "joiner").append(records(0, 3), 1)
-    assert "written without transactions" in caplog.text
-    assert ids(cluster.servers) == [0, 1, 2]
 
 
 def test_a_topic_that_rejects_every_record_loses_none(cluster, monkeypatch):

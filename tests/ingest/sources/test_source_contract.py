@@ -151,6 +151,7 @@ def arguments_for(method, partition, offset):
         "partition": partition,
         "chunk": EventChunk(Span(partition, 0, 0), (), None, []),
         "consumer": "job",
+        "saved": {"topic": "id"},
     }
     names = list(inspect.signature(MEMBERS[method]).parameters)[1:]
     return [arguments.get(name, 0) for name in names]

@@ -87,6 +87,7 @@ class _Partition:
     newest_us: The latest trusted event time read from this partition. `recent` tells which times are outliers.
     vouched_us: The latest event time read from any partition before this partition's last empty poll. While this
         partition is idle, it counts as read up to that time.
+    vouched_from_s: The value of `listened_s` at which `vouched_us` last grew.
     next: The chunk that was polled but not returned yet, if any.
     listened_s: The total seconds spent polling this partition, excluding pauses.
     quiet_from_s: The value of `listened_s` at which the partition became idle, or None if it is not idle.
@@ -102,6 +103,7 @@ class _Partition:
     listened_s: float = 0.0
     quiet_from_s: float | None = None
     vouched_us: int = BEFORE_ALL
+    vouched_from_s: float = 0.0
     has_ended: bool = False
     recent: RecentTimes = field(default_factory=RecentTimes)
 
@@ -127,7 +129,12 @@ class _Partition:
                 _Pause(length_us, max(self.newest_us, response.taken_us) + length_us)
             )
 
-        if response.chunk.is_idle_marker:
+        is_empty = response.chunk.is_idle_marker and not response.chunk.is_blocked
+        if response.chunk.is_blocked:
+            self.quiet_from_s = None
+        elif is_empty:
+            if response.taken_us > self.vouched_us:
+                self.vouched_from_s = self.listened_s
             self.vouched_us = response.taken_us
             if self.quiet_from_s is None:
                 self.quiet_from_s = self.listened_s
@@ -137,7 +144,7 @@ class _Partition:
 
         # A pause ends _AGAIN_S after its backlog has been read.
         for pause in self.pauses:
-            has_read_backlog = response.chunk.is_idle_marker or self.newest_us >= pause.past_us
+            has_read_backlog = is_empty or self.newest_us >= pause.past_us
             if pause.until_s is None and has_read_backlog:
                 pause.until_s = self.listened_s + _AGAIN_S
         self.pauses = [
@@ -285,7 +292,9 @@ class JoinInputs:
         reached_us = min(partition.watermark_us(self._idle_s) for partition in active)
         quiet_s = min(partition.idle_time_s for partition in active)
         # If even the most recently active partition is idle, its idle time advances the watermark.
-        passed_us = int(quiet_s * 1e6) if quiet_s >= self._idle_s else 0
+        # A partition that has stopped responding may have been idle for long, but not since the time that it vouched for.
+        vouched_s = min(partition.listened_s - partition.vouched_from_s for partition in active)
+        passed_us = int(min(quiet_s, vouched_s + _MOMENT_S) * 1e6) if quiet_s >= self._idle_s else 0
         return reached_us + passed_us - self._lateness_us
 
     def _discover_partitions(self) -> None:
@@ -340,7 +349,7 @@ class JoinInputs:
         """Yield a partition's poll results from the offset `begin`. This runs in the partition's own thread.
 
         A silent chunk means that the source did not respond. It is not yielded, so that the partition counts as
-        paused instead of idle.
+        paused instead of idle. A blocked chunk is a response, but the partition is not idle either.
         """
         source = self._sources[stream]
         taken_us = self.newest_us
@@ -354,7 +363,7 @@ class JoinInputs:
                 self._caught_up.add((stream, partition))
             else:
                 self._caught_up.discard((stream, partition))
-            if not chunk.is_silent:
+            if chunk.is_blocked or not chunk.is_silent:
                 yield _Poll(chunk, self._clock.monotonic_s(), taken_us)
                 self._has_responded.set()
 

@@ -225,6 +225,11 @@ class JoinerProcess(CloseOnExit):
     def watermark_delay_s(self) -> float:
         return self._inputs.watermark_delay_s
 
+    @property
+    def waits_for(self) -> str | None:
+        """Why an input stream gives no records although it may have some, or None."""
+        return self._plan.impressions.unreadable_reason() or self._plan.actions.unreadable_reason()
+
     def run(self, stop: threading.Event, tell: Callable[[], object] | None = None) -> JoinCounts:
         """Join until `stop` is set or both streams have ended, calling `tell` after each step.
 

@@ -24,12 +24,14 @@ class JoinStatus:
     """A joiner's counts, the error that stopped it (`fault`), and how long it has been stalled.
 
     earlier: The counts RECENT_MINUTES ago, or when the joiner started if that was later.
+    waits_for: Why an input stream gives no records although it may have some, if the stream knows.
     """
 
     counts: JoinCounts | None = None
     fault: str = ""
     stalled_s: float = 0.0
     earlier: JoinCounts | None = None
+    waits_for: str | None = None
 
 
 class JoinStallDetector:
@@ -43,6 +45,7 @@ class JoinStallDetector:
         self._clock = clock
         self._counts: JoinCounts | None = None
         self._fault = ""
+        self.waits_for: str | None = None
         self._timeout_s = 0.0
         self._watermark_us = 0
         # When the watermark last moved or no impression was waiting. It is None while the joiner is not running.
@@ -90,7 +93,8 @@ class JoinStallDetector:
             since_step_s = 0.0
         if since_move_s <= self._timeout_s + self._held_back_s:
             since_move_s = 0.0
-        return JoinStatus(self._counts, self._fault, max(since_step_s, since_move_s), earlier)
+        stalled_s = max(since_step_s, since_move_s)
+        return JoinStatus(self._counts, self._fault, stalled_s, earlier, self.waits_for)
 
     def _record_compilation(self) -> None:
         self._compiled_s = self._clock.monotonic_s()

@@ -33,11 +33,15 @@ _LONGEST_TRANSACTION_MS = 900_000
 
 @dataclass(frozen=True, slots=True)
 class KafkaTopic:
-    """A Kafka topic with its connection settings, which may hold passwords and are never printed."""
+    """A Kafka topic with its connection settings, which may hold passwords and are never printed.
+
+    group: The consumer group of the topic's consumers. If None, it is named after the topic.
+    """
 
     servers: str
     topic: str
     settings: Mapping[str, str] = field(default_factory=dict, repr=False)
+    group: str | None = None
 
     def client_settings(self, errors: ErrorLogger | None = None, **defaults: Any) -> dict[str, Any]:
         """Return the settings for a confluent_kafka client. `errors` receives its background errors.
@@ -73,12 +77,17 @@ class KafkaTopic:
             "fetch.queue.backoff.ms": _FETCH_AGAIN_MS,
             **self.client_settings(
                 errors,
-                group_id="trilith",
+                group_id=self.group or readers_group(self.topic),
                 enable_auto_commit=False,
                 enable_partition_eof=True,
                 auto_offset_reset="error",
             ),
         }
+
+
+def readers_group(topic: str) -> str:
+    """Return the name of a group in which no offsets are committed. The client needs one even so."""
+    return f"trilith-{topic}-readers"
 
 
 def import_kafka() -> Any:

@@ -44,7 +44,8 @@ class PartitionReadState:
     next: The offset after the last queued message.
     heard_s: The stopwatch time at which the partition was opened, last gave messages, or reached its end.
     messages, n_bytes: The queue of fetched messages that were not taken yet, and its size.
-    is_at_end: Whether all messages up to the offset `end` were fetched.
+    is_at_end: Whether all messages up to the offset `end` were fetched. An open transaction may begin there.
+    written_end: The offset after the newest message, committed or not. It is kept current only at the end.
     is_gone: Whether the broker reported that the next message does not exist.
     is_paused: Whether the partition is unassigned, because its queue is full.
     fault: The broker's last response, if it was an error.
@@ -59,6 +60,7 @@ class PartitionReadState:
     n_bytes: int = 0
     is_at_end: bool = False
     end: int = 0
+    written_end: int = 0
     is_gone: bool = False
     is_paused: bool = False
     fault: str | None = None
@@ -70,6 +72,11 @@ class PartitionReadState:
     def is_drained(self) -> bool:
         """Whether all available messages have been fetched and taken."""
         return self.is_at_end and not self.messages
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether all available messages have been taken, but the partition has more, as behind an open transaction."""
+        return self.is_drained and self.written_end > self.end
 
     @property
     def is_out_of_range(self) -> bool:
@@ -93,6 +100,9 @@ class TopicConsumer:
         self._errors = ErrorLogger()
         self._consumer = make_client("Consumer", topic.consumer_settings(self._errors))
         self._lock = threading.Lock()
+        # Recent clients run one call at a time, and back-to-back polls can keep another thread waiting indefinitely.
+        # A query to the broker therefore holds this lock, and each fetch first waits until it is free.
+        self._query_lock = threading.Lock()
         self._partition_reads: dict[int, PartitionReadState] = {}
         self._fatal_error: str | None = None
         # The time of the last "all brokers down" report that was followed by a message.
@@ -146,6 +156,8 @@ class TopicConsumer:
             else:
                 # Fetch now, so that the next call sees new messages.
                 self._fetch(0.0)
+                if state.is_at_end:
+                    state.written_end = self._fetched_high_watermark(partition)
 
             if self._fatal_error is not None and not messages:
                 raise SourceError(f"{self._topic.topic}/{partition}", state.next, self._fatal_error)
@@ -162,7 +174,7 @@ class TopicConsumer:
         return state.is_drained
 
     def is_still_at_end(self, partition: int, timeout_s: float) -> bool:
-        """Return whether the broker confirms, within `timeout_s`, that all messages have been taken.
+        """Return whether the broker confirms, within `timeout_s`, that all available messages have been taken.
 
         The client reports the end only once, so an idle partition looks the same as an unreachable broker.
         """
@@ -199,10 +211,11 @@ class TopicConsumer:
                 self._fetch(min(timeout_s, _FETCH_S))  # other threads need the lock
 
     def offset_range(self, partition: int, timeout_s: float) -> tuple[int, int]:
-        """Return a partition's oldest offset and its end offset. Raises KafkaException."""
-        low, high = self._consumer.get_watermark_offsets(
-            self._topic_partition(partition), timeout=timeout_s
-        )
+        """Return a partition's oldest offset, and its end or its first open transaction. Raises KafkaException."""
+        with self._query_lock:
+            low, high = self._consumer.get_watermark_offsets(
+                self._topic_partition(partition), timeout=timeout_s
+            )
         return int(low), int(high)
 
     def partitions(self, timeout_s: float) -> list[int]:
@@ -211,7 +224,8 @@ class TopicConsumer:
         Raises KafkaException if no broker responds, and SourceError if access to the topic is denied.
         """
         try:
-            metadata = self._consumer.list_topics(self._topic.topic, timeout=timeout_s)
+            with self._query_lock:
+                metadata = self._consumer.list_topics(self._topic.topic, timeout=timeout_s)
         except self._kafka.KafkaException:
             # The client reports the cause through its callback only when it is polled.
             with self._lock:
@@ -233,6 +247,13 @@ class TopicConsumer:
     def _topic_partition(self, partition: int, offset: int = 0, epoch: int | None = -1) -> object:
         return self._kafka.TopicPartition(self._topic.topic, partition, offset, leader_epoch=epoch)
 
+    def _fetched_high_watermark(self, partition: int) -> int:
+        """Return the end of all written messages that the last fetch reported. This makes no request."""
+        _, high = self._consumer.get_watermark_offsets(
+            self._topic_partition(partition), cached=True
+        )
+        return int(high)
+
     def _drop_partition(self, partition: int) -> None:
         state = self._partition_reads.pop(partition, None)
         if state is not None:
@@ -244,6 +265,8 @@ class TopicConsumer:
         """Wait up to `timeout_s` for a first message, and queue all that have arrived. The caller holds the lock."""
         # A report of "all brokers down" during this fetch may be newer than the fetched messages, so it stays valid.
         earlier_down_s = self._errors.down_s
+        with self._query_lock:
+            pass
         try:
             if timeout_s > 0:
                 first = self._consumer.poll(timeout_s)
@@ -268,6 +291,8 @@ class TopicConsumer:
             offset = message.offset() or 0
             if error is not None:
                 self._handle_error(error, state, offset)
+                if state is not None and state.is_at_end:
+                    state.written_end = self._fetched_high_watermark(message.partition() or 0)
             elif state is not None and offset >= state.next:
                 state.next = offset + 1
                 state.messages.append(message)
@@ -290,6 +315,8 @@ class TopicConsumer:
         code = error.code()
         if state is None:
             return  # the partition has been closed
+        if code == codes.GROUP_AUTHORIZATION_FAILED:
+            return  # the client looks for its group's coordinator, although this consumer does not need it
 
         if code == codes._PARTITION_EOF:  # noqa: SLF001
             state.is_at_end = True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from concurrent.futures import wait
 from typing import TYPE_CHECKING, Any
 
 from trilith.ingest.kafka.connection import import_kafka
@@ -17,10 +18,12 @@ _CALL_TIMEOUT_S = 10.0
 
 
 class TopicIdentity:
-    """A non-blocking, thread-safe monitor that detects a recreated Kafka topic by its ID (Kafka 2.8+).
+    """A thread-safe monitor that detects a recreated Kafka topic by its ID (Kafka 2.8+).
 
-    `is_another` is True if the ID has changed. `responded_s` is when the last answered request was sent,
-    because a response may be read only after the broker has gone down.
+    topic_id: The first ID that the broker reported. It is None before a response, and "" if the broker has no IDs.
+    is_another: Whether the ID has changed since.
+    responded_s: When the last answered request was sent, because a response may be read only after the broker has
+        gone down.
     """
 
     def __init__(self, topic: KafkaTopic, clock: Clock) -> None:
@@ -30,14 +33,25 @@ class TopicIdentity:
         self._admin: Any = None
         self._pending_request: Any = None
         self._next_check_s = clock.monotonic_s()
-        self._id: str | None = None
+        self._has_waited = False
+        self.topic_id: str | None = None
         self.is_another = False
         self.responded_s = self._requested_s = clock.monotonic_s()
 
     @property
     def is_known(self) -> bool:
         """Whether the Kafka broker has reported the topic's unique ID yet."""
-        return self._id is not None
+        return bool(self.topic_id)
+
+    def wait_for_topic_id(self) -> str | None:
+        """Call check_topic_id(), and return `topic_id`. Only the first call waits for a response."""
+        self.check_topic_id()
+        request = self._pending_request
+        if self.topic_id is None and request is not None and not self._has_waited:
+            wait([request], _CALL_TIMEOUT_S)
+            self.check_topic_id()
+        self._has_waited = True
+        return self.topic_id
 
     def check_topic_id(self) -> None:
         """Check the broker's last reply for a changed topic ID, and request the ID again if it is time."""
@@ -46,9 +60,7 @@ class TopicIdentity:
                 # Ignore errors here, because the consumer reports problems with the topic.
                 if self._pending_request.exception() is None:
                     self.responded_s = self._requested_s
-                    if topic_id := self._pending_request.result().topic_id:
-                        self._id = self._id or str(topic_id)  # keep the first ID
-                        self.is_another |= str(topic_id) != self._id
+                    self._record_topic_id(self._pending_request.result().topic_id)
                 self._pending_request = None
 
             now_s = self._clock.monotonic_s()
@@ -56,6 +68,14 @@ class TopicIdentity:
                 self._requested_s = now_s
                 self._next_check_s = now_s + _EVERY_S
                 self._pending_request = self._request_topic_description()
+
+    def _record_topic_id(self, uuid: Any) -> None:
+        # A broker without topic IDs reports zero.
+        is_real = uuid and (uuid.get_most_significant_bits() or uuid.get_least_significant_bits())
+        if not self.topic_id:
+            self.topic_id = str(uuid) if is_real else ""
+        elif is_real:
+            self.is_another |= str(uuid) != self.topic_id
 
     def _request_topic_description(self) -> Any:
         from confluent_kafka.admin import AdminClient

@@ -4,9 +4,9 @@ Each append is one transaction with one message per record. The headers hold the
 number, the record's index and the record count. A new sink with the same name aborts the old sink's
 transaction and fences it. The newest committed messages then identify the last append.
 
-If the broker does not support transactions, an append can be partial, and its missing records are sent again.
-A sequence number must therefore always hold the same records. A sink that has used transactions never falls
-back to writing without them.
+The sink never writes without transactions, because a message of a killed producer could then reach the topic after
+its successor has sent it again. Earlier releases did, and some brokers deliver aborted messages, so the last append
+may be partial. Only its missing records are sent again, so a sequence number must always hold the same records.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from __future__ import annotations
 import logging
 import re
 import struct
+import threading
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -84,7 +85,7 @@ class KafkaSink:
         """Connect to the partition. `producer` is a unique name that must stay the same across restarts.
 
         takes_over: If false, only read the last append, and leave an earlier producer running until take_over().
-        Raises SinkError if no broker responds or the partition does not exist.
+        Raises SinkError if no broker responds, the partition does not exist, or transactions are unavailable.
         """
         self._kafka = import_kafka()
         self._topic = topic
@@ -94,16 +95,11 @@ class KafkaSink:
         self._transactional_id = f"trilith-{topic.topic}-{partition}-{producer}"
 
         self._timeout_s = topic.transaction_timeouts()["transaction.timeout.ms"] / 1000
-        idempotence = str(topic.settings.get("enable.idempotence")).lower()
-        self._allows_duplicates = idempotence in ("false", "f", "0")
         if overridden := ", ".join(filter(_FIXED.fullmatch, topic.settings)):
             logger.warning("transactions on %s override the settings %s", topic.topic, overridden)
 
         # The Kafka client. It is None before take_over(), and between an error and the next append.
         self._producer: Any = None
-        self._has_transactions = False
-        # A client whose init_transactions timed out. It keeps trying in the background.
-        self._pending_producer: Any = None
         self._in_transaction = False
         # Whether to send messages one by one until the current append ends, to find those that the topic rejects.
         self._sends_singly = False
@@ -145,8 +141,6 @@ class KafkaSink:
         """Append records exactly once. Return how many were dropped as oversized or invalid."""
         if self._producer is None:
             self.take_over()
-        elif self._pending_producer is not None:
-            self._poll_pending_transactions()
         if sequence <= self.last_sequence:
             return 0
 
@@ -264,7 +258,7 @@ class KafkaSink:
         return SinkError(f"cannot write records to {self._partition_label}: {reason}")
 
     def _produce(self, value: bytes, number: bytes) -> None:
-        if self._has_transactions and not self._in_transaction:
+        if not self._in_transaction:
             self._producer.begin_transaction()
             self._in_transaction = True
         index = _Number.unpack(number)[1]
@@ -300,89 +294,54 @@ class KafkaSink:
             settings["batch.size"] = self._batch_bytes
 
         self._in_transaction = False
-        self._pending_producer = None
         try:
-            transactional_settings = {"transactional.id": self._transactional_id, **settings}
-            reason = self._init_transactions(transactional_settings)
-            if reason is None:
-                self._has_transactions = True
-            else:
-                self._disable_transactions(reason, settings)
+            self._init_transactions({"transactional.id": self._transactional_id, **settings})
+            self._wait_for_own_messages()
             self._newest = self._recover_last_append()
         except WorkerError:
-            self._producer = self._pending_producer = None
+            self._producer = None
             raise
 
-    def _init_transactions(self, settings: Mapping[str, Any]) -> str | None:
-        """Initialize Kafka transactions, which aborts any that an earlier producer with this name left open.
-
-        Returns None on success, or the reason why transactions are unavailable.
-        """
-        codes = self._kafka.KafkaError
+    def _init_transactions(self, settings: Mapping[str, Any]) -> None:
+        """Initialize Kafka transactions, which aborts any that an earlier producer with this name left open."""
+        self._producer = make_client("Producer", settings)
         try:
-            self._producer = make_client("Producer", settings)
             self._producer.init_transactions(_CALL_TIMEOUT_S)
         except self._kafka.KafkaException as failure:
             error = failure.args[0]
-            is_timeout = error.code() == codes._TIMED_OUT  # noqa: SLF001
-            is_rejected = error.code() in {
-                codes._UNSUPPORTED_FEATURE,  # noqa: SLF001
-                codes.UNSUPPORTED_VERSION,
-                codes.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
-                codes.CLUSTER_AUTHORIZATION_FAILED,
-            }
-            # Fall back to plain writes only if this sink has never used transactions, and they are unavailable or
-            # the user has turned idempotence off.
-            may_fall_back = is_timeout or is_rejected or self._allows_duplicates
-            if self._has_transactions or not may_fall_back:
-                raise self._reset_after_failure(error.str()) from failure
-
-            if is_timeout:
+            remedy = f"allow the transactional ID {self._transactional_id}"
+            if error.code() == self._kafka.KafkaError._TIMED_OUT:  # noqa: SLF001
                 # This raises SinkError if no broker responds at all.
                 self._call_broker(self._producer.list_topics, self._topic.topic)
-                # The coordinator may be down temporarily, or permanently if its own topic cannot be created.
-                if self._has_open_transaction():
-                    raise self._reset_after_failure(
-                        f"a Kafka transaction is still open ({error.str()})"
-                    ) from failure
-                self._pending_producer = self._producer
-            return str(error.str())
-        return None
+                remedy = (
+                    "check the transaction coordinator, which by default needs three brokers "
+                    "(transaction.state.log.replication.factor and transaction.state.log.min.isr)"
+                )
+            raise self._reset_after_failure(
+                f"transactions are unavailable ({error.str()}), and without them a restart could duplicate "
+                f"examples; {remedy}. If the broker has no transactions, leave join.kafka out to use the event log"
+            ) from failure
 
-    def _has_open_transaction(self) -> bool:
-        """Return whether the partition has messages from a transaction that is neither committed nor aborted."""
-        # For read_committed, the partition ends where its first open transaction begins.
-        written_end, committed_end = (
-            self._call_broker(self._make_consumer(level).offset_range, self._partition)[1]
-            for level in ("read_uncommitted", "read_committed")
-        )
-        return bool(committed_end < written_end)
-
-    def _disable_transactions(self, reason: str, settings: Mapping[str, Any]) -> None:
-        idempotence = {"enable.idempotence": not self._allows_duplicates}
-        self._producer = make_client("Producer", {**settings, **idempotence})
-        logger.warning(
-            "%s is written without transactions (%s). Examples can be duplicated if a joiner loses its connection "
-            "to the broker and restarts; %s",
-            self._partition_label,
-            reason,
-            f"allow the transactional ID {self._transactional_id}"
-            if self._pending_producer is None
-            else "transactions will be used as soon as the broker's transaction coordinator responds",
-        )
-
-    def _poll_pending_transactions(self) -> None:
-        """Start using transactions if the broker's transaction coordinator is now available. Does not block."""
-        try:
-            self._pending_producer.init_transactions(0)
-        except self._kafka.KafkaException as failure:
-            if not failure.args[0].retriable():
-                self._pending_producer = None
+    def _wait_for_own_messages(self) -> None:
+        """Wait until no open transaction of another producer hides messages of this one, which would be sent again."""
+        committed = self._make_consumer("read_committed")
+        if self._partition not in self._call_broker(committed.partitions):
+            return  # _recover_last_append() reports that
+        uncommitted = self._make_consumer("read_uncommitted")
+        _, readable_end = self._call_broker(committed.offset_range, self._partition)
+        _, written_end = self._call_broker(uncommitted.offset_range, self._partition)
+        hidden = self._scan_headers(uncommitted, self._partition, readable_end, written_end)
+        if self._name.encode() not in {headers[_PRODUCER] for headers in hidden}:
             return
-        self._producer = self._pending_producer
-        self._pending_producer = None
-        self._has_transactions = True
-        logger.warning("%s is written with transactions from now on", self._partition_label)
+
+        clock = SystemClock()
+        until_s = clock.monotonic_s() + self._timeout_s + _CALL_TIMEOUT_S
+        while self._call_broker(committed.offset_range, self._partition)[1] < written_end:
+            if clock.monotonic_s() >= until_s:
+                raise self._reset_after_failure(
+                    "another producer's open transaction hides the newest examples; stop that producer"
+                )
+            threading.Event().wait(_POLL_S)
 
     def _recover_last_append(self) -> _Append:
         """Find this producer's last append by scanning the partition backward from its end.

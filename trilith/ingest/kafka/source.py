@@ -5,7 +5,8 @@ which records a restored model has seen.
 
 `begin` and the spans of chunks count records from the partition's first offset, and each message reserves `stride`
 record numbers (see payload.py). `first`, `offset` and `oldest` are Kafka offsets. An idle marker is a chunk without
-records. It is silent if the source cannot confirm that it has reached the partition's end.
+records. It is silent if the source cannot confirm that it has reached the partition's end, or if an open transaction hides
+later messages.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from trilith.ingest.errors import SKIP_DELETED, OffsetsReusedError, SourceError,
 from trilith.ingest.kafka.connection import import_kafka
 from trilith.ingest.kafka.consumer import TopicConsumer
 from trilith.ingest.kafka.identity import TopicIdentity
+from trilith.ingest.kafka.open_transactions import OpenTransactions
 from trilith.ingest.kafka.payload import make_payload_decoder
 from trilith.ingest.kafka.registry import RegistryError
 from trilith.ingest.kafka.schema_payload import SchemaPayload
@@ -60,9 +62,11 @@ _AGAIN_S = 0.1
 # How often to confirm with the broker that a partition is still idle.
 _VOUCH_EVERY_S = 0.25
 _OFFSET = methodcaller("offset")
-_TOPIC_RECREATED = (
-    "the topic was deleted and recreated with the same name. Rename the job or the topic"
-)
+# The remedy for a recreated topic, by the job file section that names the topic.
+_NEW_TOPIC_REMEDIES = {
+    "source": "Give the new topic another name, or start a job with a new store and init_from",
+    "join": "Give the new topic another name, or join into a new examples topic",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +118,8 @@ class KafkaTopicSource(Source):
         # The name of each Kafka partition (see _PARTITION), by number.
         self._names: dict[int, str] = {}
         self._names_lock = threading.Lock()
-        self._identity = TopicIdentity(topic, self._clock) if view.follow else None
+        self._identity = TopicIdentity(topic, self._clock)
+        self._transactions = OpenTransactions(topic.topic, self._clock)
         # The truncated partitions, each with the offset up to which it had been read.
         self._truncated: set[tuple[str, int]] = set()
         # The record number up to which the model has trained, by partition name.
@@ -148,13 +153,42 @@ class KafkaTopicSource(Source):
             self._names = {number: f"{topic}/{number}" for number in self._names}
             self.match_partitions(names)
 
+    def stream_ids(self) -> dict[str, str]:
+        """Return the topic's ID by its name, if it has one. Raises OffsetsReusedError if the ID has changed."""
+        topic_id = self._identity.wait_for_topic_id()
+        self._require_same_topic(self._topic.topic, 0)
+        return {self._topic.topic: topic_id} if topic_id else {}
+
+    def check_stream_ids(self, saved: Mapping[str, str], positions: Mapping[str, int]) -> None:
+        topic = self._topic.topic
+        if topic not in saved:
+            return
+        topic_id = self._identity.wait_for_topic_id()
+        if topic_id is None:
+            reason = (
+                "the broker does not report the topic's ID, which shows whether it was recreated"
+            )
+            raise SourceError(topic, 0, f"{reason}; check the broker", is_outage=True)
+        if topic_id == saved[topic]:
+            return
+
+        # Only Kafka offset 0 means the same in the new topic.
+        for partition, offset in positions.items():
+            if partition.rpartition("/")[0] == topic:
+                _, first = self._parse_partition_name(partition)
+                if first or offset:
+                    raise self._recreation_error(partition, offset)
+
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         """Record which messages were trained on, so that their deletion is not reported as a loss."""
         del event_ts_us
         self._trained.update(learned)
 
     def count_records(self, partition: str) -> int:
-        """Return the number of records ever written to a partition, including those that were deleted."""
+        """Return the number of records ever written to a partition, including those that were deleted.
+
+        Records behind an open transaction do not count yet, because no model can have trained on them.
+        """
         number, first = self._parse_partition_name(partition)
         _, end = self._offset_bounds(number)
         return max(0, end - first) * self._payload.stride
@@ -169,17 +203,16 @@ class KafkaTopicSource(Source):
     def unreadable_reason(self) -> str | None:
         if self._held_partitions and self._schemas is not None and self._schemas.fault is not None:
             return self._schemas.fault
-        responded_s = 0.0 if self._identity is None else self._identity.responded_s
-        if not self._consumer.is_down(responded_s):
-            return None
-        return f"no Kafka broker responds at {self._topic.servers}"
+        if self._consumer.is_down(self._identity.responded_s):
+            return f"no Kafka broker responds at {self._topic.servers}"
+        return self._transactions.describe_longest()
 
     def preview(self, partition: str) -> Iterator[EventChunk]:
         """Yield the first chunks of a partition's oldest remaining messages."""
         number, first = self._parse_partition_name(partition)
         oldest, _ = self._offset_bounds(number)
         begin = max(0, oldest - first) * self._payload.stride
-        for chunk in self.read(partition, begin):
+        for chunk in self._read_chunks(partition, begin, awaits_transactions=False):
             if chunk.is_idle_marker:
                 return
             yield chunk
@@ -231,7 +264,8 @@ class KafkaTopicSource(Source):
     def _newest_columns(self, partition: str, wanted: Sequence[str]) -> Iterator[str]:
         number, first = self._parse_partition_name(partition)
         oldest, end = self._offset_bounds(number)
-        for chunk in self.read(partition, max(oldest, end - PREVIEWED_RECORDS) - first):
+        begin = max(oldest, end - PREVIEWED_RECORDS) - first
+        for chunk in self._read_chunks(partition, begin, awaits_transactions=False):
             yield from nested_column_names(chunk.columns, wanted)
             if chunk.span.end >= end - first:
                 return
@@ -279,6 +313,12 @@ class KafkaTopicSource(Source):
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         """Yield a partition's chunks. Record `begin` is in the message at Kafka offset first + begin // stride."""
+        return self._read_chunks(partition, begin, awaits_transactions=True)
+
+    def _read_chunks(
+        self, partition: str, begin: int, *, awaits_transactions: bool
+    ) -> Iterator[EventChunk]:
+        """Read like read(). Without `awaits_transactions`, a finite read ends at the first open transaction."""
         number, first = self._parse_partition_name(partition)
         stride = self._payload.stride
         opened = self._consumer.open(number, first + begin // stride)
@@ -286,14 +326,16 @@ class KafkaTopicSource(Source):
         # These are stopwatch times: of the last message, of the next attempt to read a missing offset, and of the
         # next request that confirms that the partition is idle.
         last_message_s = retry_at_s = confirm_at_s = 0.0
+        # A finite read must reach this Kafka offset. It is fixed once, because a producer may always have a transaction open.
+        written_end = None if awaits_transactions else 0
 
         try:
             while True:
                 messages = self._consumer.take(number, opened)
                 now_s = stopwatch.elapsed_s()
                 self._require_same_topic(partition, begin)
-
                 if messages:
+                    self._transactions.clear(number)
                     for chunk in self._decode_chunks(partition, first, begin, messages):
                         begin = chunk.span.end
                         yield chunk
@@ -322,12 +364,21 @@ class KafkaTopicSource(Source):
                     yield from chunks_for_lost_range(partition, begin, end, self._payload.columns)
                     begin = end
                 elif not self._view.follow and opened.is_drained:
-                    return
+                    if written_end is None:
+                        written_end = opened.written_end
+                    if opened.end >= written_end:
+                        return
 
-                if self._identity is not None:
+                if self._view.follow or self._identity.is_known:
                     self._identity.check_topic_id()
                 if messages:
                     continue
+
+                is_blocked = opened.is_blocked
+                if is_blocked:
+                    self._transactions.record(number, opened.end)
+                else:
+                    self._transactions.clear(number)
 
                 # No message arrived. A live read yields an idle marker, and a finite one waits or times out.
                 if self._view.follow:
@@ -338,17 +389,34 @@ class KafkaTopicSource(Source):
                         is_at_end = is_due and self._consumer.is_still_at_end(number, _POLL_S)
                         if is_at_end:
                             confirm_at_s = now_s + _VOUCH_EVERY_S
-                    yield idle_marker_chunk(partition, begin, is_silent=not is_at_end)
+                    marker = idle_marker_chunk(
+                        partition, begin, is_silent=is_blocked or not is_at_end
+                    )
+                    yield replace(marker, is_blocked=True) if is_blocked and is_at_end else marker
+                elif self._transactions.is_hanging(number):
+                    raise SourceError(partition, begin, str(self._transactions.describe_longest()))
+                elif is_blocked:
+                    last_message_s = now_s
+                    self._consumer.wait(_AGAIN_S)
                 elif now_s > last_message_s + _MOST_SILENT_S:
                     raise self._outage_error(partition, number, begin)
                 else:
                     self._consumer.wait(_AGAIN_S)
         finally:
+            self._transactions.clear(number)
             self._consumer.close(number, opened)
 
     def _require_same_topic(self, partition: str, begin: int) -> None:
-        if self._identity is not None and self._identity.is_another:
-            raise OffsetsReusedError(partition, begin, _TOPIC_RECREATED)
+        if self._identity.is_another:
+            raise self._recreation_error(partition, begin)
+
+    def _recreation_error(self, partition: str, begin: int) -> OffsetsReusedError:
+        return OffsetsReusedError(
+            partition,
+            begin,
+            "the topic was deleted and recreated with the same name, so its offsets now identify other "
+            f"messages. {_NEW_TOPIC_REMEDIES[self._view.section]}",
+        )
 
     def _outage_error(self, partition: str, number: int, begin: int) -> SourceError:
         fault = self._consumer.fault(number)
@@ -373,7 +441,7 @@ class KafkaTopicSource(Source):
         if cut_off_at is not None and oldest <= offset:
             self._handle_truncation(partition, offset, min(end, cut_off_at), is_same=True)
         elif offset > end and silent_s > _SETTLED_S:
-            is_same = self._identity is not None and self._identity.is_known
+            is_same = self._view.follow and self._identity.is_known
             self._handle_truncation(partition, offset, end, is_same=is_same)
 
         lost = oldest - offset
@@ -403,7 +471,7 @@ class KafkaTopicSource(Source):
                 partition,
                 offset,
                 f"the topic ends before this offset, at {end}: it was recreated with the same name, or "
-                "has lost its newest messages. Rename the job or the topic",
+                f"has lost its newest messages. {_NEW_TOPIC_REMEDIES[self._view.section]}",
             )
 
         lost = (

@@ -2,35 +2,43 @@
 
 The boundary is an event time. History supplies the events before it, and the live stream supplies the rest.
 The decision depends only on a record's own time, so it is the same for every reader and every replay.
+If the history ends before the configured boundary, the live stream takes over at that end.
 """
 
 from __future__ import annotations
 
-from functools import partial
+import threading
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.formatting import format_timestamp
 from trilith.ingest.errors import SourceError
-from trilith.ingest.stream.event_times import BEFORE_ALL, iter_timed_chunks, parsable_event_times
+from trilith.ingest.stream.event_times import parsable_event_times
 from trilith.ingest.stream.source import PREVIEWED_RECORDS, Source, WrappedSource
 from trilith.model.features.rows import InputRows
-from trilith.ps.stream import parse_stage_partition, stage_partition_name
+from trilith.ps.stream import current_stream_stage, parse_stage_partition, stage_partition_name
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from trilith.ingest.sources.history_times import HistoryTimes
     from trilith.ingest.stream.events import EventChunk
     from trilith.ingest.stream.skimming import Skim
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.ps.stream import Stage
 
+# The prefix of the history's stream IDs. Both stages may read a topic of the same name, from different clusters.
+_HISTORY_STREAM = "history/"
+
 
 class StagedSource(WrappedSource):
     """A thread-safe source that reads two stages: historical data, then a live stream.
 
-    Partition names include the stage and the event time of the switch. The time in saved partition names
-    overrides the configured one, because training has already used it.
+    A partition's name includes its stage and that stage's boundary: the event time at which the history ends, or at
+    which the live stream starts. The history has no event between the two. Only the coordinator chooses them, and the
+    times in saved partition names override its choice, because training has already used them.
     """
 
     def __init__(
@@ -41,43 +49,125 @@ class StagedSource(WrappedSource):
         *,
         since_us: int | None = None,
         until_us: Callable[[], int],
+        history_times: Callable[[], HistoryTimes | None] | None = None,
+        has_item_list: bool = False,
     ) -> None:
         """Combine the two sources.
 
         since_us: The event time at which history starts, or None for its first record.
-        until_us: Returns the event time of the switch to the live stream. It may be slow, and is not called if saved
-            partition names already contain that time.
+        until_us: Returns the event time of the switch to the live stream. Only its first call may be slow, and it is
+            not called if saved partition names already contain that time.
+        history_times: Returns the times of the history's events. Only its first call may be slow. If None, both
+            boundaries are `until_us`.
+        has_item_list: Whether the history ends with catalog updates that are dated just before `until_us`.
         """
         super().__init__(live_stream, history)
         self.may_grow = True
+        self.needs_saved_names |= history.needs_saved_names
         self._sources: dict[Stage, Source] = {"history": history, "live": live_stream}
         self._event_time = event_time
         self._since_us = since_us
         self._get_until_us = until_us
-        self._until_us: int | None = None
+        self._history_times = history_times
+        self._has_item_list = has_item_list
+        # Two readers of one Kafka partition displace each other, so a preview could come back empty.
+        self._preview_lock = threading.Lock()
+        # The boundary of each stage for which one was chosen or restored.
+        self._boundaries_us: dict[Stage, int] = {}
         # Whether training has reached the live stream, as the partition names given to match_partitions() show.
         self._has_switched_to_live = False
 
     @property
     def until_us(self) -> int:
-        """The boundary, which is the first event time that belongs to the live stream."""
-        if self._until_us is None:
-            self._until_us = self._get_until_us()
-        return self._until_us
+        """The event time from which on the history's events are skipped."""
+        history_us = self._boundaries_us.get("history", self._boundaries_us.get("live"))
+        return self._get_until_us() if history_us is None else history_us
+
+    @property
+    def live_from_us(self) -> int:
+        """The first event time that belongs to the live stream. It is `until_us` until it has been chosen."""
+        return self._boundaries_us.get("live", self.until_us)
+
+    def choose_boundary(self, stage: Stage) -> None:
+        """Fix a stage's boundary before it is first trained on. This may read the history. Raises SourceError."""
+        if stage not in self._boundaries_us:
+            boundary_us = self._history_end_us() if stage == "history" else self._live_start_us()
+            self._boundaries_us.setdefault(stage, boundary_us)
+
+    def describe_late_start(self) -> str | None:
+        """Describe the gap if the live stream begins after the boundary. This does not read the history."""
+        first_live_us = self._first_live_us()
+        if first_live_us is None or first_live_us <= self.until_us:
+            return None
+        return (
+            f"history ends at {format_timestamp(self.until_us)}, but the live stream's oldest event is "
+            f"from {format_timestamp(first_live_us)} (UTC); events in between are not trained on"
+        )
+
+    def describe_gap(self) -> str | None:
+        """Describe what happens to the time between the history's last event and the configured boundary, if any.
+
+        Call choose_boundary() for the live stage first. Raises SourceError.
+        """
+        first_live_us = self._first_live_us()
+        if self._history_times is None or first_live_us is None:
+            return None
+        times = self._history_times()
+        if times is None:
+            return None
+        return times.describe_gap(self._get_until_us(), max(first_live_us, self.live_from_us))
+
+    def _history_end_us(self) -> int:
+        """Leave the history's newest event time to the live stream, if that reaches back to it.
+
+        An export may have only some of the events with that time, as with one that is made at noon and has only dates.
+        """
+        until_us = self.until_us
+        if self._history_times is None or self._has_item_list:
+            return until_us
+        first_live_us = self._first_live_us()
+        if first_live_us is None or first_live_us >= until_us:
+            return until_us
+
+        with suppress(SourceError):  # the worker that reads the history reports the error
+            times = self._history_times()
+            if times is not None and times.newest_us >= max(first_live_us, self._since_us or 0):
+                return min(until_us, times.newest_us)
+        return until_us
+
+    def _live_start_us(self) -> int:
+        times = None if self._history_times is None else self._history_times()
+        if times is None:
+            return self.until_us
+        return min(self.until_us, max(times.newest_us + 1, self._since_us or 0))
+
+    def _first_live_us(self) -> int | None:
+        """Estimate the live stream's oldest event time, or return None if it has no readable event."""
+        try:
+            with self._preview_lock:
+                return self._make_stage("live", 0).first_event_time_us()
+        except SourceError:
+            return None
 
     def stage_source(self, stage: Stage) -> StageSource:
-        begin_us, end_us = (
-            (self._since_us, self.until_us) if stage == "history" else (self.until_us, None)
-        )
-        return StageSource(
-            stage, self._sources[stage], self._event_time, self.until_us, begin_us, end_us
-        )
+        return self._make_stage(stage, self.until_us if stage == "history" else self.live_from_us)
 
     def source_for(self, partitions: Sequence[str]) -> StageSource:
         """Return the history or live source that holds these partitions, or the live one if none is given."""
-        self.match_partitions(partitions)
+        self._match_in_stages(partitions)
         parsed = parse_stage_partition(partitions[0]) if partitions else None
-        return self.stage_source("live" if parsed is None else parsed[0])
+        if parsed is None:
+            return self.stage_source("live")
+        stage, boundary_us, _ = parsed
+        return self._make_stage(stage, boundary_us)
+
+    def _make_stage(self, stage: Stage, boundary_us: int) -> StageSource:
+        begin_us, end_us = (
+            (self._since_us, boundary_us) if stage == "history" else (boundary_us, None)
+        )
+        return StageSource(
+            stage, self._sources[stage], self._event_time, boundary_us, begin_us, end_us
+        )
 
     def partitions(self) -> Sequence[str]:
         """Return both stages' partitions. Raises SourceError if history is missing but may be needed."""
@@ -99,14 +189,49 @@ class StagedSource(WrappedSource):
         return self.source_for([partition]).skim(partition, begin, skim)
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
-        """Restore the time of the switch to the live stream from saved partition names. Pass each stage its own names."""
+        """Restore the boundaries from saved partition names, and pass each stage its own names."""
+        self.restore_boundaries(known)
+        return self._match_in_stages(known)
+
+    def restore_boundaries(self, known: Collection[str]) -> bool:
+        """Adopt the boundaries in saved partition names. Return whether that replaced a boundary."""
+        saved: dict[Stage, set[int]] = {}
+        for stage, boundary_us, _ in filter(None, map(parse_stage_partition, known)):
+            saved.setdefault(stage, set()).add(boundary_us)
+
+        # After a rollback, the names may also include those of an abandoned checkpoint with another boundary.
+        before = dict(self._boundaries_us)
+        for stage, boundaries_us in saved.items():
+            if before.get(stage) not in boundaries_us:
+                self._boundaries_us[stage] = max(boundaries_us)
+        return not before.items() <= self._boundaries_us.items()
+
+    def stream_ids(self) -> dict[str, str]:
+        history_ids = {} if self._has_switched_to_live else self._sources["history"].stream_ids()
+        prefixed = {_HISTORY_STREAM + name: value for name, value in history_ids.items()}
+        return {**super().stream_ids(), **prefixed}
+
+    def check_stream_ids(self, saved: Mapping[str, str], positions: Mapping[str, int]) -> None:
+        super().check_stream_ids(saved, positions)
+        if current_stream_stage(positions) == "history":
+            history = self._sources["history"]
+            history_ids = {
+                name.removeprefix(_HISTORY_STREAM): value
+                for name, value in saved.items()
+                if name.startswith(_HISTORY_STREAM)
+            }
+            history.check_stream_ids(history_ids, self._offsets_in(history, positions))
+
+    def unreadable_reason(self) -> str | None:
+        reason = (
+            None if self._has_switched_to_live else self._sources["history"].unreadable_reason()
+        )
+        return reason or super().unreadable_reason()
+
+    def _match_in_stages(self, known: Collection[str]) -> list[str]:
         by_stage: dict[Stage, list[str]] = {"history": [], "live": []}
-        for name in known:
-            parsed = parse_stage_partition(name)
-            if parsed is not None:
-                stage, until_us, inner_name = parsed
-                self._until_us = until_us
-                by_stage[stage].append(inner_name)
+        for stage, _, inner_name in filter(None, map(parse_stage_partition, known)):
+            by_stage[stage].append(inner_name)
 
         self._has_switched_to_live |= bool(by_stage["live"])
         return [
@@ -221,18 +346,3 @@ class AbsentHistory(Source):
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
         del partition, begin
         raise self._error
-
-
-def newest_event_time(source: Source, event_time: EventTimeSpec, max_jump_us: int | None) -> int:
-    """Read a finite source and return its latest plausible event time. Raises SourceError if it has none."""
-    newest = BEFORE_ALL
-    for partition in source.partitions():
-        for chunk in iter_timed_chunks(partial(source.read, partition), 0, event_time, max_jump_us):
-            # A timed chunk's keys are event times that never decrease, so the last is the latest.
-            if len(chunk.keys):
-                newest = max(newest, int(chunk.keys[-1]))
-    if newest == BEFORE_ALL:
-        raise SourceError(
-            "history", 0, "no record has an event time, so the history's end is unknown"
-        )
-    return newest

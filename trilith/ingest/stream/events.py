@@ -71,6 +71,7 @@ class EventChunk:
     offsets: Each row's offset, int64[n], ascending. rejected: The unusable records, in offset order.
     skipped: The number of records that were dropped on purpose (worker.stream.transformations).
     is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
+    is_blocked: For a silent chunk, whether the server did respond, but an open transaction hides the next records.
     written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
     order: For a sorted partition, order[offset] is the position that the record had before sorting.
     keys: For a shuffled partition, each record's random sort key of KEY_BITS bits, ascending. Workers merge
@@ -86,6 +87,7 @@ class EventChunk:
     written_us: I64 | None = None
     order: I64 | None = None
     keys: I64 | None = None
+    is_blocked: bool = False
 
     @classmethod
     def from_rows(cls, partition: str, begin: int, rows: pa.RecordBatch) -> EventChunk:

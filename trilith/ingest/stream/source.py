@@ -77,8 +77,8 @@ class Source(ABC):
         """Yield chunks from the offset `begin` to the end of the partition, in order and without gaps.
 
         At the end, a live source yields an empty chunk (idle_marker_chunk), and polls again when it is resumed.
-        If the server does not respond, that chunk has `is_silent` set. Other partitions need not wait for a
-        silent one, but it may have more records.
+        If the server does not respond or holds records back, that chunk has `is_silent` set. Other partitions
+        need not wait for a silent one, but it may have more records.
 
         Raises SourceError if the partition cannot be read to its end. Earlier chunks stay valid.
         """
@@ -105,6 +105,16 @@ class Source(ABC):
         A partition that is not in `names` was added after that run, and is read from its beginning.
         """
 
+    def stream_ids(self) -> dict[str, str]:
+        """Return the unique ID of each stream whose partitions would keep their names if it were recreated.
+
+        A reader saves these with its offsets, for check_stream_ids(). Raises SourceError.
+        """
+        return {}
+
+    def check_stream_ids(self, saved: Mapping[str, str], positions: Mapping[str, int]) -> None:
+        """Raise SourceError if the offsets `positions` refer to a stream whose ID is no longer the `saved` one."""
+
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         """Restore the training progress, on which the partitions may depend. Call this before partitions().
 
@@ -126,7 +136,7 @@ class Source(ABC):
         """Block until a live source may have new records, or for at most `timeout_s` seconds."""
 
     def unreadable_reason(self) -> str | None:
-        """Return why a live source has an outage, during which it appears idle, or None. Does not block."""
+        """Return why a source gives no records although it may have some, or None. Does not block."""
         return None
 
     def drifting_columns(self) -> Sequence[str]:
@@ -186,6 +196,12 @@ class WrappedSource(Source):
 
     def keep_starts(self, names: Collection[str]) -> None:
         self._source.keep_starts(self._names_in(self._source, names))
+
+    def stream_ids(self) -> dict[str, str]:
+        return self._source.stream_ids()
+
+    def check_stream_ids(self, saved: Mapping[str, str], positions: Mapping[str, int]) -> None:
+        self._source.check_stream_ids(saved, self._offsets_in(self._source, positions))
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         for source in (*self._others, self._source):

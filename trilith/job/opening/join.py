@@ -6,12 +6,13 @@ import logging
 import socket
 import zlib
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.clock import SystemClock
+from trilith.base.errors import FileMissingError
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
 from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
 from trilith.job.opening.runtime import impression_settings
@@ -287,7 +288,7 @@ def _open_kafka_streams(
 ) -> Iterator[_JoinerStreams]:
     from trilith.ingest.joiner.process import joiner_consumer_name
     from trilith.ingest.kafka.claim import Claim, JoinerClaim, joiners_group, other_joiner_error
-    from trilith.ingest.kafka.connection import KafkaTopic
+    from trilith.ingest.kafka.connection import KafkaTopic, readers_group
     from trilith.ingest.kafka.shared_topic import JoinerShare, SharedTopic
     from trilith.ingest.kafka.sink import KafkaSink
     from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
@@ -314,13 +315,16 @@ def _open_kafka_streams(
     )
 
     def open_topic_source(topic_name: str) -> Source:
-        topic = KafkaTopic(kafka.servers, topic_name, client_settings)
+        # All groups of a joiner are named after its examples topic, so that one ACL allows them.
+        group = readers_group(section.examples)
+        topic = KafkaTopic(kafka.servers, topic_name, client_settings, group)
         if is_shared:
             return SharedTopic(topic, read_settings, share)
         return KafkaTopicSource(topic, read_settings)
 
     impressions = open_topic_source(section.impressions)
     actions = open_topic_source(section.actions)
+    topic_ids = _check_topic_ids([impressions, actions], part)
 
     examples = KafkaTopic(kafka.servers, section.examples, client_settings)
     name = joiner_consumer_name(part.number, part.parts)
@@ -357,6 +361,7 @@ def _open_kafka_streams(
             list(threads.map(KafkaSink.take_over, sinks))
         # Check again, because the previous writer could append until it was fenced.
         _check_state_is_current(sinks, part, section.examples)
+        _save_topic_ids(topic_ids, part.folder)
 
         def before_append(state: JoinState) -> None:
             claim.confirm()
@@ -365,6 +370,33 @@ def _open_kafka_streams(
 
         partitioner = kafka.partitioner if is_shared else None
         yield _JoinerStreams(impressions, actions, sinks, partitioner, before_append)
+
+
+def _check_topic_ids(sources: Sequence[Source], part: _JoinerPartSettings) -> dict[str, str]:
+    """Return the IDs of all topics that this joiner reads or has read. Raises SourceError if one was recreated."""
+    from trilith.ps.store.opening import open_location
+    from trilith.ps.store.records.partition_names import read_partition_names
+
+    topic_ids: dict[str, str] = {}
+    positions: dict[str, int] = {}
+    if part.saved is not None:
+        for offsets in part.saved.positions.values():
+            positions |= offsets
+        with suppress(FileMissingError):  # earlier releases saved no IDs
+            topic_ids |= read_partition_names(open_location(str(part.folder))).stream_ids
+
+    for source in sources:
+        source.check_stream_ids(topic_ids, positions)
+        topic_ids |= source.stream_ids()
+    return topic_ids
+
+
+def _save_topic_ids(topic_ids: dict[str, str], folder: Path) -> None:
+    """Save the IDs in the joiner's state folder. The state itself has the names of the partitions."""
+    from trilith.ps.store.opening import open_location
+    from trilith.ps.store.records.partition_names import PartitionNames, write_partition_names
+
+    write_partition_names(open_location(str(folder)), PartitionNames((), topic_ids))
 
 
 def _check_state_is_current(

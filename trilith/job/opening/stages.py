@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import shlex
 from datetime import datetime
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.redaction import redact_url
 from trilith.base.units import timestamp_us
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.drawn_negatives import NegativeSampler
+from trilith.ingest.sources.history_times import HistoryTimes, measure_history
 from trilith.ingest.sources.items.item_list import ItemListSource
-from trilith.ingest.sources.staged import AbsentHistory, StagedSource, newest_event_time
+from trilith.ingest.sources.staged import AbsentHistory, StagedSource
 from trilith.job.opening.source import open_source
 from trilith.job.recipe.examples import (
     build_feature_spec,
@@ -95,13 +96,23 @@ def open_staged_source(
             items, rows, wanted, event_time, until_us - 1, if_changed, events, weights
         )
 
-    def boundary_us() -> int:
-        """Return the time at which the history ends: stages.until, or else the time of its newest event."""
-        if until_us is not None:
-            return until_us
+    @cache
+    def history_times() -> HistoryTimes | None:
         max_jump_s = job.settings.train.max_jump_s
         max_jump_us = None if max_jump_s is None else round(max_jump_s * _US)
-        return newest_event_time(open_history([event_time.column]), event_time, max_jump_us)
+        events = open_source(history_job, [event_time.column], events_at=events_at)
+        return measure_history(events, event_time, max_jump_us)
+
+    def boundary_us() -> int:
+        """Return the time at which the history ends: stages.until, or else just after its newest event."""
+        if until_us is not None:
+            return until_us
+        times = history_times()
+        if times is None:
+            raise SourceError(
+                "history", 0, "no record has an event time, so the history's end is unknown"
+            )
+        return times.newest_us + 1
 
     history: Source
     try:
@@ -109,7 +120,16 @@ def open_staged_source(
     except SourceError as error:
         # A job that has reached the live stream no longer needs its history, so defer the error.
         history = AbsentHistory(error)
-    return StagedSource(history, source, event_time, since_us=since_us, until_us=boundary_us)
+    return StagedSource(
+        history,
+        source,
+        event_time,
+        since_us=since_us,
+        until_us=boundary_us,
+        # A list of items has no times of its own.
+        history_times=None if section.catalog else history_times,
+        has_item_list=section.items is not None,
+    )
 
 
 def check_stages(job: LoadedJob) -> EventTimeSpec:

@@ -267,7 +267,8 @@ class StagesSection(PydanticSection):
     )
     until: Text | None = key(
         "Date or time of the switch: earlier events come from the history, and the rest from `source`. "
-        "It is fixed when a model is created. If null, the history's newest event sets it.",
+        "It is fixed when a model is created. If it is null or the history ends earlier, the history's "
+        "newest event sets it.",
         "2026-12-01T00:00:00Z",
         default=None,
     )
