@@ -20,8 +20,10 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn, optim
+from torch.distributed._composable import replicate
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
+from torch.distributed.optim import _apply_optimizer_in_backward
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.parallel.distributed import _MixedPrecision
 from torch.utils.checkpoint import checkpoint
@@ -383,9 +385,94 @@ def all_ranks_adopt_the_latest_time(group):
         for name in ("users", "tags"):
             run.model.get_submodule(name).set_time(100 + 10 * step + run.rank)
             run.reference.get_submodule(name).set_time(101 + 10 * step)
-        run.train([step], batch_with_skips)
+        run.train([step])
     assert -1 not in run.model.users
     run.check()
+
+
+@scenario
+def a_row_that_has_expired_on_another_rank_passes_on_no_gradient(group):
+    module = Embedding(1, init_std=0, ttl_s=10)
+    module.set_time(100)
+    module.assign([1], [[5.0]])
+    wrapper = wrap(module, group)
+    module.set_time([110, 111][group.rank()])
+    found = wrapper([1])
+    assert found.item() == [5.0, 0.0][group.rank()]
+    (found * [1000.0, 2.0][group.rank()]).backward()
+    SGD(module.parameters(), lr=1.0).step()
+    assert module(1).item() == -1.0
+
+
+@scenario
+def an_id_that_the_ranks_admit_together_starts_at_its_initial_value(group):
+    module = Embedding(2, min_count=2, filter_size=64, seed=0)
+    wrapper = wrap(module, group)
+    nn.functional.normalize(wrapper([1])).sum().backward()
+    assert not module.handle.grad.any()
+    SGD(module.parameters()).step()
+    assert torch.equal(module.export()[1], Embedding(2, seed=0)([1]))
+
+
+@scenario
+def one_rank_may_evaluate_on_later_times(group):
+    run = Run(group, partial(Net, ttl_s=25))
+    for step in STEPS:
+        for name in ("users", "tags"):
+            run.model.get_submodule(name).set_time(100 + 10 * step)
+            run.reference.get_submodule(name).set_time(100 + 10 * step)
+        run.train([step], batch_with_skips)
+        if run.rank == 0:
+            with torch.no_grad():
+                run.model.users.set_time(10_000)
+                run.model(batch_of(step, 5))
+    run.check()
+
+
+@scenario
+def two_kinds_of_optimizer_may_take_turns(group):
+    run = Run(group)
+    kinds = (partial(optim.Adam, lr=0.01, eps=1e-3), partial(optim.Adagrad, lr=0.1, eps=1e-3))
+    turns = [(make(run.model.parameters()), make(run.reference.parameters())) for make in kinds]
+    for step in STEPS:
+        run.optimizer, run.reference_optimizer = turns[step % 2]
+        run.train([step])
+    run.check()
+
+
+@cases(default={}, find_unused_parameters={"find_unused_parameters": True})
+def the_composable_replicate_matches_one_process(group, **options):
+    make_model = partial(Net, min_count=2, filter_size=1024)
+    model = replicate(create(make_model, group.rank()), process_group=group, **options)
+    reference = create(make_model, 0)
+    for step in STEPS:
+        for index in range(2):
+            model.set_requires_gradient_sync(index == 1)
+            batches = [batch_with_skips(step + index, rank) for rank in range(2)]
+            loss_of(model, batches[group.rank()]).backward()
+            backward_alone(reference, batches)
+        for trained in (model, reference):
+            SGD(trained.parameters()).step()
+            trained.zero_grad()
+    assert_matches(model, reference, group)
+
+
+@cases(
+    gradient={"select": lambda parameter: parameter.grad},
+    data={"select": lambda parameter: parameter.grad.data},
+    flattened={"select": lambda parameter: torch.cat([torch.ones(1), parameter.grad.view(-1) / 2])},
+    parameter={"select": lambda parameter: parameter.data},
+)
+def a_manual_all_reduce_is_rejected(group, select):
+    module = Embedding(2)
+    with ignore_unsynchronized_warning():
+        module([group.rank()]).sum().backward()
+    with rejected("does not support all_reduce"):
+        dist.all_reduce(select(module.handle), group=group)
+
+    norm = nn.utils.clip_grad_norm_(module.parameters(), 0.1)
+    dist.all_reduce(norm, group=group)
+    assert norm.item() == pytest.approx(2 * 2**0.5)
 
 
 @scenario
@@ -663,13 +750,13 @@ def a_step_after_an_unfinished_reduction_is_rejected(group):
 
 
 @scenario
-def setting_the_time_between_backward_and_step_is_rejected(group):
+def a_time_that_is_set_after_backward_does_not_affect_the_step(group):
     wrapper = wrap(Embedding(2, ttl_s=10), group)
     wrapper.module.set_time(100)
     wrapper([1]).sum().backward()
     wrapper.module.set_time(101 + group.rank())
-    with rejected("before the forward pass"):
-        SGD(wrapper.parameters()).step()
+    SGD(wrapper.parameters()).step()
+    assert wrapper.module.state_dict()["last_seen"].tolist() == [100]
 
 
 @scenario
@@ -698,6 +785,11 @@ def unsupported_settings_are_rejected_by_name(group):
 
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"), rejected("python_reducer"):
         wrap(Net(), group)
+
+    model = Net()
+    _apply_optimizer_in_backward(optim.SGD, model.parameters(), {"lr": 0.1})
+    with rejected("an optimizer in the backward pass"):
+        wrap(model, group)
 
     model = Net()
     with rejected("delay_all_reduce_named_params"):

@@ -16,6 +16,7 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from torch import nn, optim  # noqa: E402
+from torch.distributed.optim import _apply_optimizer_in_backward  # noqa: E402
 from torch.utils.checkpoint import checkpoint  # noqa: E402
 
 from trilith.base.errors import NonFiniteGradientError, SpecError, TableFullError  # noqa: E402
@@ -174,6 +175,13 @@ def test_a_named_optimizer_and_a_fixed_rate_override_the_pytorch_optimizer():
         module.lr = lr
         train(module, [1], optimizer=optimizer)
         assert module(1).item() == expected
+
+
+def test_an_optimizer_in_the_backward_pass_matches_pytorch():
+    pair = Pair(sparse=False)
+    for _, module, _ in pair.sides:
+        _apply_optimizer_in_backward(optim.Adagrad, module.parameters(), {"lr": 0.1})
+    pair.check(lambda loss, *_: (loss() + loss()).backward())
 
 
 def test_switching_optimizers_keeps_the_weights_and_resets_the_state():

@@ -11,6 +11,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from trilith.base.errors import SpecError  # noqa: E402
 from trilith.torch import Embedding, EmbeddingBag  # noqa: E402
 
 
@@ -79,6 +80,53 @@ def test_a_copy_is_independent_and_trains_identically(copied):
     assert not torch.equal(model.users(range(100)), twin.users(range(100)))
     twin.run(twin_optimizer, range(5, 9))
     assert_equal(model, twin)
+
+
+@pytest.mark.parametrize("own_ids", [[], [7, 8]])
+@pytest.mark.parametrize("script", ["update", "update a copy", "not strict", "in place"])
+def test_loading_only_the_tensors_whose_shapes_match_is_rejected(script, own_ids):
+    saved, module = Embedding(3), Embedding(3)
+    saved.assign(range(5), torch.ones(5, 3))
+    module.assign(own_ids, torch.ones(len(own_ids), 3))
+    state = module.state_dict()
+    checkpoint = save_and_load(saved.state_dict())
+    matching = {key: one for key, one in checkpoint.items() if one.shape == state[key].shape}
+
+    def load():
+        if script == "not strict":
+            module.load_state_dict(matching, strict=False)
+        elif script == "in place":
+            for key, one in matching.items():
+                state[key].copy_(one)
+            module([1])
+        else:
+            module.load_state_dict(
+                (state if script == "update" else copy.deepcopy(state)) | matching
+            )
+
+    with pytest.raises((RuntimeError, SpecError), match=r"select them by shape|in-place change"):
+        load()
+    assert module.export()[0].tolist() == own_ids
+
+
+def test_a_partial_or_edited_state_loads_if_it_keeps_each_embedding_together():
+    model = Model()
+    model.run(torch.optim.SGD(model.parameters()), range(3))
+    ids, weights = model.users.export()
+
+    model.load_state_dict(model.state_dict(keep_vars=True))
+    model.load_state_dict({"top.bias": torch.ones(1)}, strict=False)
+    model.load_state_dict(model.state_dict() | {"top.bias": torch.ones(1)}, assign=True)
+    assert torch.equal(model.users.handle + 0, weights[np.argsort(ids.view(np.uint64))])
+
+    state = model.users.state_dict()
+    halved = {key: one / 2 if one.is_floating_point() else one for key, one in state.items()}
+    model.users.load_state_dict(halved)
+    assert torch.equal(model.users.export()[1], weights / 2)
+
+    rows = ("ids", "weights", "optimizer_state", "last_seen")
+    model.users.load_state_dict(state | {key: state[key][1:] for key in rows})
+    assert len(model.users) == len(ids) - 1
 
 
 def test_an_empty_embedding_loads_with_its_initial_values():

@@ -10,8 +10,8 @@ class Lookup(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, handle: torch.Tensor, lookup: tuple[Any, ...]) -> torch.Tensor:
-        # The fields between the accumulator and the looked-up rows are the arguments of Accumulator.add().
-        ctx.accumulator, ctx.ids, ctx.hints, ctx.kept, rows = lookup
+        # The second field is the first argument of Accumulator.add().
+        ctx.accumulator, ctx.lookup, rows = lookup
         ctx.zero = torch.zeros_like(handle)
         if ctx.accumulator.ddp_wrappers:
             # With find_unused_parameters, DDP passes None for the outputs that the loss does not use. Zeros in its
@@ -22,7 +22,7 @@ class Lookup(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, grad: torch.Tensor | None) -> tuple[torch.Tensor, None]:
         if grad is not None:
-            ctx.accumulator.add(ctx.ids, ctx.hints, ctx.kept, grad)
+            ctx.accumulator.add(ctx.lookup, grad)
         return ctx.zero, None
 
 

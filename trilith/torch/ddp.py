@@ -12,6 +12,7 @@ import weakref
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
@@ -22,9 +23,8 @@ from trilith.torch.collectives import Ranks
 from trilith.torch.handle import Handle
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
-    from torch import nn
     from torch.utils.hooks import RemovableHandle
 
     from trilith.torch.gradients import Accumulator
@@ -49,6 +49,7 @@ def _on_submodule_added(parent: nn.Module, name: str, model: nn.Module | None) -
         return
 
     torch_private.check_ddp_apis(parent)
+    _reject_optimizer_in_backward(_named_handles(parent, model).values())
     if parent.process_group.size() == 1:
         return
     _reject_setting(torch_private.reduction_bypass(parent))
@@ -57,8 +58,11 @@ def _on_submodule_added(parent: nn.Module, name: str, model: nn.Module | None) -
 
     synchronizer = _synchronizers[parent] = _Synchronizer(parent, model)
     table_sync.copy_from_first_rank(synchronizer.tables, synchronizer.ranks)
-    parent.register_forward_pre_hook(_before_forward)
-    parent.register_forward_hook(_after_forward)
+    if type(model) is nn.ParameterList:  # the composable replicate() wraps only the parameters
+        torch_private.hook_forward_phases(parent, _before_forward, _after_forward)
+    else:
+        parent.register_forward_pre_hook(_before_forward)
+        parent.register_forward_hook(_after_forward)
 
 
 # The pickle of a wrapper names this hook and the next.
@@ -112,6 +116,12 @@ def _reject_uneven_inputs(wrapper: DistributedDataParallel) -> None:
             "their updates; give every rank the same number of batches, or pass "
             "throw_on_early_termination=True"
         )
+
+
+def _reject_optimizer_in_backward(handles: Iterable[Handle]) -> None:
+    """Raise SpecError if DDP would step a table during its reduction, before the table's gradient is averaged."""
+    if any(torch_private.has_optimizer_in_backward(handle) for handle in handles):
+        _reject_setting("an optimizer in the backward pass")
 
 
 def _reject_setting(setting: str | None) -> None:

@@ -5,6 +5,7 @@ Autograd sees a table as one scalar parameter, its *handle* (trilith.torch.handl
 - Lookup.backward() passes each lookup's gradient to Accumulator.add(), and passes zero to the handle.
 - The handle's tensor hook, finish_backward_pass(), runs after all lookups of the pass.
 - Its post-accumulation hook, accumulate_gradient(), sums them by key and exposes the sum as `handle.grad`.
+  The sum leaves out the gradients that no row has produced (trilith.torch.stand_ins).
 - Under DistributedDataParallel, trilith.torch.table_sync then replaces local_gradient() with the mean of all ranks.
 - A hook before every optimizer's step calls prepare_step() and step() for its handles (trilith.torch.step_hooks).
 """
@@ -29,19 +30,22 @@ from trilith.torch.hinted import (
     sum_gradients,
 )
 from trilith.torch.optimizers import clamp_rate, matching_optimizer
+from trilith.torch.stand_ins import valid_gradient, valid_total
+from trilith.torch.storage import Step
 from trilith.torch.torch_private import as_plain_tensors, clear_grad, was_modified
+from trilith.torch.watched import LocalGradient, WatchedGradient, has_other_ranks
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F32, I64, U32, U64, Bool
-    from trilith.ps.optimizers import Optimizer
-    from trilith.torch.ids import Ids
-    from trilith.torch.storage import Storage
+    from trilith.base.arrays import F32, U32, U64, Bool
+    from trilith.torch.stand_ins import TrainingLookup
+    from trilith.torch.storage import Storage, Version
 
 # Warn about a table that was never updated after this many backward passes, or after this many of them were
 # followed by a step of an optimizer that lacks the handle. The margins allow for accumulation and for GANs.
 _MOST_PASSES = 256
 _MOST_MISSED_STEPS = 8
 _MOST_DECAYED_ROWS = 100_000  # above this, weight decay dominates the time of a typical step
+_CPU = torch.device("cpu")
 
 # The number of steps that all PyTorch optimizers of this process have begun.
 _optimizer_steps = 0
@@ -51,10 +55,8 @@ _warn = functools.partial(warnings.warn, stacklevel=3)
 class _LookupGradient(NamedTuple):
     """The gradient of one lookup of n IDs."""
 
-    keys: U64  # [n], which may repeat
-    hints: I64  # [n] see trilith.torch.hinted
+    lookup: TrainingLookup
     grads: F32  # [n, dim]
-    strings: dict[int, str]  # the string IDs by key
 
 
 class PartialGradient(NamedTuple):
@@ -63,19 +65,8 @@ class PartialGradient(NamedTuple):
     keys: U64  # [n]
     grads: F32  # [n, dim]
     counts: U32  # [n] the occurrences of each key
+    has_row: Bool  # [n] whether a row has produced the gradient, and not an initial value
     strings: dict[int, str]  # the string IDs by key
-
-
-class _Step(NamedTuple):
-    """A validated step, with its fields in the order of Storage.step()'s arguments.
-
-    Weight decay either adds l2 * weights to the gradient, or subtracts shrink * weights after the step, as AdamW does.
-    """
-
-    total: GradientTotal
-    optimizer: Optimizer
-    l2: float = 0.0
-    shrink: float = 0.0
 
 
 def count_optimizer_step() -> None:
@@ -115,6 +106,8 @@ class Accumulator:
         self._finished: list[_LookupGradient | None] = []
         self._total: GradientTotal | None = None
         self._strings: dict[int, str] = {}
+        self.time_s: int | None = None  # the latest time of the lookups in _total
+        self._version: Version | None = None  # the version of the table for which _total is valid
         self._was_nonzero = False  # to recognize a zero_grad() that keeps the tensor
         # This scalar shares its version counter with the results of track_weight_copy().
         self.copies: torch.Tensor | None = None
@@ -124,7 +117,6 @@ class Accumulator:
         self.was_looked_up = False  # since a wrapper began its forward pass
         self._has_local_gradient = False  # whether _total has a part that the other ranks lack
         self._shared: GradientTotal | None = None  # if so, the remaining part of _total
-        self._shared_time_s: int | None = None  # the table's time when the ranks last communicated
 
         # The state of the warnings about a table that is not updated.
         self._dropped_in_eval = (
@@ -160,22 +152,11 @@ class Accumulator:
             raise unsupported_error("assigning a gradient of other IDs than those of backward()")
         self.grad = grad if fits else None
 
-    def add(self, ids: Ids | None, hints: I64, kept: Bool | None, grad: torch.Tensor) -> None:
-        """Record the gradient of one lookup.
-
-        ids: None in eval() mode. kept: A mask of the IDs that are not padding, or None if there is no padding.
-        """
-        if ids is None:
-            self._running.append(None)
-            return
-
-        keys = ids.keys
-        grads = _grad_to_rows(grad)
-        if kept is not None:
-            keys = keys[kept]
-            hints = hints[kept]
-            grads = grads[kept]
-        self._running.append(_LookupGradient(keys, hints, grads, ids.strings))
+    def add(self, lookup: TrainingLookup | None, grad: torch.Tensor) -> None:
+        """Record the gradient of one lookup, which is None in eval() mode."""
+        self._running.append(
+            None if lookup is None else _LookupGradient(lookup, _grad_to_rows(grad))
+        )
 
     def finish_backward_pass(self, grad: torch.Tensor) -> torch.Tensor:
         """End the running pass. The returned gradient raises an error if a caller of torch.autograd.grad() uses it."""
@@ -192,13 +173,17 @@ class Accumulator:
             clear_grad(handle)
         self._sync_from_grad()
 
-        lookups = [lookup for lookup in self._finished if lookup is not None]
-        self._dropped_in_eval |= len(lookups) < len(self._finished)
+        gradients = [gradient for gradient in self._finished if gradient is not None]
+        self._dropped_in_eval |= len(gradients) < len(self._finished)
         self._finished = []
-        if not lookups:
+        if not gradients:
             return
 
-        parts = [(lookup.keys, lookup.hints, lookup.grads) for lookup in lookups]
+        times = [lookup.time_s for lookup, _ in gradients if lookup.time_s is not None]
+        version = self.advance_to(max(times) if times else None)
+        parts = [
+            valid_gradient(lookup, grads, self.storage, version) for lookup, grads in gradients
+        ]
         total = self._align_gradient_rows(sum_gradients(parts))
         for hook in list(self.hooks.values()):
             changed = hook(torch.from_numpy(total.grads))
@@ -211,12 +196,12 @@ class Accumulator:
 
         if self._total is not None:
             total = self._align_gradient_rows(add_gradient_totals(self._total, total))
-        for lookup in lookups:
-            self._strings.update(lookup.strings)
+        for lookup, _ in gradients:
+            self._strings.update(lookup.ids.strings)
         self._set_total(total, device)
 
         if self._expects_first_step:
-            if not self.ddp_wrappers and _has_other_ranks():
+            if not self.ddp_wrappers and has_other_ranks():
                 _warn(
                     "a trilith.torch embedding is not synchronized, so each process trains its own; "
                     "to share it, wrap its model in DistributedDataParallel"
@@ -233,6 +218,7 @@ class Accumulator:
     def local_gradient(self) -> PartialGradient | None:
         """Return the part of the gradient that the other ranks lack, or None if there is none."""
         self._sync_from_grad()
+        self.advance_to(None)
         local = self._total
         if local is None or not self._has_local_gradient:
             return None
@@ -240,13 +226,12 @@ class Accumulator:
         if self._shared is not None:
             local = subtract_gradient_total(local, self._shared)
         strings = {key: self._strings[key] for key in local.keys.tolist()} if self._strings else {}
-        return PartialGradient(local.keys, local.grads, local.counts, strings)
+        return PartialGradient(local.keys, local.grads, local.counts, local.hints >= 0, strings)
 
     def replace_local_gradient(
         self, mean: GradientTotal | None, strings: dict[int, str], device: torch.device
     ) -> None:
         """Replace local_gradient() with its mean over all ranks, which is None if no rank has one."""
-        self._shared_time_s = self.storage.time_s
         if mean is None:
             return
 
@@ -259,7 +244,7 @@ class Accumulator:
         self._has_local_gradient = False
         self._shared = None
 
-    def _check_same_step_on_all_ranks(self) -> None:
+    def _check_synchronized(self) -> None:
         if self._has_local_gradient:
             raise SpecError(
                 "DistributedDataParallel has not synchronized the gradient of a trilith.torch "
@@ -267,22 +252,46 @@ class Accumulator:
                 "no_sync(), and then call backward() once. If a parameter can get no gradient, pass "
                 "find_unused_parameters=True. To train without the other ranks, delete the wrapper"
             )
-        if self.storage.time_s != self._shared_time_s:
-            raise SpecError(
-                "the time of a trilith.torch embedding has changed between backward() and "
-                "optimizer.step(), so it may differ between the ranks; call set_time() before the "
-                "forward pass"
-            )
+
+    def advance_to(self, time_s: int | None) -> Version:
+        """Move the next step to this time if it is later, and return the version of the table that it would change.
+
+        This drops the gradients of the rows that are missing in that version.
+        """
+        if time_s is not None and (self.time_s is None or time_s > self.time_s):
+            self.time_s = time_s
+
+        version = self.storage.version_at(self.time_s)
+        if self._total is not None and version != self._version:
+            device = _CPU if self.grad is None else self.grad.device
+            self._set_total(valid_total(self._total, self.storage, version), device)
+            if self._shared is not None:
+                self._shared = valid_total(self._shared, self.storage, version)
+        self._version = version
+        return version
 
     def _set_total(self, total: GradientTotal, device: torch.device) -> None:
         self._total = total
         self._was_nonzero = _is_nonzero(total.grads)
-        self.grad = torch.from_numpy(total.grads).to(device) if total.keys.size else None
+        if not total.keys.size:
+            self.grad = None
+            return
+
+        self.grad = torch.from_numpy(total.grads)
+        if device != _CPU:
+            self.grad = self.grad.to(device)
+
+        # A subclass slows every operation, so the usual gradient is a plain tensor.
+        if not self.ddp_wrappers and has_other_ranks():
+            self.grad = self.grad.as_subclass(LocalGradient)
+        elif not self._was_nonzero:
+            self.grad = self.grad.as_subclass(WatchedGradient)
 
     def _clear_total(self) -> None:
         self.grad = None
         self._total = None
         self._strings = {}
+        self.time_s = None
         self._has_local_gradient = False
         self._shared = None
 
@@ -313,7 +322,8 @@ class Accumulator:
 
         if self.grad is not None:
             grads = _grad_to_rows(self.grad).reshape(total.grads.shape)
-            was_zeroed = self._was_nonzero and not _is_nonzero(grads)
+            saw_zero_grad = isinstance(self.grad, WatchedGradient) and self.grad.was_zeroed
+            was_zeroed = (self._was_nonzero or saw_zero_grad) and not _is_nonzero(grads)
             if not was_zeroed:
                 self._total = GradientTotal(total.keys, total.hints, grads, total.counts)
                 return
@@ -321,9 +331,10 @@ class Accumulator:
         # zero_grad() has set the gradient to None or to zeros.
         self._clear_total()
 
-    def prepare_step(self, source: torch.optim.Optimizer, group: dict[str, Any]) -> _Step | None:
+    def prepare_step(self, source: torch.optim.Optimizer, group: dict[str, Any]) -> Step | None:
         """Validate the next step without changing the table. Return None if there is nothing to apply."""
         self._sync_from_grad()
+        self.advance_to(None)
         total = self._total
         storage = self.storage
         dropped = self._dropped_in_eval
@@ -338,15 +349,15 @@ class Accumulator:
         if total is None or getattr(source, "found_inf", False):
             return None
         self._expects_first_step = False
-        if self.ddp_wrappers and _has_other_ranks():
-            self._check_same_step_on_all_ranks()
+        if self.ddp_wrappers and has_other_ranks():
+            self._check_synchronized()
 
         sign = -1.0 if group.get("maximize") else 1.0
         factor = sign / float(getattr(source, "grad_scale", None) or 1.0)
         if factor != 1.0:
             total = total._replace(grads=_grad_to_rows(torch.from_numpy(total.grads) * factor))
         check_gradient("a trilith.torch embedding", total.grads)
-        storage.check_capacity(total.keys)
+        total = storage.check_step(total, self.time_s)
 
         lr = float(group["lr"] if storage.lr is None else storage.lr)
         decay = float(group.get("weight_decay") or 0.0)
@@ -358,36 +369,33 @@ class Accumulator:
             )
 
         if storage.optimizer is not None:
-            return _Step(total, storage.optimizer.with_learning_rate(clamp_rate(lr)))
+            optimizer = storage.optimizer.with_learning_rate(clamp_rate(lr))
+            return Step(total, self._strings, self.time_s, optimizer)
         optimizer = matching_optimizer(source, group, lr, storage.steps + 1)
         if optimizer.kind != storage.table.spec.optimizer.kind:
-            # Another kind of optimizer starts from a new state, so this is its first step.
-            optimizer = matching_optimizer(source, group, lr, 1)
+            # Each kind of optimizer counts its own steps.
+            optimizer = matching_optimizer(source, group, lr, storage.steps_of(optimizer.kind) + 1)
         if group.get("decoupled_weight_decay"):
-            return _Step(total, optimizer, shrink=lr * decay)
-        return _Step(total, optimizer, l2=decay)
+            return Step(total, self._strings, self.time_s, optimizer, shrink=lr * decay)
+        return Step(total, self._strings, self.time_s, optimizer, l2=decay)
 
-    def step(self, prepared: _Step | None) -> None:
+    def step(self, prepared: Step | None) -> None:
         """Apply a prepared step. Clear the handle's gradient, so that the PyTorch optimizer skips the handle."""
         if prepared is not None:
-            self.storage.step(self._strings, *prepared)
+            self.storage.step(prepared)
         self._clear_total()
         self._running = []
 
 
-def _has_other_ranks() -> bool:
-    distributed = torch.distributed
-    has_group = distributed.is_available() and distributed.is_initialized()
-    return has_group and distributed.get_world_size() > 1
-
-
 def _sort_by_key(total: GradientTotal) -> GradientTotal:
-    order = np.argsort(total.keys)
-    return GradientTotal._make(column[order] for column in total)
+    return total.select(np.argsort(total.keys))
 
 
 def _grad_to_rows(grad: torch.Tensor) -> F32:
-    return as_kernel_input(grad.float().numpy(force=True).reshape(-1, grad.shape[-1]))
+    # The conversion takes five operations of PyTorch, which the usual gradient does not need.
+    is_plain = grad.dtype is torch.float32 and grad.is_cpu and not grad.requires_grad
+    array = grad.numpy() if is_plain and not grad.is_neg() else grad.float().numpy(force=True)
+    return as_kernel_input(array.reshape(-1, array.shape[-1]))
 
 
 def _is_nonzero(grads: F32) -> bool:

@@ -8,6 +8,7 @@ import torch
 
 from trilith.torch.gradients import Accumulator, unsupported_error
 from trilith.torch.torch_private import as_plain_tensors
+from trilith.torch.watched import reject_collective
 
 # The names of the operations that use only a tensor's metadata, and so may act on the scalar itself.
 _IGNORES_VALUES = re.compile(
@@ -19,6 +20,9 @@ _WRITES = re.compile(r".*[^_]_|__[gs]etitem__")
 # These operations are ignored with a warning, because the table initializes its own rows.
 _INITIALIZERS = ("normal_", "uniform_", "constant_", "zero_", "fill_")
 _CONVERSIONS = ("to", "cpu", "float")
+# PyTorch finds a parameter's autograd node as the first input of `parameter.view_as(parameter)`, for example to run an
+# optimizer in the backward pass. So the handle must be the first input of these operations' results.
+_NODE_FINDERS = ("view_as", "expand_as")
 
 
 class Handle(torch.nn.Parameter):
@@ -81,6 +85,10 @@ class Handle(torch.nn.Parameter):
                 raise unsupported_error(f"{name} on its parameter")
             if name in _CONVERSIONS and func(*args, **kwargs) is first:
                 return first  # the conversion changes nothing
+            if name in _NODE_FINDERS and rest and rest[0] is first:
+                return _resolve_handles(first)
+            if type(first) is cls and not first.table_gradient.ddp_wrappers:
+                reject_collective(func)
 
             # Any other operation reads values, and gets a copy of the embeddings.
             try:
@@ -107,7 +115,7 @@ def _resolve_handles(value: Any) -> Any:
     rows = accumulator.track_weight_copy(
         torch.from_numpy(accumulator.storage.state()["weights"]).to(value)
     )
-    return rows + value if value.requires_grad and torch.is_grad_enabled() else rows
+    return value + rows if value.requires_grad and torch.is_grad_enabled() else rows
 
 
 # The pickles of released modules name this function.

@@ -17,7 +17,7 @@ from trilith.torch.kernels.rows import apply_sgd_to_rows, read_rows, sum_by_key
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.base.arrays import F32, I64, U32, U64
+    from trilith.base.arrays import F32, I64, U32, U64, Bool
     from trilith.ps.table import Table
 
 # A sparse hash table avoids mispredicted branches, as long as it fits in the CPU's cache.
@@ -35,6 +35,10 @@ class GradientTotal(NamedTuple):
     grads: F32
     counts: U32
 
+    def select(self, index: Bool | I64) -> GradientTotal:
+        """Return copies of the rows that a mask or an array of positions selects."""
+        return GradientTotal._make(column[index] for column in self)
+
 
 def pull_with_hints(table: Table, keys: U64) -> tuple[F32, I64]:
     """Return the result of table.pull() for contiguous keys, and each key's row hint."""
@@ -47,6 +51,35 @@ def pull_with_hints(table: Table, keys: U64) -> tuple[F32, I64]:
         read_rows, rows.reading, rows.layout, rows.policies, keys, out, hints, *scratch
     )
     return weights, hints
+
+
+def view_weights(table: Table) -> F32:
+    """Return the weights of all rows, float32[rows, width], as a view that hints index."""
+    layout = table.rows.layout
+    return _view_words(table)[:, layout.weights_at : layout.state_at]
+
+
+def view_state(table: Table) -> F32:
+    """Return the optimizer state of all rows, float32[rows, state_width], as a view that hints index."""
+    layout = table.rows.layout
+    return _view_words(table)[:, layout.state_at : layout.state_at + layout.state_width]
+
+
+def view_last_seen(table: Table) -> U32:
+    """Return the last-seen times of all rows, uint32[rows], as a view that hints index."""
+    return _view_words(table).view(np.uint32)[:, table.rows.layout.last_seen_at]
+
+
+def read_last_seen(table: Table, hints: I64) -> I64:
+    """Return the last-seen time of each hint's row, or 0 if the hint is negative."""
+    if not table.rows.used_rows:
+        return np.zeros_like(hints)
+    return view_last_seen(table)[hints].astype(np.int64) * (hints >= 0)
+
+
+def _view_words(table: Table) -> F32:
+    rows = table.rows
+    return rows.arrays.words[: rows.used_rows * rows.layout.stride].reshape(-1, rows.layout.stride)
 
 
 def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
@@ -99,20 +132,23 @@ def subtract_gradient_total(total: GradientTotal, part: GradientTotal) -> Gradie
     counts[part_rows] -= part.counts
 
     changed = (counts > 0) | grads.any(axis=1)
-    return GradientTotal(total.keys[changed], total.hints[changed], grads[changed], counts[changed])
+    return GradientTotal(total.keys, total.hints, grads, counts).select(changed)
 
 
-def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float) -> int:
-    """Apply a step with weight decay, and return the number of rows created.
+def push_with_decay(
+    table: Table,
+    total: GradientTotal,
+    l2: float,
+    shrink: float,
+    push: Callable[[Table, GradientTotal], int],
+) -> int:
+    """Apply a step with weight decay through `push`, and return the number of rows created.
 
     l2 * weights is added to the gradient, and shrink * weights is subtracted after the step. Unless both are 0, this
     steps every row of the table.
     """
     if not (l2 or shrink):
-        return push_with_hints(table, total)
-
-    layout = table.rows.layout
-    arrays = table.rows.arrays
+        return push(table, total)
 
     # Decay also applies to the rows without a gradient. They follow the others in `dense`, with a gradient of zero.
     stored = table.export().fids
@@ -122,19 +158,28 @@ def push_with_decay(table: Table, total: GradientTotal, l2: float, shrink: float
     )
     weights, _ = pull_with_hints(table, dense.keys)
 
-    # A row takes `stride` words. `arrays.words` views all rows as floats, and `arrays.meta` as integers.
-    # These are the positions of the last-seen times of the rows without a gradient.
-    idle = dense.hints[total.keys.size :] * layout.stride + layout.last_seen_at
-    last_seen = arrays.meta[idle]
-    created = push_with_hints(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
-    arrays.meta[idle] = last_seen  # decay does not postpone expiry
+    idle_rows = dense.hints[total.keys.size :]
+    last_seen = view_last_seen(table)[idle_rows]
+    created = push(table, dense._replace(grads=dense.grads + np.float32(l2) * weights))
+    view_last_seen(table)[idle_rows] = last_seen  # decay does not postpone expiry
 
     # Look the rows up again, because the push has created some. A key that was not admitted still has none.
     _, hints = pull_with_hints(table, dense.keys)
     has_row = hints >= 0
-    rows = arrays.words[: table.rows.used_rows * layout.stride].reshape(-1, layout.stride)
-    rows[hints[has_row], layout.weights_at : layout.state_at] -= shrink * weights[has_row]
+    view_weights(table)[hints[has_row]] -= shrink * weights[has_row]
     return created
+
+
+def push_without_step(table: Table, total: GradientTotal) -> int:
+    """Admit, create and renew rows like push_with_hints(), but change neither weights nor optimizer state."""
+    rows = table.rows
+    policies = rows.policies
+    rows.policies = policies._replace(frozen=int(policies.slot_policy[0]))
+    try:
+        gradients = RowGradients(total.keys, total.grads, total.counts)
+        return table.push(gradients, now_s=table.clock_s)[0]
+    finally:
+        rows.policies = policies
 
 
 def push_with_hints(table: Table, total: GradientTotal) -> int:

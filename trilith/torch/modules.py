@@ -20,7 +20,6 @@ from torch.nn import functional
 
 from trilith.base.errors import PsError, SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
-from trilith.torch import hinted
 from trilith.torch.autograd import Lookup
 from trilith.torch.ddp import install_ddp_hook
 from trilith.torch.gradients import Accumulator, unsupported_error
@@ -28,8 +27,9 @@ from trilith.torch.handle import bind
 from trilith.torch.ids import common_id_type, parse_ids
 from trilith.torch.optimizers import build_optimizer
 from trilith.torch.step_hooks import install_step_hook
-from trilith.torch.storage import STATE_KEYS, Settings, Storage
+from trilith.torch.storage import STATE_KEYS, Settings, Storage, is_marked, row_mark
 from trilith.torch.torch_private import as_plain_tensors
+from trilith.torch.unsupported import UNSUPPORTED, describe_unsupported, reject_unsupported
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -39,12 +39,23 @@ if TYPE_CHECKING:
     from trilith.base.arrays import Bool
     from trilith.torch.ids import Ids
 
+_LOAD_WHOLE = (
+    "The shapes of an embedding's tensors depend on its IDs, so do not select them by shape; take "
+    "all of its keys from the checkpoint, or none"
+)
+
 install_step_hook()
 install_ddp_hook()
 
 
 class _TableModule(nn.Module):
     """The table, settings and state that Embedding and EmbeddingBag share."""
+
+    # These attributes of PyTorch's modules have no effect.
+    max_norm = None
+    norm_type = 2.0
+    scale_grad_by_freq = False
+    sparse = False
 
     def __init__(
         self,
@@ -62,6 +73,9 @@ class _TableModule(nn.Module):
         seed: int | None = None,
         device: torch.device | str | None = None,
         dtype: torch.dtype | None = None,
+        sparse: bool = False,
+        norm_type: float = 2.0,
+        **unsupported: Any,
     ) -> None:
         super().__init__()
         if no_size:
@@ -69,6 +83,9 @@ class _TableModule(nn.Module):
                 f"{type(self).__name__} grows as needed, so it takes no num_embeddings; pass only "
                 "embedding_dim, and the other options by keyword"
             )
+        reject_unsupported(unsupported)
+        if dtype is not None and not dtype.is_floating_point:
+            raise SpecError(f"dtype {dtype} is not supported; set it to a floating-point type")
         if ttl_steps is not None and ttl_s is not None:
             raise SpecError("ttl_steps and ttl_s are both set; set only one of them")
 
@@ -85,6 +102,8 @@ class _TableModule(nn.Module):
             capacity_rows=_positive_int_or_none("capacity_rows", capacity_rows),
         )
 
+        self.sparse = sparse
+        self.norm_type = norm_type
         self._padding_idx = padding_idx
         # This has the padding ID's key, with the shape (), or no key if there is no padding.
         self._padding = parse_ids([] if padding_idx is None else padding_idx)
@@ -101,6 +120,41 @@ class _TableModule(nn.Module):
         # The parameter through which optimizers find the table. It also holds the output's dtype and device.
         self.handle = nn.Parameter(torch.zeros((), device=device, dtype=dtype))
         bind(self.handle, self._accumulator)
+
+    @classmethod
+    def from_pretrained(cls, embeddings: Any, freeze: bool = True, **options: Any) -> Self:
+        """Create a module in which the IDs 0 to n - 1 have the rows of a matrix with shape (n, embedding_dim).
+
+        As in PyTorch, a negative `padding_idx` counts from the end. The other options are those of the constructor.
+        """
+        weights = torch.as_tensor(embeddings)
+        if weights.ndim != 2:
+            raise ValueError(f"embeddings must have two dimensions, not {weights.ndim}")
+        row_count, embedding_dim = weights.shape
+
+        padding_idx = options.get("padding_idx")
+        if isinstance(padding_idx, (int, np.integer)) and -row_count <= padding_idx < row_count:
+            options["padding_idx"] = int(padding_idx) % row_count
+            # A bag leaves out its padding, but nn.Embedding would return this row.
+            if issubclass(cls, Embedding) and weights[padding_idx].any():
+                raise SpecError(
+                    "a padding vector other than zeros is not supported; set the row "
+                    f"{padding_idx} of the embeddings to zeros, or leave out padding_idx"
+                )
+
+        module = cls(embedding_dim, **{"device": weights.device, "dtype": weights.dtype, **options})
+        module.assign(np.arange(row_count), weights)
+        return module.requires_grad_(not freeze)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in UNSUPPORTED:
+            raise AttributeError(describe_unsupported(name))
+        return super().__getattr__(name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name in UNSUPPORTED:
+            reject_unsupported({name: value})
+        super().__setattr__(name, value)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)  # type: ignore[no-untyped-call]
@@ -150,9 +204,17 @@ class _TableModule(nn.Module):
     def set_time(self, now_s: float) -> None:
         """Set the event time in seconds that `ttl_s` refers to. Call it before the batch's forward pass.
 
-        The time never moves backward, so earlier times are ignored.
+        Embeddings expire for good only in a step, so an evaluation on later data removes none. A batch with an
+        earlier time renews its IDs only up to that time.
         """
-        self._storage.set_time(float(now_s))
+        with as_plain_tensors():
+            is_training = self.training and self.handle.requires_grad and torch.is_grad_enabled()
+        self._storage.set_time(float(now_s), is_training=is_training)
+
+    def reset_parameters(self) -> None:
+        """Remove all IDs, together with their optimizer state, their counts and the time."""
+        storage = self._storage
+        storage.load(Storage(storage.settings, storage.optimizer, self._padding.id_type).state())
 
     def export(self) -> tuple[npt.NDArray[Any], torch.Tensor]:
         """Return all IDs as a sorted NumPy array, and a copy of their embeddings as a float32 CPU tensor."""
@@ -178,12 +240,13 @@ class _TableModule(nn.Module):
         if kept is not None:
             parsed = parsed._replace(keys=parsed.keys[kept])
             values = values[kept]
-        self._storage.assign(parsed, values)
+        self._storage.assign(parsed, values, is_training=self.training)
 
     def train(self, mode: bool = True) -> Self:
         """Set the training mode. In eval() mode, lookups never create or change an embedding."""
         if not mode:
             self._accumulator.warn_if_never_stepped()
+            self._storage.preview(None)
         return super().train(mode)
 
     def extra_repr(self) -> str:
@@ -220,55 +283,84 @@ class _TableModule(nn.Module):
 
     def _look_up(self, ids: Ids, kept: Bool | None, shape: tuple[int, ...]) -> torch.Tensor:
         """Return the embeddings of the IDs, with shape (*shape, embedding_dim). `kept` is from _non_padding_mask()."""
-        weights, hints = hinted.pull_with_hints(self._storage.table, ids.keys)
-        if kept is not None:
-            weights[~kept] = 0.0
-
-        handle = self.handle
+        handle = self._parameters.get("handle")
         accumulator = self._accumulator
         accumulator.was_looked_up = True
         accumulator.check_copies_unmodified()
-        if getattr(handle, "table_gradient", None) is not accumulator:
+        if handle is None or getattr(handle, "table_gradient", None) is not accumulator:
             raise unsupported_error("replacing its parameter")
 
-        rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
         with as_plain_tensors():
+            needs_gradient = handle.requires_grad and torch.is_grad_enabled()
+            if needs_gradient and self.training:
+                weights, lookup = self._storage.read_for_training(ids, kept)
+            else:
+                weights = self._storage.read(ids.keys)
+                lookup = None  # in eval() mode, the gradient is dropped
+            if kept is not None:
+                weights[~kept] = 0.0
+
+            rows = torch.from_numpy(weights.reshape(*shape, self.embedding_dim))
             if not handle.is_cpu or handle.dtype != torch.float32:
                 rows = rows.to(handle.device, handle.dtype)
-            if not (handle.requires_grad and torch.is_grad_enabled()):
+            if not needs_gradient:
                 return rows
-            if self.training:
-                self._storage.id_type = ids.id_type
-            trained_ids = ids if self.training else None  # in eval() mode, the gradient is dropped
-            lookup = accumulator, trained_ids, hints, kept, rows
-            return Lookup.apply(handle, lookup)  # type: ignore[no-untyped-call, no-any-return]
+            return Lookup.apply(handle, (accumulator, lookup, rows))  # type: ignore[no-untyped-call, no-any-return]
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
-        self._accumulator.warn_if_never_stepped()
-        self._accumulator.check_copies_unmodified()
+        accumulator = self._accumulator
+        accumulator.warn_if_never_stepped()
+        accumulator.check_copies_unmodified()
+        state = self._storage.state()
+
         with as_plain_tensors():
             super()._save_to_state_dict(destination, prefix, keep_vars)
-        for key, array in self._storage.state().items():
-            destination[prefix + key] = self._accumulator.track_weight_copy(torch.from_numpy(array))
+            if not keep_vars and not self.handle.is_meta:
+                mark = torch.full_like(self.handle, row_mark(state["ids"].size))
+                destination[prefix + "handle"] = (
+                    accumulator.track_weight_copy(mark) if mark.is_cpu else mark
+                )
+        for key, array in state.items():
+            destination[prefix + key] = accumulator.track_weight_copy(torch.from_numpy(array))
 
     def _load_from_state_dict(self, state_dict: dict[str, Any], prefix: str, *rest: Any) -> None:
         _, _, missing_keys, _, error_msgs = rest
         table_keys = [prefix + key for key in STATE_KEYS]
         others = {key: value for key, value in state_dict.items() if key not in table_keys}
+        mark = others.get(prefix + "handle")
+        if type(mark) is torch.Tensor:
+            others[prefix + "handle"] = torch.zeros_like(mark)
         with as_plain_tensors():
             super()._load_from_state_dict(others, prefix, *rest)
         bind(self.handle, self._accumulator)
-        self._accumulator.copies = (
-            None  # the caller may have edited this state_dict() in order to load it
-        )
+        # The caller may have edited this state_dict() in order to load it.
+        self._accumulator.copies = None
 
-        if missing := [key for key in table_keys if key not in state_dict]:
-            missing_keys.extend(missing)
+        missing = [key for key in table_keys if key not in state_dict]
+        missing_keys.extend(missing)
+        if missing == table_keys and mark is None:
             return
         try:
-            self._storage.load({k: state_dict[prefix + k].numpy(force=True) for k in STATE_KEYS})
+            if missing:
+                raise SpecError(f"the state lacks {', '.join(missing)}. {_LOAD_WHOLE}")
+            state = {key: state_dict[prefix + key].numpy(force=True) for key in STATE_KEYS}
+            self._check_same_origin(mark, state)
+            self._storage.load(state)
         except (PsError, TypeError, ValueError) as error:
             error_msgs.append(f"cannot load the embedding {prefix.rstrip('.')!r}: {error}")
+
+    def _check_same_origin(self, mark: Any, state: Mapping[str, npt.NDArray[Any]]) -> None:
+        """Raise SpecError if a state has the handle of another table, but the rows that this module already has.
+
+        A script that takes only the tensors whose shapes match produces such a state, because only the scalar matches.
+        """
+        if type(mark) is not torch.Tensor or mark.is_meta or mark.numel() != 1:
+            return
+        if mark.item() == row_mark(state["ids"].size) or not is_marked(state):
+            return
+        own_state = self._storage.state()
+        if all(np.array_equal(state[key], own_state[key]) for key in ("ids", "weights")):
+            raise SpecError(f"its handle is from a checkpoint, but its IDs are not. {_LOAD_WHOLE}")
 
 
 class Embedding(_TableModule):
@@ -276,6 +368,7 @@ class Embedding(_TableModule):
 
     `optimizer.step()` updates the embeddings and adds the new IDs, if the optimizer has this module's
     `parameters()`. An ID without an embedding reads as its initial value, or as zeros if `min_count` is set.
+    The gradient of those zeros is dropped.
     Under `DistributedDataParallel`, every rank holds the whole table, and all ranks apply the same updates.
 
     Args:
@@ -292,6 +385,8 @@ class Embedding(_TableModule):
         capacity_rows: An optional limit on the number of IDs. A step that could exceed it raises an error.
         device: The device of the output. The table itself is in CPU memory.
         dtype: The type of the output. The table itself is float32.
+        sparse: It has no effect, because the gradient always has only the rows of the batch.
+        norm_type: It has no effect, because `max_norm` is not supported. Neither is `scale_grad_by_freq`.
 
     Examples:
         >>> users = Embedding(8)

@@ -1,15 +1,17 @@
 """The table behind an embedding module, with its clock, string IDs and saved state.
 
 The table's admission *filter* counts the IDs that have not reached `min_count` yet. It is saved as a byte array with
-one row per line of the filter: the line's number, followed by its counters.
+one row per line of the filter: the line's number, followed by its counters. The columns of `optimizer_state` are those
+of the table's own optimizer, followed by those of each spare state.
 """
 
 from __future__ import annotations
 
 import json
 import warnings
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -21,23 +23,25 @@ from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.torch import hinted
+from trilith.torch.event_clock import EventClock
 from trilith.torch.ids import common_id_type
 from trilith.torch.optimizers import optimizer_settings
+from trilith.torch.spare_state import SpareState
+from trilith.torch.stand_ins import TrainingLookup
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterator, Mapping
 
     import numpy.typing as npt
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.ps.optimizers import Optimizer
     from trilith.torch.ids import Ids, IdType
 
 # The arrays of a saved state. Unsigned integers are saved as signed ones, which every file format supports.
 STATE_KEYS = ("ids", "weights", "optimizer_state", "last_seen", "strings", "filter", "metadata")
+_FORMAT = 2
 
-# The table stores times as uint32.
-_LAST_SECOND = (1 << 32) - 1
 # The table lists the keys that it frees. This often, that list is emptied, and the strings of those keys are dropped.
 _STEPS_BETWEEN_CLEANUPS = 64
 # The rows that a step scans for expiry, per ID in the step. Above 1, freeing outpaces insertion.
@@ -63,6 +67,15 @@ class Settings:
         """The time to live in the unit of the table's clock."""
         return self.ttl_steps or self.ttl_s
 
+    @property
+    def has_stand_ins(self) -> bool:
+        """Whether an ID without a row reads as zeros that differ from its initial value."""
+        return self.min_count > 1 and self.init_std != 0
+
+    def new_spare_state(self, optimizer: Optimizer, steps: int) -> SpareState:
+        unlimited = replace(self, min_count=1, ttl_steps=None, ttl_s=None, capacity_rows=None)
+        return SpareState(unlimited.new_table(optimizer), steps)
+
     def new_table(self, optimizer: Optimizer) -> Table:
         spec = TableSpec(
             "embedding",
@@ -76,17 +89,46 @@ class Settings:
         return Table(spec, seed=self.seed, one_feature=True)
 
 
+class Version(NamedTuple):
+    """Identifies the rows that a table has. Two lookups of the same version read the same row for each key."""
+
+    steps: int
+    edits: int
+    clock: int
+
+
+class Step(NamedTuple):
+    """A validated step.
+
+    strings: The string IDs of the step, by key, or nothing for integer IDs.
+    time_s: The latest time of its lookups, if they had one.
+    l2, shrink: Weight decay adds l2 * weights to the gradient, or subtracts shrink * weights after the step, as AdamW does.
+    """
+
+    total: hinted.GradientTotal
+    strings: dict[int, str]
+    time_s: int | None
+    optimizer: Optimizer
+    l2: float = 0.0
+    shrink: float = 0.0
+
+
 class Storage:
     """The embeddings of one module. The table's clock counts steps, or seconds if `ttl_s` is set.
 
     optimizer: The optimizer that the module names, or None.
     lr: Its fixed learning rate, or None.
-    steps: The number of steps since the optimizer state was created.
+    steps: The number of steps since the table's optimizer state was created.
+    spares: The state of the other kinds of optimizer that have stepped the table, by kind.
+    event_clock: The times from set_time(), or None without `ttl_s`.
     """
 
     first_lr: float | None = None  # the first fixed learning rate
     # Whether anything but a step may have changed the table since it was last known to equal those of the other ranks.
     was_edited = True
+    # These only tell versions apart, so they are not saved.
+    _step_count = 0
+    _edit_count = 0
 
     def __init__(
         self, settings: Settings, optimizer: Optimizer | None, id_type: IdType | None
@@ -97,35 +139,138 @@ class Storage:
         self.id_type = id_type
         self.table = settings.new_table(optimizer or Sgd())
         self.steps = 0
-        self._has_time = False
+        self.spares: dict[int, SpareState] = {}
+        self.event_clock = None if settings.ttl_s is None else EventClock(settings.ttl_s)
         # If the IDs are strings, this has the string of every key that has a row.
         self._strings: dict[int, str] = {}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        if "event_clock" not in state:  # the pickle of an earlier release
+            self.spares = {}
+            self.event_clock = _restore_clock(self.settings, self.table, state["_has_time"])
 
     def __len__(self) -> int:
         # The table's clock never moves backward, so the time 0 stands for its current time.
         return len(self.table) - self.table.count_expired(now_s=0)
 
     @property
-    def time_s(self) -> int | None:
-        """The latest time from set_time(), or None if there is none."""
-        has_time = self._has_time and self.settings.ttl_s is not None
-        return self.table.clock_s if has_time else None
+    def last_step_clock(self) -> int:
+        """The table's clock during its latest step."""
+        if self.event_clock is None:
+            return self.table.clock_s - 1
+        return self.event_clock.clock_at(self.table, None)
 
-    def set_time(self, now_s: float) -> None:
-        if self.settings.ttl_s is None:
+    def version_at(self, time_s: int | None) -> Version:
+        """Return the version of the table that a step at this time would change."""
+        if self.event_clock is None:
+            return self._version(self.table.clock_s)
+        return self._version(self.event_clock.clock_at(self.table, time_s))
+
+    def _version(self, clock: int) -> Version:
+        return Version(self._step_count, self._edit_count, clock)
+
+    def steps_of(self, kind: int) -> int:
+        """Return the number of steps that a kind of optimizer has taken."""
+        if kind == self.table.spec.optimizer.kind:
+            return self.steps
+        return self.spares[kind].steps if kind in self.spares else 0
+
+    def set_time(self, now_s: float, *, is_training: bool) -> None:
+        if self.event_clock is None:
             raise ValueError("set_time() is only for embeddings that were created with ttl_s")
-        if not 0 <= now_s <= _LAST_SECOND:
-            raise ValueError(f"the time is {now_s}; pass seconds between 0 and {_LAST_SECOND:,}")
-        self.table.advance_clock(int(now_s))
-        self._has_time = True
+        self.event_clock.set_time(now_s, is_training=is_training)
+        if is_training:
+            self.preview(self.event_clock.batch_s)
 
-    def check_capacity(self, keys: U64) -> None:
-        """Raise an error unless rows can be written for these keys now."""
-        if self.settings.ttl_s is not None and not self._has_time:
-            raise RuntimeError(
-                "this embedding has ttl_s but no time; call set_time(seconds) before each batch, or "
-                "use ttl_steps"
-            )
+    def preview(self, time_s: int | None) -> None:
+        """Hide the rows that a step at this time would find expired. None shows the table as it was last written."""
+        if self.event_clock is not None:
+            self.table.set_clock(self.event_clock.clock_at(self.table, time_s))
+
+    def read(self, keys: U64) -> F32:
+        """Return the weights for a lookup outside training."""
+        if self.event_clock is not None:
+            self.event_clock.forget_evaluation_time()
+        return hinted.pull_with_hints(self.table, keys)[0]
+
+    def read_for_training(self, ids: Ids, kept: Bool | None) -> tuple[F32, TrainingLookup]:
+        """Return the weights at the batch's time, and a record of the rows that they came from."""
+        time_s = None
+        if self.event_clock is not None:
+            time_s = self.event_clock.batch_s
+            self.preview(time_s)
+        self.id_type = ids.id_type
+
+        table = self.table
+        weights, hints = hinted.pull_with_hints(table, ids.keys)
+        ttl = self.settings.ttl
+        expiries = None if ttl is None else hinted.read_last_seen(table, hints) + ttl
+        version = self._version(table.clock_s)
+        return weights, TrainingLookup(ids, kept, hints, expiries, time_s, version)
+
+    def check_step(self, total: hinted.GradientTotal, time_s: int | None) -> hinted.GradientTotal:
+        """Return the part of a gradient that a step at this time applies. Raises an error if the step cannot run."""
+        if self.event_clock is not None:
+            self.event_clock.check(self.table, time_s)
+            self.preview(time_s)
+            if self.event_clock.is_outdated(time_s):
+                # A new row would expire at once, as in a second pass over the data.
+                total = total.select(self.table.contains(total.keys))
+        self._check_capacity(total.keys)
+        return total
+
+    def step(self, step: Step) -> None:
+        """Apply one optimizer step, then free some expired rows. Call check_step() first."""
+        self._step_count += 1
+        if self.event_clock is not None:
+            self.event_clock.advance(self.table, step.time_s)
+        spare = self._select_optimizer(step.optimizer)
+
+        table = self.table
+        keys = step.total.keys
+        self._forget_missing_rows(keys)
+        if step.time_s is None or step.time_s == table.clock_s:
+            created_rows = self._push(step, spare)
+        else:
+            created_rows = self._push_at(step.time_s, step, spare)
+        if created_rows and step.strings:
+            stored_keys = keys[table.contains(keys)].tolist()
+            self._strings.update((key, step.strings[key]) for key in stored_keys)
+
+        now = table.clock_s + 1 if self.event_clock is None else table.clock_s
+        table.expire(now_s=now, budget_rows=_SCANNED_PER_ID * keys.size)
+        (spare or self).steps += 1
+
+        all_steps = self.steps
+        for other in self.spares.values():
+            all_steps += other.steps
+        if all_steps % _STEPS_BETWEEN_CLEANUPS == 0:
+            removed = table.drain_removals()
+            self._forget_missing_rows(removed)
+            if self._strings:
+                # A freed key may have got a new row since.
+                for key in removed[~table.contains(removed)].tolist():
+                    self._strings.pop(key, None)
+
+    def _push(self, step: Step, spare: SpareState | None) -> int:
+        push = hinted.push_with_hints if spare is None else spare.push
+        return hinted.push_with_decay(self.table, step.total, step.l2, step.shrink, push)
+
+    def _push_at(self, time_s: int, step: Step, spare: SpareState | None) -> int:
+        """Apply a step whose rows count as seen at another time than that of the table's clock."""
+        table = self.table
+        _, hints = hinted.pull_with_hints(table, step.total.keys)
+        last_seen = np.maximum(hinted.read_last_seen(table, hints), time_s)
+
+        created_rows = self._push(step, spare)
+
+        _, hints = hinted.pull_with_hints(table, step.total.keys)
+        has_row = hints >= 0
+        hinted.view_last_seen(table)[hints[has_row]] = last_seen[has_row]
+        return created_rows
+
+    def _check_capacity(self, keys: U64) -> None:
         try:
             self.table.check_capacity(keys)
         except TableFullError as error:
@@ -133,61 +278,63 @@ class Storage:
             error.args = (f"the embedding is full at {error.capacity_rows:,} IDs; {advice}",)
             raise
 
-    def step(
-        self,
-        strings: dict[int, str],
-        total: hinted.GradientTotal,
-        optimizer: Optimizer,
-        l2: float,
-        shrink: float,
-    ) -> None:
-        """Apply one optimizer step, then free some expired rows. Call check_capacity() first.
+    def _forget_missing_rows(self, keys: U64) -> None:
+        """Drop the spare state of those keys that have no row, so that a new row does not inherit it."""
+        for spare in self.spares.values():
+            spare.forget(keys[~self.table.contains(keys)])
 
-        strings: The string IDs of the step, by key, or nothing for integer IDs.
-        l2, shrink: The weight decay that is added to the gradient, and that is applied after the step.
-        """
-        if optimizer.kind != self.table.spec.optimizer.kind:
-            self._reset_optimizer(optimizer)
-        elif optimizer != self.table.spec.optimizer:
-            self.table.set_optimizer(optimizer)
+    def _record_edit(self) -> None:
+        self._edit_count += 1
+        self.was_edited = True
 
-        table = self.table
-        keys = total.keys
-        created_rows = hinted.push_with_decay(table, total, l2, shrink)
-        if created_rows and strings:
-            self._strings.update((key, strings[key]) for key in keys[table.contains(keys)].tolist())
-        self.steps += 1
+    @contextmanager
+    def _without_preview(self) -> Iterator[None]:
+        clock = self.table.clock_s
+        self.preview(None)
+        try:
+            yield
+        finally:
+            self.table.set_clock(clock)
 
-        counts_steps = self.settings.ttl_s is None
-        now = table.clock_s + 1 if counts_steps else table.clock_s
-        table.expire(now_s=now, budget_rows=_SCANNED_PER_ID * keys.size)
-
-        if self.steps % _STEPS_BETWEEN_CLEANUPS == 0:
-            removed = table.drain_removals()
-            if self._strings:
-                # A freed key may have got a new row since.
-                for key in removed[~table.contains(removed)].tolist():
-                    self._strings.pop(key, None)
-
-    def assign(self, ids: Ids, weights: F32) -> None:
-        """Write the weights of some IDs, and reset their optimizer state."""
+    def assign(self, ids: Ids, weights: F32, *, is_training: bool) -> None:
+        """Write the weights of some IDs, and reset their optimizer state. Outside training, no other row expires."""
         id_type = common_id_type(self.id_type, ids.id_type)
-        self.check_capacity(ids.keys)
-        seen = np.full(ids.keys.size, self.table.clock_s, np.uint32)
+        clock = self.event_clock
+        batch_s = None if clock is None else clock.batch_s
+        is_first_time = clock is not None and clock.trained_s is None
+        time_s = batch_s if is_training or is_first_time else None
+
+        if clock is not None:
+            clock.check(self.table, time_s)
+        self.preview(time_s)
+        self._check_capacity(ids.keys)
+        if clock is not None:
+            clock.advance(self.table, time_s)
+
+        seen = np.full(ids.keys.size, max(self.table.clock_s, batch_s or 0), np.uint32)
         self.table.upsert(
             ids.keys, weights, initial_state(self.table.spec.optimizer, weights), seen
         )
+        for spare in self.spares.values():
+            spare.forget(ids.keys)
         self._strings.update(ids.strings)
         self.id_type = id_type
-        self.was_edited = True
+        self._record_edit()
 
     def interpolate_toward(self, source: Storage, weight: float) -> None:
         """Interpolate by ID like Tensor.lerp_(). Adopt the source's IDs and expiry, but no optimizer state."""
         if replace(source.settings, seed=self.settings.seed) != self.settings:
             raise SpecError("to average or copy two embeddings, create them with the same options")
         self.id_type = common_id_type(self.id_type, source.id_type)
-        self.was_edited = True
+        self._record_edit()
 
+        self.preview(None)
+        with source._without_preview():
+            self._interpolate_rows(source, weight)
+        if self.event_clock is not None and self.table.clock_s:
+            self.event_clock.trained_s = self.table.clock_s
+
+    def _interpolate_rows(self, source: Storage, weight: float) -> None:
         table = self.table
         rows = table.export()
         source_rows = source.table.export()
@@ -207,7 +354,7 @@ class Storage:
 
         # Advance to the source's time. A key stays if it is then unexpired in either table.
         table.expire(now_s=source.table.clock_s, budget_rows=table.rows.used_rows)
-        table.drain_removals()
+        self._forget_missing_rows(table.drain_removals())
         live = table.contains(keys) | source.table.contains(keys)
         table.upsert(keys[live], weights[live], state[live], seen[live])
         if strings := self._strings | source._strings:
@@ -226,20 +373,31 @@ class Storage:
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         """Return a copy of the state as the arrays STATE_KEYS. Equal states give equal arrays."""
-        rows = self.table.export()
+        with self._without_preview():
+            rows = self.table.export()
         counts = self.table.admission.export()
         order = np.argsort(rows.fids)
         keys = rows.fids[order]
+        weights = rows.weights[order]
 
+        optimizer_state = rows.state[order]
+        for spare in self.spares.values():
+            optimizer_state = np.hstack([optimizer_state, spare.read(keys, weights)])
+
+        clock = self.event_clock
         metadata: dict[str, Any] = {
+            "format": _FORMAT,
             "settings": asdict(self.settings),
             "optimizer": optimizer_settings(self.table.spec.optimizer),
             "lr": self.lr,
             "first_lr": self.first_lr,
             "id_type": self.id_type,
             "steps": self.steps,
-            "clock": self.table.clock_s,
-            "has_time": self._has_time,
+            "spares": self.describe_spares(),
+            "clock": self.version_at(None).clock,
+            "has_time": clock is not None and clock.trained_s is not None,
+            "earliest_time": None if clock is None else clock.earliest_s,
+            "is_gap_pending": clock is not None and clock.is_gap_pending,
             "filter": None,
         }
 
@@ -253,13 +411,20 @@ class Storage:
         strings = [self._strings[key] for key in keys.tolist()] if self._strings else []
         return {
             "ids": keys.view(np.int64),
-            "weights": rows.weights[order],
-            "optimizer_state": rows.state[order],
+            "weights": weights,
+            "optimizer_state": optimizer_state,
             "last_seen": rows.last_seen_s[order].astype(np.int64),
             "strings": _encode_json(strings),
             "filter": lines,
             "metadata": _encode_json(metadata),
         }
+
+    def describe_spares(self) -> list[dict[str, Any]]:
+        """Return the optimizer settings and the number of steps of each spare state."""
+        return [
+            {"optimizer": optimizer_settings(spare.table.spec.optimizer), "steps": spare.steps}
+            for spare in self.spares.values()
+        ]
 
     def load(self, state: Mapping[str, npt.NDArray[Any]]) -> None:
         """Replace the state. Raises PsError, TypeError or ValueError, and then changes nothing."""
@@ -279,13 +444,20 @@ class Storage:
         if state["ids"].dtype != np.int64:
             raise TypeError(f"the saved IDs must be int64, not {state['ids'].dtype}")
         keys = state["ids"].view(np.uint64)
+        weights = state["weights"].astype(np.float32, copy=False)
+
+        spares = [
+            settings.new_spare_state(optimizer_from_mapping(spare["optimizer"]), spare["steps"])
+            for spare in metadata.get("spares", [])
+        ]
+        widths = [table.spec.state_width, *(spare.table.spec.state_width for spare in spares)]
+        optimizer_state = state["optimizer_state"].astype(np.float32, copy=False)
+        own_state, *spare_states = np.hsplit(optimizer_state, np.cumsum(widths)[:-1])
+        for spare, spare_state in zip(spares, spare_states, strict=True):
+            spare.write(keys, weights, spare_state)
+
         table.reserve_rows(keys.size)
-        table.upsert(
-            keys,
-            state["weights"].astype(np.float32, copy=False),
-            state["optimizer_state"].astype(np.float32, copy=False),
-            state["last_seen"].astype(np.uint32),
-        )
+        table.upsert(keys, weights, own_state, state["last_seen"].astype(np.uint32))
         table.set_clock(metadata["clock"] if same_clock else 0)
 
         if metadata["filter"] is not None:
@@ -308,8 +480,12 @@ class Storage:
         self._strings = strings
         self.id_type = metadata["id_type"]
         self.steps = metadata["steps"]
-        self._has_time = metadata["has_time"]
-        self.was_edited = True
+        self.spares = {spare.table.spec.optimizer.kind: spare for spare in spares}
+        self.event_clock = _restore_clock(settings, table, metadata["has_time"])
+        if self.event_clock is not None:
+            self.event_clock.earliest_s = metadata.get("earliest_time")
+            self.event_clock.is_gap_pending = metadata.get("is_gap_pending", False)
+        self._record_edit()
 
         is_same_optimizer = (
             self.optimizer is None or self.optimizer.name == table.spec.update_rule_id
@@ -332,10 +508,27 @@ class Storage:
         elif saved_first_lr == self.first_lr:
             self.lr = saved_lr
 
-    def _reset_optimizer(self, optimizer: Optimizer) -> None:
-        """Move the weights to a table with the initial state of another kind of optimizer."""
+    def _select_optimizer(self, optimizer: Optimizer) -> SpareState | None:
+        """Prepare for a step of this optimizer. Return its spare state, or None if the table's rows have its state."""
+        spare = self.spares.get(optimizer.kind)
+        table = self.table if spare is None else spare.table
+        if optimizer.kind != table.spec.optimizer.kind:
+            self._switch_optimizer(optimizer)
+        elif optimizer != table.spec.optimizer:
+            table.set_optimizer(optimizer)
+        return spare
+
+    def _switch_optimizer(self, optimizer: Optimizer) -> None:
+        """Move the weights to a table with the initial state of a new kind of optimizer."""
         rows = self.table.export()
         counts = self.table.admission.export()
+
+        # The earlier optimizer may step again, unless the module names its own.
+        if self.steps and self.optimizer is None:
+            earlier = self.table.spec.optimizer
+            spare = self.spares[earlier.kind] = self.settings.new_spare_state(earlier, self.steps)
+            if rows.state.size:
+                spare.write(rows.fids, rows.weights, rows.state)
 
         table = self.settings.new_table(optimizer)
         table.reserve_rows(rows.fids.size)
@@ -351,6 +544,26 @@ class Storage:
             self._strings = {key: self._strings[key] for key in rows.fids.tolist()}
         self.table = table
         self.steps = 0
+
+
+def is_marked(state: Mapping[str, npt.NDArray[Any]]) -> bool:
+    """Return whether a state was saved with a row_mark() beside it, which the first format lacks."""
+    return bool(_decode_json(state["metadata"]).get("format", 1) >= _FORMAT)
+
+
+def row_mark(row_count: int) -> int:
+    """Return the number that a state_dict() has in place of the handle, to tie it to the table's arrays.
+
+    It is from 1 to 256, which every floating-point type of a model holds exactly. Only an empty table has 256.
+    """
+    return 1 + row_count % 255 if row_count else 256
+
+
+def _restore_clock(settings: Settings, table: Table, has_time: bool) -> EventClock | None:
+    if settings.ttl_s is None:
+        return None
+    # An average of tables that an earlier release has saved has a clock, although it was never given a time.
+    return EventClock(settings.ttl_s, table.clock_s if has_time or table.clock_s else None)
 
 
 def _encode_json(value: object) -> npt.NDArray[np.uint8]:

@@ -19,6 +19,7 @@ from trilith.base.errors import SpecError
 from trilith.torch import hinted
 from trilith.torch.ids import common_id_type
 from trilith.torch.optimizers import optimizer_settings
+from trilith.torch.stand_ins import valid_total
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.torch.gradients import Accumulator, PartialGradient
     from trilith.torch.handle import Handle
     from trilith.torch.ids import IdType
-    from trilith.torch.storage import Storage
+    from trilith.torch.storage import Storage, Version
 
     # The handles of a model's tables, by the names of their modules.
     Tables = Mapping[str, Handle]
@@ -38,7 +39,7 @@ class _Report(NamedTuple):
 
     gradient: PartialGradient | None
     id_type: IdType | None
-    time_s: int | None  # the time from set_time(), if there is one
+    time_s: int | None  # the latest time of the gradient's lookups, if they had one
     last_step: dict[str, Any]  # the number of steps, and the optimizer settings of the latest
     was_edited: bool  # see Storage.was_edited
 
@@ -51,7 +52,11 @@ def copy_from_first_rank(tables: Tables, ranks: Ranks) -> None:
         storage = handle.table_gradient.storage
         state = ranks.broadcast(storage.state() if ranks.is_first else {})
         if not ranks.is_first:
+            # replicate() copies the tables in the first forward pass, whose time may be set already.
+            batch_s = None if storage.event_clock is None else storage.event_clock.batch_s
             storage.load(state)
+            if storage.event_clock is not None:
+                storage.event_clock.batch_s = batch_s
         # load() may keep this rank's own learning rate.
         storage.lr, storage.first_lr = ranks.gather((storage.lr, storage.first_lr))[0]
         storage.was_edited = False
@@ -65,47 +70,55 @@ def average_gradients(tables: Tables, ranks: Ranks) -> None:
         reports = [rank_reports[index] for rank_reports in reports_by_rank]
         storage = handle.table_gradient.storage
         _check_same_steps(name, reports)
-        _merge_id_types_and_times(storage, reports)
+        storage.id_type = functools.reduce(common_id_type, [report.id_type for report in reports])
         if any(report.was_edited for report in reports):
             _check_same_contents(name, storage, ranks)
 
         gradients = [report.gradient for report in reports if report.gradient is not None]
         strings = {key: text for gradient in gradients for key, text in gradient.strings.items()}
-        mean = _mean(storage, gradients, len(reports)) if gradients else None
+        version = handle.table_gradient.advance_to(_latest_time(reports))
+        mean = _mean(storage, version, gradients, len(reports)) if gradients else None
         handle.table_gradient.replace_local_gradient(mean, strings, handle.device)
 
 
 def _report(accumulator: Accumulator) -> _Report:
     storage = accumulator.storage
+    gradient = accumulator.local_gradient()
+    last_step = {
+        "steps": storage.steps,
+        **optimizer_settings(storage.table.spec.optimizer),
+        "the list of other optimizers": storage.describe_spares(),
+    }
     return _Report(
-        gradient=accumulator.local_gradient(),
+        gradient=gradient,
         id_type=storage.id_type,
-        time_s=storage.time_s,
-        last_step={"steps": storage.steps, **optimizer_settings(storage.table.spec.optimizer)},
+        time_s=accumulator.time_s,
+        last_step=last_step,
         was_edited=storage.was_edited,
     )
 
 
-def _merge_id_types_and_times(storage: Storage, reports: Sequence[_Report]) -> None:
-    """Adopt the type that covers the IDs of all ranks, and the latest time of any rank."""
-    storage.id_type = functools.reduce(common_id_type, [report.id_type for report in reports])
-    for report in reports:
-        if report.time_s is not None:
-            storage.set_time(report.time_s)
+def _latest_time(reports: Sequence[_Report]) -> int | None:
+    return max((report.time_s for report in reports if report.time_s is not None), default=None)
 
 
 def _mean(
-    storage: Storage, gradients: Sequence[PartialGradient], rank_count: int
+    storage: Storage, version: Version, gradients: Sequence[PartialGradient], rank_count: int
 ) -> hinted.GradientTotal:
     """Average the gradients, and sum the occurrences. Every rank adds in the same order, so all get the same bits."""
     keys = np.concatenate([gradient.keys for gradient in gradients])
     grads = np.concatenate([gradient.grads for gradient in gradients])
     counts = np.concatenate([gradient.counts for gradient in gradients])
+    had_row = np.concatenate([gradient.has_row for gradient in gradients])
     grads /= np.float32(rank_count)
 
+    # A rank with an earlier time may have read a row that has expired by the time of the step.
+    total = hinted.GradientTotal(keys, np.where(had_row, 0, -1), grads, counts)
+    total = hinted.add_gradient_totals(valid_total(total, storage, version))
+
     # A key can be in another row on each rank, so hints are never sent.
-    _, hints = hinted.pull_with_hints(storage.table, keys)
-    return hinted.add_gradient_totals(hinted.GradientTotal(keys, hints, grads, counts))
+    storage.table.set_clock(version.clock)
+    return total._replace(hints=hinted.pull_with_hints(storage.table, total.keys)[1])
 
 
 def _check_same_options(tables: Tables, ranks: Ranks) -> None:

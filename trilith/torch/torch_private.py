@@ -35,6 +35,8 @@ _DDP_APIS_OF_WRAPPER = (
     "_delay_all_reduce_params",
     "_join_config.enable",
     "_join_config.throw_on_early_termination",
+    "_post_forward",
+    "_pre_forward",
     "_use_python_reducer",
 )
 
@@ -57,6 +59,36 @@ def clear_grad(tensor: torch.Tensor) -> None:
 def step_pre_hooks(optimizer: torch.optim.Optimizer) -> Any:
     """Return the ordered mapping of the hooks that run before an optimizer's step."""
     return optimizer._optimizer_step_pre_hooks
+
+
+def is_collective(function: Any) -> bool:
+    """Return whether a function or an operator sends tensors between ranks."""
+    # The module of an operator is like "torch._ops._c10d_functional".
+    return "c10d" in (getattr(function, "__module__", None) or "")
+
+
+def has_optimizer_in_backward(parameter: torch.Tensor) -> bool:
+    """Return whether _apply_optimizer_in_backward() was called for a parameter."""
+    return hasattr(parameter, "_in_backward_optimizers")
+
+
+def hook_forward_phases(
+    wrapper: DistributedDataParallel,
+    before: Callable[[DistributedDataParallel, Any], None],
+    after: Callable[[DistributedDataParallel, Any, Any], Any],
+) -> None:
+    """Run forward hooks around the two methods that the composable replicate() calls instead of the wrapper."""
+    pre_forward: Any = wrapper._pre_forward
+    post_forward: Any = wrapper._post_forward
+
+    def hooked_pre_forward(*inputs: Any, **kwargs: Any) -> Any:
+        before(wrapper, inputs)
+        return pre_forward(*inputs, **kwargs)
+
+    def hooked_post_forward(output: Any) -> Any:
+        return after(wrapper, (), post_forward(output))
+
+    vars(wrapper).update(_pre_forward=hooked_pre_forward, _post_forward=hooked_post_forward)
 
 
 def map_tensors(function: Callable[[torch.Tensor], Any], value: Any) -> Any:
