@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 # The interval and the timeout of requests to the broker.
 _EVERY_S = 1.0
 _CALL_TIMEOUT_S = 10.0
+# A broker without topic IDs reports zero, which is this in Base64.
+_NO_ID = "A" * 22
 
 
 class TopicIdentity:
@@ -70,8 +72,7 @@ class TopicIdentity:
                 self._pending_request = self._request_topic_description()
 
     def _record_topic_id(self, uuid: Any) -> None:
-        # A broker without topic IDs reports zero.
-        is_real = uuid and (uuid.get_most_significant_bits() or uuid.get_least_significant_bits())
+        is_real = bool(uuid) and str(uuid) != _NO_ID
         if not self.topic_id:
             self.topic_id = str(uuid) if is_real else ""
         elif is_real:
