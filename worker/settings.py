@@ -47,10 +47,10 @@ class TrainSection:
         default="auto",
     )
     keep_adapting: bool | None = key(
-        "Whether step sizes stop shrinking as the model ages. It sets the default `variance_floor` of "
-        "kalman, and the `decay` of default adagrad optimizers. If false, a new deepfm uses adagrad instead "
-        "of adam, and its layers default to [256, 128] instead of [64, 64]. null: true, except in stores of "
-        "earlier releases.",
+        "Whether step sizes stop shrinking as the model ages. If false, the `forgetting` and "
+        "`variance_floor` of kalman default to 0, and default adagrad optimizers have no `decay`. A new deepfm "
+        "then uses adagrad instead of adam, and its layers default to [256, 128] instead of [64, 64]. null: "
+        "true, except that stores of earlier releases have only `forgetting`.",
         True,
         default=None,
     )

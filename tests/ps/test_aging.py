@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+import trilith
 from tests.e2e.jobs import job_text
 from tests.ps.kalman_reference import Filter, Log, shard_of
 from trilith.base.errors import SpecError
@@ -192,5 +193,35 @@ def test_keep_adapting_is_on_for_new_stores_and_opt_in_for_legacy_stores(
     [layer] = (variable for variable in shard.dense if variable.name == "mlp.0.weight")
     layer_adapts = layer.optimizer.name == "adam" or layer.optimizer.decay > 0
     assert (shard.tables[0].optimizer.variance_floor > 0) == layer_adapts == adapts
+    assert (shard.tables[0].optimizer.forgetting == 0) == (given is False)
     stored = describe_model(before.shards)
     assert replace(describe_model(plan.shards), definition=stored.definition) == stored
+
+
+def test_forgetting_that_the_job_sets_applies_without_keep_adapting():
+    tables = {"default": {"optimizer": {"kind": "kalman", "forgetting": 0.1}}}
+    text = job_text(model={"kind": "fm"}, tables=tables, dense={}, train={"keep_adapting": False})
+    [shard] = resolve_plan(parse_job(text)).shards
+    assert shard.tables[0].optimizer.forgetting == 0.1
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("grain", ["example", "batch"])
+def test_predictions_settle_on_stationary_data_without_keep_adapting(grain):
+    def spread(*, keep_adapting):
+        random = np.random.default_rng(5)
+        model = trilith.Model(
+            "logistic",
+            label="click",
+            features={"slot": "categorical"},
+            tables={"default": {"optimizer": {"kind": "kalman"}}},
+            train={"keep_adapting": keep_adapting, "grain": grain},
+        )
+        predictions = []
+        for size in [40_000] + [1_000] * 10:
+            slots = random.integers(4, size=size)
+            model.partial_fit({"slot": slots, "click": random.random(size) < 0.1 + 0.1 * slots})
+            predictions.append(model.predict({"slot": np.arange(4)}))
+        return np.std(predictions, axis=0).mean()
+
+    assert spread(keep_adapting=False) < spread(keep_adapting=True) / 4

@@ -311,10 +311,16 @@ class Defaults:
         if not isinstance(optimizer, Kalman):
             return optimizer
 
-        # The variance floor bounds Kalman's steps from below. A floor that the job file sets always applies.
-        job_floor = self.job.document.value_at(("tables", table, "optimizer", "variance_floor"))
-        floor = optimizer.variance_floor if job_floor or self._keeps_adapting else 0.0
-        return replace(optimizer, fields=max(1, layout.feature_count), variance_floor=floor)
+        def is_set(key: str) -> bool:
+            return bool(self.job.document.value_at(("tables", table, "optimizer", key)))
+
+        # The variance floor bounds the steps of embeddings from below, and forgetting those of linear weights. A value
+        # that the job file sets always applies. Stores of earlier releases have no floor, but do forget.
+        if not self._keeps_adapting and not is_set("variance_floor"):
+            optimizer = replace(optimizer, variance_floor=0.0)
+        if self.job.settings.train.keep_adapting is False and not is_set("forgetting"):
+            optimizer = replace(optimizer, forgetting=0.0)
+        return replace(optimizer, fields=max(1, layout.feature_count))
 
     def _default_row_optimizer(self, table: str, layout: FeatureLayout) -> Optimizer:
         optimizer = self._stored_optimizer(table) or self._model_default_optimizer()
