@@ -30,7 +30,6 @@ from trilith.model.recommender.requests import Requests
 from trilith.model.recommender.tables import (
     ITEMS,
     USERS,
-    AddToHistory,
     history_entries,
     merge_histories,
 )
@@ -342,8 +341,9 @@ class SourcedRetriever(Retriever):
 
     def _build_requests(self, users: U64, session: I64, now_s: float, version: object) -> Requests:
         """Return a request whose history joins those of `users`, followed by the items of the session."""
+        rule = self._retrieval.state.history_rule
         if len(users):
-            history = merge_histories(self._predictor.pull({USERS: users})[USERS])
+            history = merge_histories(self._predictor.pull({USERS: users})[USERS], rule)
         else:
             # An unknown user has the ID 0 and an empty history.
             users = np.zeros(1, np.uint64)
@@ -356,7 +356,7 @@ class SourcedRetriever(Retriever):
             newest_stored_s = int(history.view(np.uint32)[0, HISTORY_HEAD])
             times_s = np.maximum(times_s, newest_stored_s)
             entries = history_entries(session, times_s, np.ones(len(session), np.float32))
-            AddToHistory().add(history, np.zeros(len(session), np.int64), entries)
+            rule.add(history, np.zeros(len(session), np.int64), entries)
         return Requests.from_rows(users[:1], np.array([now_s]), history, version)
 
     def _names_to_item_ids(self, names: Sequence[str]) -> I64:

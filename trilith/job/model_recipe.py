@@ -107,6 +107,8 @@ class ModelRecipe(Struct, frozen=True):
     shuffles: Whether sorted files may be shuffled by default.
     rates_vectors: Whether a feed also counts clicks by the hash buckets of its items' vector attributes.
     compresses_numbers: Whether a feed puts numeric attributes on a log scale.
+    keeps_habits: Whether a recommender was created with `repeats`, and so keeps each user's frequent items. It sets the
+        width of the histories, so it stays if `repeats` changes.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
     settling_layers: Whether those narrow layers use AdaGrad instead of Adam, because the labels are delayed.
     batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
@@ -147,6 +149,7 @@ class ModelRecipe(Struct, frozen=True):
     shares_numeric_rate: bool = False
     evicts: bool = False
     state_follows_ids: bool = False
+    keeps_habits: bool = False
     generations: dict[str, int] | None = None
     removed_inputs: tuple[str, ...] = ()
     trained_keep: float | None = None

@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
     from trilith.model.models.recommender import RecommenderCore
+    from trilith.model.recommender.requests import Requests
     from trilith.model.recommender.retrieval import RetrievedCandidates
     from trilith.model.recommender.updates import BatchChanges
     from trilith.ps.client import RoutingClient
@@ -307,7 +308,7 @@ class PushPlanner:
             logins = login_changes(state, batch, users, guests, items, pull)
             earlier_changes.append(logins)
             users = logins.owners
-            pull = logins.wrap_pull(pull)
+            pull = logins.wrap_pull(state, pull)
         changes = compute_batch_changes(self._retrieval, batch, users, items, sample_size, pull)
         updates = changes.updates
         for earlier in earlier_changes:
@@ -388,10 +389,21 @@ class PushPlanner:
 
         top = self._model_top_k(candidates, scores)
         popular = self._popular_top_k(candidates, targets)
+        own = None
+        if retrieval.state.repeats and retrieval.clicks is None:
+            own = self._own_top_k(candidates, requests)[is_measured]
         rows = changes.rows[is_measured]
         return RetrievalSample(
-            rows, items[rows], top[is_measured], popular[is_measured], changes.weight, items
+            rows, items[rows], top[is_measured], popular[is_measured], changes.weight, items, own
         )
+
+    def _own_top_k(self, candidates: RetrievedCandidates, requests: Requests) -> U64:
+        """Return each user's k most frequent items. Popularity over all time breaks ties, and fills a short list."""
+        popularity = candidates.popularity[-1]
+        # The tie-breaker lies between 0 and 1/2, so that it never outweighs an event.
+        tie_breaker = 0.25 + np.arctan(popularity) / (2 * np.pi)
+        scores = candidates.listed.own_counts(requests) + tie_breaker
+        return self._model_top_k(candidates, scores.astype(np.float32))
 
     def _popular_top_k(self, candidates: RetrievedCandidates, targets: I64) -> U64:
         """Return each request's k most popular candidates, which are the baseline of the top-k metrics.

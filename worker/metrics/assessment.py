@@ -29,6 +29,8 @@ _LEAST_SLATES = 100
 # Warn of overfitting if unchecked extra passes exceed this share of the examples. A deep model can overfit within a
 # fraction of its second pass.
 _OFTEN_REPEATED = 0.25
+# The values of Verdict.good, from worst to best.
+_RATINGS = (False, None, True)
 _DRIFT = (
     "THIS GAIN MAY NOT HOLD ON LATER RECORDS: it was measured on shuffled rows, but the data changes "
     "from its first rows to its last (in {}). Unless the rows are merely sorted, test the model on later "
@@ -98,7 +100,19 @@ def assess_model_quality(metrics: ProgressiveMetrics) -> Verdict:
 
 
 def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
-    """Judge whether recommendations beat recently popular items by more than the sampling error."""
+    """Judge recommendations against popular items, and against each user's own items if users repeat items."""
+    popular = _judge_hit_rate(metrics, "recently popular items")
+    if metrics.against_own is None or metrics.against_own.total().requests < _LEAST_REQUESTS:
+        return popular
+
+    own = _judge_hit_rate(metrics.against_own, "each user's own most frequent items")
+    # The worse result comes first, and gives the rating.
+    first, second = sorted([popular, own], key=lambda verdict: _RATINGS.index(verdict.good))
+    return Verdict(first.good, f"{first.text} {second.text}")
+
+
+def _judge_hit_rate(metrics: RetrievalMetrics, baseline: str) -> Verdict:
+    """Judge whether recommendations beat the baseline of `metrics` by more than the sampling error."""
     total = metrics.total()
     latest = metrics.second_half_summary()
     if total.requests < _LEAST_REQUESTS:
@@ -118,10 +132,10 @@ def _judge_recommendations(metrics: RetrievalMetrics) -> Verdict:
     )
 
     if abs(hit_rate - popular) <= margin:
-        return Verdict(None, f"Recommends about as well as recently popular items: {compared}")
+        return Verdict(None, f"Recommends about as well as {baseline}: {compared}")
     if hit_rate > popular:
-        return Verdict(True, f"Recommends better than recently popular items: {compared}")
-    return Verdict(False, f"RECOMMENDS WORSE THAN RECENTLY POPULAR ITEMS: {compared}")
+        return Verdict(True, f"Recommends better than {baseline}: {compared}")
+    return Verdict(False, f"RECOMMENDS WORSE THAN {baseline.upper()}: {compared}")
 
 
 def _judge_predictions(metrics: ProgressiveMetrics) -> Verdict:

@@ -30,6 +30,7 @@ class RetrievalSample(NamedTuple):
     popular: U64  # [m, k] the same for the "recently popular" baseline
     weight: float  # how many events each sampled event stands for
     items: U64  # the items of all the batch's events, for the denominator of coverage
+    own: U64 | None = None  # [m, k] each user's most frequent items, if users repeat items
 
     def subset(self, kept: I64) -> RetrievalSample:
         """Return the sample of a batch that has only the examples with the ascending indices `kept`."""
@@ -39,6 +40,7 @@ class RetrievalSample(NamedTuple):
             wanted=self.wanted[is_kept],
             top=self.top[is_kept],
             popular=self.popular[is_kept],
+            own=None if self.own is None else self.own[is_kept],
         )
 
 
@@ -118,7 +120,11 @@ class RetrievalWindow(NamedTuple):
 
 
 class RetrievalMetrics:
-    """Mergeable top-k metrics, in total and for the latest `keep` event-time windows. Not thread-safe."""
+    """Mergeable top-k metrics, in total and for the latest `keep` event-time windows. Not thread-safe.
+
+    against_own: The metrics of the samples that have each user's most frequent items, with those items as the
+        baseline in place of the popular ones. It is None until there is such a sample.
+    """
 
     def __init__(self, k: int, window_us: int | None, keep: int) -> None:
         self.k = k
@@ -129,9 +135,13 @@ class RetrievalMetrics:
         self._total: F64 = np.zeros(_WIDTH)
         self._windows: dict[int, F64] = {}
         self._distinct = {name: DistinctCount() for name in ("items", "top", "popular")}
+        self.against_own: RetrievalMetrics | None = None
 
     def update(self, sample: RetrievalSample, event_ts_us: I64) -> None:
         """Add a batch's sample. `event_ts_us` has the times of all the batch's examples."""
+        if sample.own is not None:
+            self._own_metrics().update(sample._replace(popular=sample.own, own=None), event_ts_us)
+
         self._distinct["items"].add(sample.items)
         if not len(sample.rows):
             return
@@ -234,6 +244,8 @@ class RetrievalMetrics:
         self._drop_old_windows()
         for name, count in other._distinct.items():
             self._distinct[name] = self._distinct[name].union(count)
+        if other.against_own is not None:
+            self._own_metrics().merge(other.against_own)
 
     def to_dict(self) -> dict[str, Any]:
         numbers = sorted(self._windows)
@@ -242,6 +254,7 @@ class RetrievalMetrics:
             "numbers": np.array(numbers, "<i8").tobytes(),
             "windows": np.array([self._windows[number] for number in numbers], "<f8").tobytes(),
             **{name: count.to_bytes() for name, count in self._distinct.items()},
+            **({} if self.against_own is None else {"own": self.against_own.to_dict()}),
         }
 
     def load(self, state: Mapping[str, Any], *, windows: bool) -> None:
@@ -253,6 +266,13 @@ class RetrievalMetrics:
             sums = np.frombuffer(state["windows"], "<f8").reshape(-1, _WIDTH)
             self._windows = dict(zip(numbers, sums, strict=True))
             self._drop_old_windows()
+        if "own" in state:
+            self._own_metrics().load(state["own"], windows=windows)
+
+    def _own_metrics(self) -> RetrievalMetrics:
+        if self.against_own is None:
+            self.against_own = RetrievalMetrics(self.k, self._window_us, self._max_windows)
+        return self.against_own
 
     def _add_to_window(self, number: int, sums: F64) -> None:
         self._windows[number] = self._windows.get(number, 0.0) + sums

@@ -117,7 +117,10 @@ def test_recommender_shows_only_top_k_metrics_and_keeps_them_on_resume(tmp_path)
         assert result.exit_code == 0, result.output
         runs.append(json.loads(out.read_text()))
     assert (runs[1]["examples"], runs[1]["catalog_updates"]) == (EVENTS, 25)
-    assert runs[1]["verdict_good"] is True
+    # Each user's three items are a perfect baseline.
+    assert runs[1]["verdict_good"] is None
+    assert "about as well as each user's own most frequent items" in runs[1]["verdict"]
+    assert "better than recently popular items" in runs[1]["verdict"]
     for name in ("hr@10", "coverage@10", "retrieval_requests", "windows"):
         assert runs[0][name] == runs[1][name]
     body = page.read_text().partition("<body")[2].partition("<script")[0]

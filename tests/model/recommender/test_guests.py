@@ -92,7 +92,7 @@ def test_replayed_login_moves_the_same_history_after_the_guest_shard_applied_it(
     first = login(8, pull)
 
     def later(wanted):
-        rows = dict(first.wrap_pull(pull)(wanted))
+        rows = dict(first.wrap_pull(state, pull)(wanted))
         return rows | ({LOGINS: first.updates[LOGINS].rows} if LOGINS in wanted else {})
 
     assert not later({USERS: guest})[USERS].any()

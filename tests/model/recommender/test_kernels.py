@@ -42,12 +42,12 @@ def shares_in(row):
     return {int(ids[at]): row[3 + at] / (row[0] + 2 * row[1]) for at in range(words[2])}
 
 
-def history_row(events, size=24):
+def history_row(events, size=24, latest=None):
     row = np.zeros((1, 2 + 3 * size), np.float32)
     if events:
         ids, times, weights = map(np.array, zip(*events, strict=True))
         entries = tables.history_entries(ids, times, weights.astype(np.float32))
-        tables.AddToHistory().add(row, zeros(len(events)), entries)
+        tables.AddToHistory(latest).add(row, zeros(len(events)), entries)
     return row
 
 
@@ -64,6 +64,26 @@ def test_neighbor_list_decays_and_evicts_its_lowest_weight_entry(count):
         kept, total = {item: w * left for item, w in kept.items()}, (total + weight) * left
     expected = {item: weight / (total + 2) for item, weight in kept.items()}
     assert shares_in(neighbors_row(pairs)) == pytest.approx(expected, rel=1e-3)
+
+
+@settings(max_examples=300)
+@given(st.lists(st.tuples(st.sampled_from(ITEMS[-9:]), st.integers(0, 40)), max_size=60))
+def test_a_full_history_evicts_the_older_item_with_the_lowest_squared_count_per_age(events):
+    kept = []
+    for item, time_s in events:
+        _, before_s, count = next((e for e in kept if e[0] == item), (item, 0, 0))
+        kept = [e for e in kept if e[0] != item]
+        if len(kept) == 6:
+            now_s = max(time_s, kept[0][1])
+            values = {e: e[2] ** 2 / (now_s - e[1] + 1) for e in reversed(kept[2:])}
+            kept.remove(min(values, key=values.get))
+        kept = sorted([(item, max(time_s, before_s), count + 1), *kept], key=lambda e: -e[1])
+
+    row = history_row([(*event, 1) for event in events], size=6, latest=2)
+    found = Requests.from_rows(np.ones(1, np.uint64), np.zeros(1), row)
+    columns = found.items, found.times_s, found.counts
+    assert [*zip(*(column[0, : len(kept)].tolist() for column in columns), strict=True)] == kept
+    assert (found.items[0, len(kept) :] == -1).all()
 
 
 @settings(max_examples=600)
@@ -122,7 +142,7 @@ def test_event_forms_cooccurrence_pairs_with_the_users_earlier_items(events):
     width, found = STATE.history_width, (zeros(most), zeros(most), np.zeros(most, np.float32))
     first = np.zeros((min(len(events), 9), width), np.float32)
     given = users, as_uint32(entries), weights, as_uint32(first)
-    count = find_pairs(np.zeros(2 * width, np.uint32), width, *given, *found)
+    count = find_pairs(np.zeros(2 * width, np.uint32), width, 24, *given, *found)
     assert [*zip(found[0][:count], found[1][:count], strict=True)] == [
         entry[:2] for entry in expected
     ]
@@ -144,7 +164,7 @@ def test_late_event_forms_cooccurrence_pairs_with_items_near_its_time(late, expe
     entry = tables.history_entries(*np.array(late)[:, None], one)
     found = zeros(50), zeros(50), np.zeros(50, np.float32)
     given = zeros(1), as_uint32(entry), one, np.zeros(0, np.uint32)
-    pairs = range(find_pairs(as_uint32(row), row.size, *given, *found))
+    pairs = range(find_pairs(as_uint32(row), row.size, (row.size - 2) // 3, *given, *found))
     lists, others, weights = found
     assert {(lists[i] // 2, others[i]): weights[i] for i in pairs if not lists[i] % 2} == expected
     assert {(others[i], lists[i] // 2) for i in pairs if lists[i] % 2} == {*expected}

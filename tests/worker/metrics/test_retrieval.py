@@ -123,6 +123,42 @@ def test_the_verdict_allows_for_the_sampling_error(batches, own, good, text):
     assert text in verdict.text
 
 
+def metrics_with_own_items(batches, own_items):
+    """Return the metrics of a model with the hit rate 0.5, if popular items have 0.1."""
+    metrics = ProgressiveMetrics(SPEC)
+    for number in batches:
+        draws = np.random.default_rng(number).random((3, 20))
+        own = sample_of(draws[2] < own_items, draws[2] < own_items).top
+        sample = sample_of(draws[0] < 0.5, draws[1] < 0.1)._replace(own=own)
+        metrics.retrieval.update(sample, (number * 20 + np.arange(20)) * 300_000)
+    return metrics
+
+
+@pytest.mark.parametrize(
+    ("own_items", "good", "start"),
+    [
+        (0.2, True, "Recommends better than recently popular items"),
+        (0.5, None, "Recommends about as well as each user's own"),
+        (0.8, False, "RECOMMENDS WORSE THAN EACH USER'S OWN"),
+    ],
+)
+def test_a_good_model_also_beats_the_users_own_items(own_items, good, start):
+    verdict = assess_job_quality(metrics_with_own_items(range(60), own_items))
+    assert verdict.good is good
+    assert verdict.text.startswith(start)
+    assert "better than recently popular items" in verdict.text
+    assert "own most frequent items" in verdict.text.lower()
+
+
+def test_the_comparison_with_own_items_is_merged_and_restored():
+    merged = ProgressiveMetrics(SPEC)
+    for batches in (range(30), range(30, 60)):
+        restored = ProgressiveMetrics(SPEC)
+        restored.restore(metrics_with_own_items(batches, 0.8).to_dict())
+        merged.merge(restored)
+    assert assess_job_quality(merged) == assess_job_quality(metrics_with_own_items(range(60), 0.8))
+
+
 def test_the_verdict_prints_the_margin_that_decides_it():
     metrics = metrics_from_batches(range(60), 0.6)
     recent = metrics.retrieval.second_half_summary()

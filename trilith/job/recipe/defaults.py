@@ -27,6 +27,7 @@ from trilith.model.models.dcn import DcnModel
 from trilith.model.models.deepfm import DeepFmModel
 from trilith.model.models.linear import LINEAR
 from trilith.model.models.pytorch.options import PyTorchModel
+from trilith.model.models.recommender import RecommenderModel
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.floor import FLOOR
 from trilith.model.stages.stacking import STACKING, Stacking
@@ -196,6 +197,13 @@ class Defaults:
         if stored is not None:
             return stored.settling_layers
         return has_traits(self.job.document, "label delay, join")
+
+    def keeps_habits(self, stored: ModelRecipe | None) -> bool:
+        """Return the recipe's `keeps_habits`."""
+        if stored is not None:
+            return stored.keeps_habits
+        options = task_of(self.job).model_options()
+        return isinstance(options, RecommenderModel) and options.repeats
 
     def with_layer_widths(self, options: ModelOptions) -> ModelOptions:
         """Return a model's options with the default widths of its recipe."""

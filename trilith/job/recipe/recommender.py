@@ -56,8 +56,9 @@ def with_item_attributes(features: FeatureSpec, recipe: ModelRecipe) -> FeatureL
     attributes = tuple(
         feature for feature in all_attributes if feature.attribute_of == features.recommended
     )
+    layout = replace(features.layout, keeps_habits=True) if recipe.keeps_habits else features.layout
     if not (attributes or features.selection):
-        return features.layout
+        return layout
 
     contexts = tuple(
         feature
@@ -65,7 +66,7 @@ def with_item_attributes(features: FeatureSpec, recipe: ModelRecipe) -> FeatureL
         if feature not in attributes and feature.kind not in _NO_CONTEXT_KINDS
     )
     return replace(
-        features.layout,
+        layout,
         attributes=attributes,
         selection=features.selection,
         contexts=contexts,

@@ -93,6 +93,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         shares_numeric_rate=stored is None or stored.shares_numeric_rate,
         evicts=inputs.is_new or (stored is not None and stored.evicts),
         state_follows_ids=state_follows_ids,
+        keeps_habits=defaults.keeps_habits(stored),
         settling_layers=defaults.has_settling_layers(stored),
         fast_layers=defaults.has_fast_layers(stored),
         item=item,

@@ -109,7 +109,8 @@ class CandidatesSection:
         default=128,
     )
     history: int = key(
-        "Number of latest distinct items to keep for each user. An item takes 12 bytes.",
+        "Number of latest distinct items to keep for each user. A model that was created with `repeats` also "
+        "keeps twice as many frequent older items. An item takes 12 bytes.",
         20,
         ge=2,
         le=1_000,
@@ -189,6 +190,7 @@ class RecommenderModel(CandidatesSection, ModelOptions):
             attributes=tuple(attributes),
             hides=any(weight < 0 for weight in (self.weights or {}).values()),
             count_reloads=self.count_reloads,
+            keeps_habits=layout.keeps_habits,
         )
         if layout.selection is None:
             return state

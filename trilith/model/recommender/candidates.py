@@ -144,6 +144,14 @@ class Candidates(NamedTuple):
         wanted_keys = requests << IDENTITY_BITS | items
         return matching_key_indices(candidate_keys, wanted_keys)
 
+    def own_counts(self, requests: Requests) -> I64:
+        """Return the number of events that each candidate has in the history of its request."""
+        owners, ages = np.nonzero(requests.items >= 0)
+        entries, candidates = self.find(owners, requests.items[owners, ages])
+        counts = np.zeros(len(self.items), np.int64)
+        counts[candidates] = requests.counts[owners[entries], ages[entries]]
+        return counts
+
 
 class RankerInput(NamedTuple):
     """An input of the ranker, which gets (log2(value + floor) - middle) / scale. Values are not negative.

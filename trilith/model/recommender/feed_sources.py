@@ -239,10 +239,7 @@ class IgnoredViews(FeedSource):
         # An item that the user has clicked can be a candidate only if users repeat items.
         clicks = np.zeros(len(listed.items), np.int64)
         if self.state.repeats:
-            # List each history entry by its request and position, and copy its event count to the matching candidate.
-            owners, ages = np.nonzero(requests.items >= 0)
-            entries, candidates = listed.find(owners, requests.items[owners, ages])
-            clicks[candidates] = requests.counts[owners[entries], ages[entries]]
+            clicks = listed.own_counts(requests)
 
         write_ignored_view_inputs(
             as_uint32(views),

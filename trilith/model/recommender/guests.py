@@ -60,7 +60,7 @@ class LoginChanges:
     owners: U64
     updates: dict[str, StateUpdate]
 
-    def wrap_pull(self, pull: Pull) -> Pull:
+    def wrap_pull(self, state: RecommenderState, pull: Pull) -> Pull:
         """Wrap `pull` so that it returns the histories as they are after the logins."""
 
         def pull_merged_histories(wanted: Mapping[str, U64]) -> Mapping[str, F32]:
@@ -72,7 +72,7 @@ class LoginChanges:
                 order = np.argsort(fids)
                 places = order.take(np.searchsorted(fids, moves.fids, sorter=order), mode="clip")
                 is_wanted = fids[places] == moves.fids
-                MoveHistories().add(rows[USERS], places[is_wanted], moves.rows[is_wanted])
+                state.history_rule.add(rows[USERS], places[is_wanted], moves.rows[is_wanted])
             return rows
 
         return pull_merged_histories

@@ -9,11 +9,12 @@ import numpy as np
 
 from trilith.model.recommender.kernels import merges
 from trilith.model.recommender.kernels.inputs import decode_histories
-from trilith.model.recommender.tables import decode_weights
+from trilith.model.recommender.tables import VISIT_GAP_S, decode_weights
 from trilith.ps.merge_rules import as_uint32
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.model.recommender.tables import RecommenderState
 
 _WEIGHTS = decode_weights(np.arange(merges.BYTE + 1))
 
@@ -37,7 +38,7 @@ class FeedRequests(NamedTuple):
 
 @dataclass(slots=True)
 class Requests:
-    """The users of r requests, with their latest h distinct items, newest first.
+    """The users of r requests, with the h distinct items of their histories, newest first.
 
     users: Their feature IDs, uint64[r]. now_s: The time of each request, float64[r].
     items: The low 48 bits of the items' feature IDs, int64[r, h], padded with -1. times_s, counts and weights
@@ -89,16 +90,17 @@ class Requests:
     def __len__(self) -> int:
         return len(self.users)
 
-    def excluded_items(self, *, repeats: bool) -> I64:
+    def excluded_items(self, state: RecommenderState) -> I64:
         """Return the items of each user's history that must not be recommended, with -1 in place of the others.
 
-        repeats: Whether an item may be recommended again. If False, the whole history is excluded. If True, only the
-            user's latest item and the items with an event in or after the second of the request are excluded.
+        Without `repeats`, the whole history is excluded. Otherwise, only the items with an event in or after the
+        second of the request are, and the user's latest item. With `keeps_habits`, that item returns at the next visit.
         """
-        if not repeats:
+        if not state.repeats:
             return self.items
         is_excluded = self.times_s >= np.floor(self.now_s)[:, None]
-        is_excluded[:, 0] = True
+        is_same_visit = self.now_s - self.times_s[:, 0] < VISIT_GAP_S
+        is_excluded[:, 0] = is_same_visit | (not state.keeps_habits)
         return np.where(is_excluded, self.items, -1)
 
 

@@ -33,6 +33,7 @@ from trilith.model.recommender.tables import (
     PROMISING,
     SEEN,
     USERS,
+    AddToHistory,
     as_float64,
     hash_id_pairs,
     hidden_item_fids,
@@ -173,7 +174,7 @@ class Retrieval:
             arrivals = item_arrival_count(rows[OUTCOMES])
             self._shared = _SharedFeedState(requests.version, promising, arrivals)
 
-        views = merge_histories(rows[VIEWS]) if has_guests else rows[VIEWS]
+        views = merge_histories(rows[VIEWS], AddToHistory()) if has_guests else rows[VIEWS]
         if seeds is None:
             seeds = _seeds(users, requests)
         requests.feed = FeedRequests(views, contexts, seeds, promising, arrivals)
@@ -195,7 +196,7 @@ class Retrieval:
         include_had: Whether to keep the items that the users have had.
         """
         no_items = np.empty((len(requests), 0), np.int64)
-        barred = no_items if include_had else requests.excluded_items(repeats=self.state.repeats)
+        barred = no_items if include_had else requests.excluded_items(self.state)
         if excluded is not None and excluded.size:
             barred = np.concatenate([barred, excluded], axis=1)
         if extra is None:

@@ -235,6 +235,49 @@ class OwnItems(CandidateSource):
         return SourceSupport(nearness.copy())
 
 
+class Habits(CandidateSource):
+    """Describes how regularly the user has each candidate. It proposes nothing, because OwnItems has these items.
+
+    own share: The item's share of the user's events.
+    own repeats: The number of times that the user came back to the item.
+    repeat share: The share of the user's events that came back to an item of the history.
+    """
+
+    name = OwnItems.name
+    reason = OwnItems.reason
+    # Imaginary events in the denominators, which keep the shares of a new user small.
+    _PRIOR_EVENTS = 20
+
+    def __init__(self, state: RecommenderState) -> None:
+        super().__init__(state)
+        inputs = (
+            RankerInput("own share", floor=1 / 1024, middle=-10, scale=2, is_optional=True),
+            RankerInput("own repeats", floor=1 / 4, middle=-2, scale=2, is_optional=True),
+            RankerInput("repeat share", floor=1 / 32, middle=-3, scale=2, is_optional=True),
+        )
+        self.inputs = inputs if state.keeps_habits else ()
+
+    def max_candidates(self, requests: Requests, k: int) -> int:
+        del requests, k
+        return 0
+
+    def propose(self, requests: Requests, k: int, pool: CandidatePool, pull: Pull) -> None:
+        del requests, k, pool, pull
+
+    def write_features(
+        self, requests: Requests, listed: Candidates, proposed: None, out: F32
+    ) -> SourceSupport:
+        del proposed
+        counts = listed.own_counts(requests)
+        events = requests.events + self._PRIOR_EVENTS
+        repeated_events = (requests.counts - 1).sum(axis=1, where=requests.items >= 0)
+
+        out[0] = counts / events[listed.requests]
+        out[1] = np.maximum(counts - 1, 0)
+        out[2] = (repeated_events / events)[listed.requests]
+        return SourceSupport(out[0].copy())
+
+
 class _NeighborSums(NamedTuple):
     """The result of Neighbors.propose(), and the first arguments of write_neighbor_inputs()."""
 
@@ -361,6 +404,7 @@ class Neighbors(CandidateSource):
 SOURCES: tuple[type[CandidateSource], ...] = (
     Popular,
     OwnItems,
+    Habits,
     SharedAttributes,
     NearVectors,
     HighCtrItems,

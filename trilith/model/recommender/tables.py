@@ -1,6 +1,6 @@
 """A recommender's state tables, with their keys, row layouts and merge rules.
 
-@users       a user's latest distinct items
+@users       a user's latest distinct items, and with `keeps_habits` also frequent older ones
 @seen        one row for each pair of a user and an item, if users do not repeat items
 @neighbors   two lists for an item: the items that users had after it, and before it
 @items       an item's decayed counts, and one row with the counts of all items
@@ -63,6 +63,11 @@ HALF_LIFE_NAMES = ("10m", "2h", "1d", "14d", "ever")
 PRIOR_EVENTS = 10
 # The entries of a list in @best or @promising.
 BEST_ITEMS = 128
+# With `keeps_habits`, a history has this many older items for each latest one. On a grocery log, a user's most frequent
+# items among 50 latest and 100 older ones predicted as well as those of the user's whole past.
+_OLDER_PER_LATEST = 2
+# If users repeat items, a pause of this length ends a visit, as is the convention of web analytics.
+VISIT_GAP_S = 1_800
 
 # The uint32 words of a history's entry: the time in seconds, the identity's low word, and a word that packs the
 # identity's high bits with the count and the weight's code.
@@ -92,13 +97,20 @@ class AddNeighbors(EntryRule):
 
 @dataclass(frozen=True)
 class AddToHistory(EntryRule):
-    """Keeps a user's latest distinct items, each with its latest time, its count and its largest weight."""
+    """Keeps a user's latest distinct items, each with its latest time, its count and its largest weight.
+
+    latest: If set, only this many items are the latest, and the rest of the row keeps frequent older items.
+    """
+
+    latest: int | None = None
 
     name = "add to history"
     entry_width = merges.ENTRY
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
-        merges.add_history_entries(as_uint32(rows), rows.shape[1], places, as_uint32(entries))
+        width = rows.shape[1]
+        latest = self.latest or (width - merges.HISTORY_HEAD) // merges.ENTRY
+        merges.add_history_entries(as_uint32(rows), width, latest, places, as_uint32(entries))
 
 
 @dataclass(frozen=True)
@@ -210,7 +222,9 @@ class RecommenderState:
     """The slots and sizes of a recommender's state, which determine its keys and tables.
 
     repeats: Whether an item may be recommended to a user who has had it.
-    neighbors, history: The entries of a list of neighbors, and of a user's history.
+    neighbors, history: The entries of a list of neighbors, and the latest items in a user's history.
+    keeps_habits: Whether histories also keep frequent older items, and the ranker is trained to recommend them at a
+        user's next visit (docs/design/retrieval.md#habits).
     hides: Whether some type of event hides its item from its user.
     count_reloads: Whether an event counts toward popularity and neighbors if it only repeats one of its user's.
     selection, contexts, numbers: Only a feed has them: its selection rules, the names of its context features with
@@ -238,10 +252,18 @@ class RecommenderState:
     click_name: str = ""
     further_labels: tuple[FurtherLabel, ...] = ()
     compresses_numbers: bool = False
+    keeps_habits: bool = False
 
     @property
     def history_width(self) -> int:
-        return merges.HISTORY_HEAD + merges.ENTRY * self.history
+        older = _OLDER_PER_LATEST * self.history if self.keeps_habits else 0
+        return merges.HISTORY_HEAD + merges.ENTRY * (self.history + older)
+
+    @property
+    def history_rule(self) -> AddToHistory:
+        """The merge rule of the @users table."""
+        rule = AddToHistory if self.guest_slot is None else MoveHistories
+        return rule(self.history if self.keeps_habits else None)
 
     @property
     def high_ctr_list_keys(self) -> U64:
@@ -256,8 +278,7 @@ class RecommenderState:
         has_seen = self.hides or not self.repeats
 
         # Widths count float32 words, so a 64-bit value takes two.
-        history_rule = MoveHistories() if guests else AddToHistory()
-        specs = [state_table_spec(USERS, self.history_width, history_rule, users)]
+        specs = [state_table_spec(USERS, self.history_width, self.history_rule, users)]
         if guests:
             receipt_width = LOGIN_TAG_WORDS + self.history_width
             specs.append(state_table_spec(LOGINS, receipt_width, Overwrite(), guests))
@@ -362,14 +383,14 @@ def history_entries(items: I64, times_s: I64, weights: F32) -> F32:
     return entries.view(np.float32)
 
 
-def merge_histories(rows: F32) -> F32:
-    """Merge rows of the @users table into the first, and return it as float32[1, width]."""
+def merge_histories(rows: F32, rule: AddToHistory) -> F32:
+    """Merge rows of the @users or @views table into the first, and return it as float32[1, width]."""
     for index in range(1, len(rows)):
         other = rows[index]
         used = int(other.view(np.uint32)[merges.HISTORY_USED])
         # A history lists its newest entry first, but entries must be added oldest first.
         entries = other[merges.HISTORY_HEAD :].reshape(-1, merges.ENTRY)[:used][::-1]
-        AddToHistory().add(rows, np.zeros(used, np.int64), entries.copy())
+        rule.add(rows, np.zeros(used, np.int64), entries.copy())
     return rows[:1]
 
 

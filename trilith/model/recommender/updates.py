@@ -24,6 +24,7 @@ from trilith.model.recommender.tables import (
     SEEN,
     TIME_WORD,
     USERS,
+    VISIT_GAP_S,
     AddDecayed,
     as_float64,
     decode_weights,
@@ -47,12 +48,10 @@ if TYPE_CHECKING:
 _US_PER_S = 1_000_000
 # The word of a history that has the time of its newest entry.
 _LATEST_TIME = HISTORY_HEAD + TIME_WORD
-# If users repeat items, an event counts again after this pause, which by convention ends a visit.
-_VISIT_GAP_S = 1_800
 
 
 class BatchChanges(NamedTuple):
-    """A batch's state updates by table, and a training request for each of its first events.
+    """A batch's state updates by table, and a training request for each of its sampled events.
 
     rows, wanted: Those events' indices in the batch, and the identities of their items.
     are_tests: Which requests count for the metrics. A request does not count if its item is one that it excludes, or
@@ -71,7 +70,7 @@ class BatchChanges(NamedTuple):
 def compute_batch_changes(
     retrieval: Retrieval, batch: Batch, users: U64, items: U64, sampled: int, pull: Pull
 ) -> BatchChanges:
-    """Return the changes that a batch makes, with requests for its first `sampled` events that have a user.
+    """Return the changes that a batch makes, with requests for `sampled` of its first events that have a user.
 
     Each request has its user's history up to its event, and all other state from before the batch. An event of a
     placeholder user such as "undefined" counts only toward popularity. A reload only updates its user's history.
@@ -112,29 +111,50 @@ def compute_batch_changes(
     updates |= user_updates
 
     # A basket that began in an earlier batch was not shuffled as a whole, so its order could give the item away.
-    sample = rows[:sampled]
-    stored = pulled[USERS].view(np.uint32)[user_places[:sampled]]
-    has_history = stored[:, HISTORY_USED] > 0
-    continues_basket = has_history & (stored[:, _LATEST_TIME] == seconds[:sampled])
+    stored = pulled[USERS].view(np.uint32)
+    has_history = stored[user_places, HISTORY_USED] > 0
+    continues_basket = has_history & (stored[user_places, _LATEST_TIME] == seconds)
+    if state.keeps_habits:
+        sample, moments = _sample_visits(user_places, seconds, continues_basket, sampled)
+    else:
+        sample = moments = np.arange(min(sampled, len(rows)))
 
-    # Finding the neighbors also fills `earlier_histories` with the history before each sampled event.
-    earlier_histories = np.empty((len(sample), state.history_width), np.float32)
+    # Finding the neighbors also fills `earlier_histories` with the history before each of the first events.
+    earlier_histories = np.empty((sample.max(initial=-1) + 1, state.history_width), np.float32)
     updates[NEIGHBORS] = _cooccurrence_updates(
         state, pulled[USERS], user_places, entries, weights[rows], earlier_histories
     )
 
     # A late event would teach the ranker to predict the past from a later history.
-    in_time = earlier_histories.view(np.uint32)[:, _LATEST_TIME] <= seconds[:sampled]
-    request_rows = sample[in_time]
+    in_time = earlier_histories.view(np.uint32)[moments, _LATEST_TIME] <= seconds[sample]
+    request_rows = rows[sample[in_time]]
     requests = Requests.from_rows(
-        users[request_rows], times_s[request_rows], earlier_histories[in_time]
+        users[request_rows], times_s[request_rows], earlier_histories[moments[in_time]]
     )
 
     wanted = identities[request_rows]
-    is_excluded = (requests.excluded_items(repeats=state.repeats) == wanted[:, None]).any(axis=1)
-    are_tests = ~(is_excluded | continues_basket[in_time])
+    is_excluded = (requests.excluded_items(state) == wanted[:, None]).any(axis=1)
+    are_tests = ~(is_excluded | continues_basket[sample[in_time]])
     events_per_request = len(rows) / max(len(sample), 1)
     return BatchChanges(updates, requests, request_rows, wanted, are_tests, events_per_request)
+
+
+def _sample_visits(users: I64, seconds: I64, continues_basket: Bool, count: int) -> tuple[I64, I64]:
+    """Return the indices of `count` events to train on, and of the event before which each one's request is made.
+
+    Most events of a large basket follow another one at once, but users also need recommendations when they arrive.
+    Every second request is therefore made before its event's basket. That history is lost for a basket that began in
+    an earlier batch, so its events are the last choice.
+
+    users: Each event's index among the batch's distinct users.
+    """
+    sample = np.sort(np.argsort(continues_basket, kind="stable")[:count])
+    _, first_events, baskets = np.unique(
+        users << 32 | seconds, return_index=True, return_inverse=True
+    )
+    moments = sample.copy()
+    moments[::2] = first_events[baskets[sample[::2]]]
+    return sample, moments
 
 
 def _find_reloads(
@@ -177,7 +197,7 @@ def _find_reloads(
 
     if state.repeats:
         previous_s = np.where(is_first, histories.times_s[cells], np.roll(times_s, 1))
-        is_reload &= np.abs(times_s - previous_s) < _VISIT_GAP_S
+        is_reload &= np.abs(times_s - previous_s) < VISIT_GAP_S
     reloads: I64 = order[is_reload]
     return reloads
 
@@ -249,6 +269,7 @@ def _cooccurrence_updates(
     count = find_pairs(
         as_uint32(histories),
         state.history_width,
+        state.history,
         users,
         as_uint32(entries),
         weights,

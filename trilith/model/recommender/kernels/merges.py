@@ -103,10 +103,30 @@ def identity_at(words: U32, at: Int) -> Int:
 
 
 @inlined
-def add_entry(words: U32, at: Int, width: Int, entries: U32, entry: Int) -> None:
+def _least_valuable(words: U32, first: Int, begin: Int, end: Int, now_s: Int) -> Int:
+    """Return the position from `begin` to `end` with the lowest count^2 / age, or the last such position.
+
+    The ratio has no time scale, so it suits hourly and monthly habits alike. A former favorite loses its place in the
+    end, which it would not by its count alone.
+    """
+    position = begin
+    lowest = np.inf
+    for j in range(begin, end):
+        count = np.int64(load(words, first + ENTRY * j + 2)) >> COUNT_SHIFT & BYTE
+        age_s = now_s - np.int64(load(words, first + ENTRY * j))
+        value = count * count / (age_s + 1.0)
+        if value <= lowest:
+            position = np.int64(j)
+            lowest = value
+    return position
+
+
+@inlined
+def add_entry(words: U32, at: Int, width: Int, latest: Int, entries: U32, entry: Int) -> None:
     """Insert the entry that starts at entries[entry] into a history, by its time and ahead of equal times.
 
     An item that is already there keeps one entry, with the later time, the larger weight and both counts.
+    A full history keeps its `latest` entries, and evicts the least valuable other one. Without others, the oldest leaves.
     """
     capacity = (width - HISTORY_HEAD) // ENTRY
     first = at + HISTORY_HEAD
@@ -128,6 +148,14 @@ def add_entry(words: U32, at: Int, width: Int, entries: U32, entry: Int) -> None
             time_s = max(time_s, load(words, first + ENTRY * j))
             freed = np.int64(j)
             break
+
+    # Make room for a new item among the older entries, and close the gap.
+    if freed == capacity and latest < capacity:
+        now_s = np.int64(max(time_s, load(words, first)))
+        evicted = _least_valuable(words, first, latest, capacity, now_s)
+        for j in range(first + ENTRY * evicted, first + ENTRY * (capacity - 1)):
+            store(words, j, load(words, j + ENTRY))
+        used = freed = np.int64(capacity - 1)
 
     # Find the new position. A full history drops an entry that is older than all of its own.
     place = np.int64(0)
@@ -151,10 +179,10 @@ def add_entry(words: U32, at: Int, width: Int, entries: U32, entry: Int) -> None
 
 
 @kernel
-def add_history_entries(words: U32, width: Int, places: I64, entries: U32) -> None:
-    """Insert entries (uint32[n * 3]) into histories."""
+def add_history_entries(words: U32, width: Int, latest: Int, places: I64, entries: U32) -> None:
+    """Insert entries (uint32[n * 3]) into histories. See add_entry() for `latest`."""
     for i in range(places.shape[0]):
-        add_entry(words, load(places, i) * width, width, entries, ENTRY * i)
+        add_entry(words, load(places, i) * width, width, latest, entries, ENTRY * i)
 
 
 @kernel

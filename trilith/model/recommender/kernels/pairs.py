@@ -49,6 +49,7 @@ def _write_pair(
 def find_pairs(
     histories: U32,
     width: Int,
+    latest: Int,
     users: I64,
     events: U32,
     event_weights: F32,
@@ -61,6 +62,7 @@ def find_pairs(
 
     A late event is also paired with the items after it, unless its own item is among them, as in a replay.
 
+    latest: The number of entries that a history keeps whatever their counts.
     users: Each event's row in `histories`.
     events: Their history entries, uint32[n * 3].
     earlier: Receives the history before each of the first events, as many as fit.
@@ -105,5 +107,5 @@ def find_pairs(
                 other = identity_at(histories, history_at + HISTORY_HEAD + ENTRY * j)
                 pairs = np.int64(_write_pair(out, pairs, item, other, later_items - j, weight))
 
-        add_entry(histories, history_at, width, events, ENTRY * i)
+        add_entry(histories, history_at, width, latest, events, ENTRY * i)
     return pairs
