@@ -64,10 +64,10 @@ def _choose_by_field(entries: Entries) -> list[_Choice]:
 
     choices = []
     for field in np.unique(entries.keys):
-        is_in_field = entries.keys == field
-        field_codes = codes[is_in_field]
+        members = entries.by_field.find(field, field)
+        field_codes = codes[members]
         if np.ptp(field_codes):
-            kind = _list_kind(entries.values[is_in_field])
+            kind = _list_kind(entries.values[members])
             choices.append(_Choice(f"field{field}_{kind}", str(field)))
         elif not is_constant[field_codes[0]]:
             entry_id = encoded.dictionary[field_codes[0]].as_py()

@@ -14,16 +14,35 @@ from trilith.ingest.sources.formats.sparse.column_names import (
     FieldList,
     NumberColumn,
     SelectedList,
+    Selection,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
     from trilith.base.arrays import F64, I64, Bool
-    from trilith.ingest.sources.formats.sparse.column_names import EntryColumn, Selection
+    from trilith.ingest.sources.formats.sparse.column_names import EntryColumn
 
 # As a 32-bit number, 0.7 is 0.699999988. This relative margin keeps it in the bin of 0.7.
 _ROUNDING_ERROR = 1e-7
+# Up to this many lists each scan all entries. For more lists, it is faster to sort the entries by key once.
+_MOST_SCANS = 16
+
+
+class KeyIndex:
+    """An index that finds the entries of a range of keys without scanning the others."""
+
+    def __init__(self, keys: I64) -> None:
+        # NumPy sorts 16-bit integers in linear time, and the numbers of fields nearly always fit.
+        narrow = keys.astype(np.int16)
+        self._order = np.argsort(narrow if np.array_equal(narrow, keys) else keys, kind="stable")
+        self._sorted_keys = keys[self._order]
+
+    def find(self, first: int, last: int) -> I64:
+        """Return the indices of the entries with keys from `first` to `last`, ordered by key and then by index."""
+        begin = self._sorted_keys.searchsorted(first, "left")
+        end = self._sorted_keys.searchsorted(last, "right")
+        return self._order[begin:end]
 
 
 class Entries:
@@ -79,9 +98,10 @@ class Entries:
         arrays = {}
         by_key = {}
         by_id = {}
+        has_many_lists = sum(map(_is_closed_list, columns.values())) > _MOST_SCANS
         for name, column in columns.items():
             if not isinstance(column, NumberColumn):
-                arrays[name] = self._read_list(column)
+                arrays[name] = self._read_list(column, uses_index=has_many_lists)
             elif column.has_field_and_index:
                 by_id[name] = column.key
             else:
@@ -101,9 +121,21 @@ class Entries:
         if any(column.has_field_and_index for column in numbers):
             is_found |= _is_in(self.ids, keys)
 
+        # The closed lists are looked up together, so that their number does not multiply the work.
+        fields = []
+        items = []
         for column in columns:
-            if not isinstance(column, NumberColumn):
+            if isinstance(column, SelectedList) and not column.is_open:
+                items += [*map(str, column.selection.ranges), *column.selection.exact]
+            elif isinstance(column, FieldList) and column.field is not None:
+                fields.append(column.field)
+            elif not isinstance(column, NumberColumn):
                 is_found |= self._find_in_list(column)
+
+        if fields:
+            is_found |= np.isin(self._fields, fields)
+        if items:
+            is_found |= self.find_selected(Selection.of_items(items))
         return is_found
 
     def find_selected(self, selection: Selection) -> Bool:
@@ -125,6 +157,24 @@ class Entries:
         is_in_field: Bool = self._fields == column.field
         return is_in_field
 
+    def _look_up_list(self, column: FieldList | SelectedList) -> I64:
+        """Return the ascending indices of the entries that _find_in_list() marks, through an index if possible."""
+        if isinstance(column, FieldList) and column.field is not None:
+            return self.by_field.find(column.field, column.field)
+        if isinstance(column, SelectedList) and not column.is_open and not column.selection.exact:
+            parts = [self._by_key.find(*keys) for keys in column.selection.ranges]
+            return np.sort(np.concatenate(parts))
+        return np.flatnonzero(self._find_in_list(column))
+
+    @cached_property
+    def by_field(self) -> KeyIndex:
+        """An index of the entries by their field."""
+        return KeyIndex(self._fields)
+
+    @cached_property
+    def _by_key(self) -> KeyIndex:
+        return self.by_field if self.has_fields else KeyIndex(self.keys)
+
     @cached_property
     def _fields(self) -> I64:
         """The field. libsvm has none, but stored models read an entry's position in its line as one."""
@@ -145,9 +195,14 @@ class Entries:
         sums_of = dict(zip(keys, sums[:-1], strict=True))
         return {name: sums_of[key] for name, key in key_of.items()}
 
-    def _read_list(self, column: FieldList | SelectedList) -> Any:
+    def _read_list(self, column: FieldList | SelectedList, *, uses_index: bool) -> Any:
         """Return a column of lists such as ["f3", "f7"]."""
-        listed = np.flatnonzero(self._find_in_list(column) & self.is_set)
+        if uses_index:
+            members = self._look_up_list(column)
+            listed = members[self.is_set[members]]
+        else:
+            listed = np.flatnonzero(self._find_in_list(column) & self.is_set)
+
         offsets = self._offsets(self.rows[listed])
         if isinstance(column, SelectedList):
             ids = self.ids.take(listed)
@@ -167,6 +222,13 @@ class Entries:
     def _offsets(self, rows: I64) -> Any:
         """Convert the ascending line numbers of entries to the offsets of a list column."""
         return rows.searchsorted(np.arange(self.size + 1))
+
+
+def _is_closed_list(column: EntryColumn) -> bool:
+    """Return whether a column lists only the entries of some fields or indices."""
+    if isinstance(column, SelectedList):
+        return not column.is_open
+    return isinstance(column, FieldList) and column.field is not None
 
 
 def _format_entries(ids: Any, values: F64, kind: str) -> Any:
