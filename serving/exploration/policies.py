@@ -13,9 +13,10 @@ import numpy as np
 import xxhash
 
 from trilith.base.jit.decorators import BRIEF
-from trilith.serving.errors import ConfigError
+from trilith.serving.errors import BadRequestError, ConfigError
 from trilith.serving.exploration.kernels.normal import CDF, STEPS, take_best_samples, win_chances
 from trilith.serving.exploration.kernels.slates import fill_slate, to_probabilities
+from trilith.serving.exploration.ranking import rank_slate
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I64, U64, Bool
@@ -34,6 +35,10 @@ _ALREADY_CHOSEN = -1
 _MOST = 100.0
 # A floor on deviations, so that indistinguishable candidates are ordered at random.
 _LEAST_DEVIATION = 1e-3
+# A random policy weighs every candidate again for each place. This limit on their product keeps a request at about 0.1 s.
+MOST_RANDOM_CHOICES = 10_000_000
+# With more places, sorting the candidates once is faster than scanning them for each place.
+_MOST_SCANNED_PLACES = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +167,8 @@ def sample_slate(
     request_id: Seeds the random draws, so the same arguments always give the same slate.
     random_share: The share of request IDs that get a uniformly random slate. All propensities include it.
     are_logits: False if `logits` holds the predictions themselves.
+
+    Raises BadRequestError if a random policy would exceed MOST_RANDOM_CHOICES.
     """
     n = len(logits)
     policy = explore.policy
@@ -169,6 +176,13 @@ def sample_slate(
     if len(deviations) != n:
         raise ValueError(f"there are {n} logits, but {len(deviations)} standard deviations")
     k = min(explore.places, n)
+    is_ranking = isinstance(policy, Ucb) or policy == BEST_FIRST
+    if not is_ranking and k * n > MOST_RANDOM_CHOICES:
+        raise BadRequestError(
+            f"exploring {k:,} places among {n:,} candidates exceeds the limit of "
+            f"{MOST_RANDOM_CHOICES:,} for their product; request fewer places, or rank the "
+            "candidates with ucb, or with epsilon_greedy and epsilon 0"
+        )
 
     # The shift makes the seed a nonnegative int64, so it never equals _ALREADY_CHOSEN.
     seed = xxhash.xxh3_64_intdigest(key, _POLICY_SEED) >> 1
@@ -205,6 +219,15 @@ def sample_slate(
             deviations = np.maximum(policy.scale * deviations, _LEAST_DEVIATION)
             if not is_random:
                 chosen, samples = _choose_thompson(logits, deviations, k, key)
+
+    if is_ranking and k > _MOST_SCANNED_PLACES:
+        ranked = rank_slate(logits, logits + bonus * deviations, k, chosen)
+        if random_share:
+            _mix_in_uniform(ranked.propensities, n, random_share)
+        if are_logits:
+            to_probabilities(ranked.scores)
+            to_probabilities(ranked.greedy_scores)
+        return Slate(*ranked, is_random)
 
     if chosen is None:
         chosen = np.empty(k, np.int64)

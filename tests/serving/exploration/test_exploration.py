@@ -24,7 +24,7 @@ from trilith.ps.stream import Span
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings
-from trilith.serving.errors import ConfigError, RequestRefusedError
+from trilith.serving.errors import BadRequestError, ConfigError, RequestRefusedError
 from trilith.serving.exploration import policies
 from trilith.serving.exploration.policies import (
     EpsilonGreedy,
@@ -284,3 +284,36 @@ def test_impressions_record_the_chosen_items_and_their_propensities() -> None:
     [plain] = [row for row in rows if row["request_id"] == "plain"]
     assert plain["propensity"] == 1.0
     assert "sampled_score" not in plain
+
+
+@pytest.mark.parametrize("policy", [EpsilonGreedy(0.0), Ucb(2.0)])
+@pytest.mark.parametrize("random_share", [None, 0.5])
+def test_a_long_ranking_equals_the_kernels_slate_without_scanning(
+    policy, random_share, monkeypatch
+) -> None:
+    random = np.random.default_rng(0)
+    logits = random.integers(-9, 9, 300) / 4  # many candidates tie
+    deviations = random.integers(0, 4, 300) / 4
+
+    def slates():
+        return [
+            sample_slate(Explore(policy, places), logits, deviations, f"r{number}", random_share)
+            for number in range(8)
+            for places in (65, 300)
+        ]
+
+    with monkeypatch.context() as patch:
+        patch.setattr(policies, "_MOST_SCANNED_PLACES", 300)
+        scanned = slates()
+    monkeypatch.setattr(policies, "fill_slate", pytest.fail)
+
+    assert any(slate.is_random for slate in scanned) == bool(random_share)
+    for expected, ranked in zip(scanned, slates(), strict=True):
+        for name in expected.__slots__:
+            np.testing.assert_array_equal(getattr(ranked, name), getattr(expected, name))
+
+
+@pytest.mark.parametrize("policy", [EpsilonGreedy(0.1), Optimistic(), Thompson()])
+def test_a_random_policy_rejects_too_many_places_of_too_many_candidates(policy) -> None:
+    with pytest.raises(BadRequestError, match=r"1,001 places among 10,000 .* 10,000,000"):
+        sample_slate(Explore(policy, 1_001), np.zeros(10_000), np.ones(10_000), "r")
