@@ -14,6 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, ClassVar, NamedTuple
 from weakref import WeakKeyDictionary
 
+from xxhash import xxh3_128_digest
+
 from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
@@ -36,6 +38,7 @@ from trilith.ps.store.names import (
     parse_cursor,
     parse_shard_number,
     parse_snapshot,
+    snapshot_file_name,
 )
 from trilith.ps.store.records.identity import read_identity
 from trilith.ps.store.records.lease_record import fencing_tokens
@@ -93,6 +96,8 @@ class CheckpointCatalog:
         self.location = location
         # The manifests of the last listing, by file name.
         self._manifests: dict[str, Manifest] = {}
+        # The hash of each snapshot file among them, by file name.
+        self._snapshot_hashes: dict[str, bytes] = {}
         # The chains and the description that were read last, whose objects the next manifest can share.
         self._chains: dict[int, ShardChain] = {}
         self._description: ModelDescription | None = None
@@ -167,6 +172,23 @@ class CheckpointCatalog:
         """
         manifest = self.read(self.find(which))
         return self.manifest_avoiding_damage(manifest, damaged=()) or manifest
+
+    def has_snapshot(self, name: str) -> bool:
+        """Return whether a readable snapshot has this name."""
+        file = snapshot_file_name(name)
+        try:
+            decode_snapshot(self.location.read(file), file)
+        except (FileMissingError, CorruptFileError, ForeignFileError):
+            return False
+        return True
+
+    def missing_files(self, manifest: Manifest) -> list[str]:
+        """Return the files that a manifest references but the store lacks, without reading other manifests."""
+        listed = Inventory(
+            blocks=self._list_file_sizes(BLOCKS, block_name),
+            bases=self._list_file_sizes(BASES, base_name),
+        )
+        return listed.missing_files(manifest)
 
     def find(self, which: str) -> Cursor:
         """Return the newest checkpoint with this snapshot name or epoch. Raises NoCheckpointError."""
@@ -260,11 +282,7 @@ class CheckpointCatalog:
             manifest = self.read(newest)
         except (NoCheckpointError, CorruptFileError):
             return None
-        listed = Inventory(
-            blocks=self._list_file_sizes(BLOCKS, block_name),
-            bases=self._list_file_sizes(BASES, base_name),
-        )
-        return None if listed.missing_files(manifest) else manifest
+        return None if self.missing_files(manifest) else manifest
 
     def _manifest_files(self) -> tuple[dict[str, FileInfo], dict[str, FileInfo]]:
         """List the manifest files and the snapshot files, by name."""
@@ -284,24 +302,28 @@ class CheckpointCatalog:
         faults: Receives the error message of each unreadable file.
         foreign: Receives the names of the files that have another format version.
         """
+        cached = self._manifests
+        hashes: dict[str, bytes] = {}
 
         def try_read_manifest(name: str) -> Manifest | CorruptFileError | ForeignFileError | None:
             try:
                 data = self.location.read(name)
-                if parse_snapshot(name):
-                    return decode_snapshot(data, name).manifest
-                return decode_manifest(data, name)
+                if not parse_snapshot(name):
+                    return decode_manifest(data, name)
+                hashes[name] = xxh3_128_digest(data)
+                if name in cached and hashes[name] == self._snapshot_hashes.get(name):
+                    return cached[name]
+                return decode_snapshot(data, name).manifest
             except FileMissingError:  # pruned since the listing
                 return None
             except (CorruptFileError, ForeignFileError) as error:
                 return error
 
-        # A snapshot name may be reused for another checkpoint, so only manifest files stay cached.
-        cacheable = {name for name in names if parse_snapshot(name) is None}
-        self._manifests = {
-            name: manifest for name, manifest in self._manifests.items() if name in cacheable
+        # A snapshot name may be reused for another checkpoint, so its file is read again, and decoded if it has changed.
+        manifests = {
+            name: cached[name] for name in names if name in cached and not parse_snapshot(name)
         }
-        wanted = [name for name in names if name not in self._manifests]
+        wanted = [name for name in names if name not in manifests]
         if self.location.is_local or len(wanted) < 2:
             results = list(map(try_read_manifest, wanted))
         else:
@@ -315,8 +337,12 @@ class CheckpointCatalog:
                 faults[name] = str(result)
                 foreign.add(name)
             elif result is not None:
-                self._manifests[name] = self._intern_manifest(result)
-        return self._manifests
+                is_cached = result is cached.get(name)
+                manifests[name] = result if is_cached else self._intern_manifest(result)
+
+        self._manifests = manifests
+        self._snapshot_hashes = hashes
+        return manifests
 
     def _intern_manifest(self, manifest: Manifest) -> Manifest:
         """Return a copy that uses less memory, because a store may have thousands of manifests.

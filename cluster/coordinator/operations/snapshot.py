@@ -104,7 +104,7 @@ def check_snapshot_name(store: CheckpointStore, name: str) -> None:
             f"the snapshot name {name!r} is reserved for the anomaly guard; choose another name"
         )
     with store.open_catalog() as catalog:
-        if name in catalog.take_inventory().pins:
+        if catalog.has_snapshot(name):
             raise SpecError(f"snapshot {name!r} already exists; choose another name")
 
 

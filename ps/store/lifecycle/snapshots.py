@@ -41,7 +41,7 @@ def create_snapshot(catalog: CheckpointCatalog, name: str, at: Cursor, *, now_us
         return existing
 
     crash_point("pin.check_files")
-    missing = catalog.take_inventory().missing_files(snapshot.manifest)
+    missing = catalog.missing_files(snapshot.manifest)
     if missing:
         location.delete([file])
         raise NoCheckpointError(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +17,7 @@ from trilith.ps.store.manifest import (
     Manifest,
     ShardChain,
     Snapshot,
+    decode_snapshot,
     encode_manifest,
     encode_snapshot,
 )
@@ -361,3 +363,26 @@ def test_the_manifests_of_a_catalog_share_their_common_parts_in_memory(tmp_path)
     first, second = CheckpointCatalog(store).take_inventory().oldest_first()
     assert first.description is second.description
     assert first.shards[0].blocks[0] is second.shards[0].blocks[0]
+
+
+def test_an_inventory_decodes_only_the_snapshots_that_have_changed(tmp_path, monkeypatch):
+    store = open_location(str(tmp_path))
+    put(store, make_manifest(1), make_manifest(2))
+
+    def name_checkpoint(name, epoch):
+        snapshot = Snapshot(name, 1, make_manifest(epoch))
+        store.write(f"snapshots/{name}.snapshot", [encode_snapshot(snapshot)])
+
+    for name in "abc":
+        name_checkpoint(name, 1)
+    catalog = CheckpointCatalog(store)
+    catalog.take_inventory()
+
+    decode = Mock(wraps=decode_snapshot)
+    monkeypatch.setattr("trilith.ps.store.catalog.decode_snapshot", decode)
+    name_checkpoint("b", 2)
+    store.delete(["snapshots/c.snapshot"])
+    for _ in range(3):
+        assert catalog.take_inventory().pins == {"a": Cursor(1, 1), "b": Cursor(2, 1)}
+    assert decode.call_count == 1
+    assert [catalog.has_snapshot(name) for name in "abc"] == [True, True, False]
