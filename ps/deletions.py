@@ -41,27 +41,36 @@ class Deletions:
         ids = dict(self.ids)
         epochs = dict(self.purged_at)
         for column, new_ids in added.items():
-            empty = new_ids[:0]
-            all_ids = np.append(ids.get(column, empty), new_ids)
-            all_epochs = np.append(epochs.get(column, empty), np.zeros_like(new_ids))
+            wanted = sorted_union(new_ids)
+            if column not in ids:
+                ids[column] = wanted
+                epochs[column] = np.full_like(wanted, purged_at)
+                continue
 
-            # An ID that is listed already comes first, so it keeps its epoch.
-            ids[column], first_indexes = np.unique(all_ids, return_index=True)
-            epochs[column] = all_epochs[first_indexes]
+            # The list may be long, so the IDs are inserted without sorting it again.
+            listed = ids[column]
+            missing = _missing_from(listed, wanted)
+            places = listed.searchsorted(missing)
+            ids[column] = np.insert(listed, places, missing)
+            epochs[column] = np.insert(epochs[column], places, 0)
 
-            needs_epoch = (epochs[column] == 0) & np.isin(ids[column], new_ids)
-            epochs[column][needs_epoch] = purged_at
+            entries = ids[column].searchsorted(wanted)
+            epochs[column][entries[epochs[column][entries] == 0]] = purged_at
         return Deletions(ids, epochs, self.version)
 
     def merged(self, ids: Mapping[str, U64]) -> Deletions:
         """Return a copy that also lists these IDs as pending, or this object if it has them all."""
-        added = {}
-        for column, wanted in ids.items():
-            listed = self.ids.get(column)
-            missing = wanted if listed is None else wanted[~is_among(wanted, listed)]
-            if len(missing):
-                added[column] = missing
+        added = self.unlisted(ids)
         return self.with_ids(added) if added else self
+
+    def unlisted(self, ids: Mapping[str, U64]) -> dict[str, U64]:
+        """Return those of `ids` that this list lacks, without the columns that have none."""
+        unlisted = {}
+        for column, wanted in ids.items():
+            missing = _missing_from(self.ids.get(column, wanted[:0]), wanted)
+            if len(missing):
+                unlisted[column] = missing
+        return unlisted
 
     def as_of(self, epoch: int) -> Deletions:
         """Return a copy in which the IDs that were purged after `epoch` are pending, as that checkpoint may hold them."""
@@ -73,6 +82,32 @@ class Deletions:
 
 
 NO_DELETIONS = Deletions()
+
+
+def sorted_union(*parts: U64) -> U64:
+    """Return the sorted distinct values of some arrays.
+
+    This takes linear time if the arrays are sorted, and is much faster than np.union1d(), which hashes and then sorts.
+    """
+    values = np.concatenate(parts)
+    runs = np.count_nonzero(values[1:] <= values[:-1]) + 1
+    if runs == 1:
+        return values
+
+    # The stable sort merges sorted runs, but is slower than the default one on values in a random order.
+    has_long_runs = runs < len(values) // 100
+    values.sort(kind="stable" if has_long_runs else None)
+
+    is_first = np.ones(len(values), np.bool_)
+    is_first[1:] = values[1:] != values[:-1]
+    return values[is_first]
+
+
+def _missing_from(ascending: U64, values: U64) -> U64:
+    """Return the values that a sorted array lacks."""
+    if np.array_equal(ascending, values):
+        return values[:0]
+    return values[~is_among(values, ascending)] if len(ascending) else values
 
 
 def is_among(values: U64, ascending: U64) -> Bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import TYPE_CHECKING
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
@@ -23,7 +23,7 @@ from trilith.model.features import Cross
 from trilith.model.features.entries import is_missing
 from trilith.model.fid_columns import PackedColumns
 from trilith.model.fids import STRANGER_SALT
-from trilith.ps.deletions import NO_DELETIONS, is_among
+from trilith.ps.deletions import NO_DELETIONS, is_among, sorted_union
 from trilith.ps.store.formats.rows import select_rows
 from trilith.serving.replica.shard_tables import ShardTables
 
@@ -44,14 +44,24 @@ class DeletedRows:
         self._keys: U64 = np.empty(0, np.uint64)
         self.fids = self._keys
         self.deletions = NO_DELETIONS
-        # The tables from which all deleted rows have been removed.
-        self._clean = WeakSet[ShardTables]()
+        # The features for which the keys of `deletions` were computed.
+        self._features: FeatureSpec | None = None
+        # For the tables that have been cleaned before, the keys that were deleted since then.
+        self._unremoved = WeakKeyDictionary[ShardTables, "U64"]()
 
     def add(self, features: FeatureSpec, deletions: Deletions) -> None:
-        self.fids = np.union1d(self.fids, deleted_fids(features, deletions.ids))
+        """Adopt a list of deletions. Only the keys of its new IDs are computed, unless the features have changed."""
+        known = self.deletions if features is self._features else NO_DELETIONS
+        added = known.unlisted(deletions.ids)
+        if added:
+            keys = own_row_keys(features, added)
+            self.fids = sorted_union(self.fids, deleted_fids(features, added))
+            self._keys = sorted_union(self._keys, keys)
+            for tables, unremoved in list(self._unremoved.items()):
+                self._unremoved[tables] = np.append(unremoved, keys)
+
         self.deletions = deletions
-        self._keys = np.union1d(self._keys, own_row_keys(features, deletions.ids))
-        self._clean.clear()
+        self._features = features
 
     def replace_in_fids(self, fids: U64) -> U64:
         """Return the feature IDs with an unseen one in place of each deleted one."""
@@ -115,6 +125,9 @@ class DeletedRows:
     def remove_from(self, shards: ShardSet) -> None:
         """Remove the deleted rows from shards that are served, or are about to be."""
         for tables in shards.tables():
-            if isinstance(tables, ShardTables) and tables not in self._clean:
-                tables.remove(self._keys)
-                self._clean.add(tables)
+            if not isinstance(tables, ShardTables):
+                continue
+            keys = self._unremoved.get(tables, self._keys)
+            if len(keys):
+                tables.remove(keys)
+            self._unremoved[tables] = np.empty(0, np.uint64)

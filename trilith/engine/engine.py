@@ -12,7 +12,6 @@ from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, Self
 
-import numpy as np
 import xxhash
 
 from trilith.base.metrics import sum_records
@@ -27,7 +26,7 @@ from trilith.job.opening.stream import open_stream
 from trilith.job.plan import Plan
 from trilith.model.recent_examples import RecentExamples
 from trilith.ps.client import RoutingClient
-from trilith.ps.deletions import NO_DELETIONS, Deletions
+from trilith.ps.deletions import NO_DELETIONS, Deletions, sorted_union
 from trilith.ps.shard.shard import Shard
 from trilith.ps.status import GAP_ADVICE, TableCounter, TableStats
 from trilith.ps.store.description import describe_model
@@ -256,7 +255,7 @@ class Engine:
         self.deletions = deletions
         features = self.spec.examples.features
         described = self.spec.shards[0].features  # this includes removed features
-        keys = np.union1d(
+        keys = sorted_union(
             deleted_ids.own_row_keys(features, deletions.ids),
             stored_deleted_fids(described, deletions.ids),
         )

@@ -31,7 +31,7 @@ from trilith.model.recommender.tables import (
     hash_id_pairs,
     hidden_item_fids,
 )
-from trilith.ps.deletions import is_among
+from trilith.ps.deletions import is_among, sorted_union
 from trilith.ps.store.formats.rows import mix64
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
             keys.append(fids[is_in_slot] ^ salt)
     if features.pair_counts is not None:
         keys.append(label_count_keys(fids))
-    return np.unique(np.concatenate(keys))
+    return sorted_union(*keys)
 
 
 def label_count_keys(fids: U64) -> U64:

@@ -13,6 +13,7 @@ from trilith.base.errors import CorruptFileError, FileMissingError, ForeignFileE
 from trilith.model.batch import Batch, FidColumn
 from trilith.model.fids import IDENTITY_MASK, MISSING_IDENTITY, slot_prefix
 from trilith.ps.block.fields import FieldReader
+from trilith.ps.deletions import is_among
 from trilith.ps.features import FeatureDescription, feature_differences
 from trilith.ps.labels import LabelTarget
 from trilith.ps.store.changes.label_change import kept_labels, redefined_labels, renamed_inputs
@@ -148,7 +149,8 @@ class RecentExamples:
         is_deleted = np.zeros(self.size, np.bool_)
         for column, identities in deleted.items():
             owners = self._identities_in(column)
-            is_deleted |= np.isin(owners, identities)
+            if len(identities):
+                is_deleted |= is_among(owners, identities)
 
             # An example without a recorded ID may belong to any user, so each new deletion drops it.
             # A list of deleted IDs only grows, so its length shows whether it has new entries.

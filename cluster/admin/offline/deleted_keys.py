@@ -21,7 +21,7 @@ from trilith.model.deleted_ids import (
 )
 from trilith.model.fids import IDENTITY_BITS
 from trilith.model.recommender.tables import hidden_item_fids
-from trilith.ps.deletions import is_among
+from trilith.ps.deletions import is_among, sorted_union
 from trilith.ps.status import TableCounter
 from trilith.ps.store.merging.erasure import row_files
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
@@ -59,7 +59,7 @@ def keys_to_omit(location: Location, manifest: Manifest, on_progress: Callable[[
     if not deletions.ids:
         return NO_KEYS
     keys = find_deleted_keys(location, manifest, row_files(manifest.shards), deletions, on_progress)
-    return np.union1d(keys.own, keys.combined)
+    return sorted_union(keys.own, keys.combined)
 
 
 def find_deleted_keys(
@@ -84,7 +84,9 @@ def find_deleted_keys(
     combined = [NO_KEYS]
     if pending := deletions.pending:
         users = stored_deleted_fids(described, pending)
-        rows = _StoredRows(location, files, np.union1d(users, hidden_item_fids(users)), on_progress)
+        rows = _StoredRows(
+            location, files, sorted_union(users, hidden_item_fids(users)), on_progress
+        )
         counters = _table_counters(location, manifest)
         steps = purge_steps(users, rows.list_fids(ITEM_TABLES), counters, rows.read)
         if features is not None:
@@ -95,8 +97,8 @@ def find_deleted_keys(
                 combined += rows.select_stored(tables, chunks)
 
     return DeletedKeys(
-        own=np.unique(np.concatenate(own)),
-        combined=np.unique(np.concatenate(combined)),
+        own=sorted_union(*own),
+        combined=sorted_union(*combined),
         is_complete=features is not None,
     )
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.deletions import is_among
+from trilith.ps.deletions import is_among, sorted_union
 from trilith.ps.store.formats.rows import select_rows
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def stored_deleted_fids(features: Features | None, ids: Mapping[str, U64]) -> U6
         for column, identities in ids.items():
             if f"{columns}, ".startswith(f"{column}, "):
                 parts.append(identities | np.uint64(feature.slot << _IDENTITY_BITS))
-    return np.unique(np.concatenate(parts))
+    return sorted_union(*parts)
 
 
 def without_keys(rows: TableDelta, keys: U64) -> TableDelta:
