@@ -12,8 +12,10 @@ from __future__ import annotations
 import threading
 from contextlib import contextmanager, suppress
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal
 
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ingest.stream.closing import map_stream
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.deletions import NO_DELETIONS
@@ -275,7 +277,12 @@ class BatchLoop:
         try:
             ready = self.learners.prepare_batches(batches, learner)
             ready = map_stream(partial(_hide_future_state, request.pacing), ready)
-            with Prefetcher(ready, depth=self._depth) as prefetcher:
+            with Prefetcher(
+                ready,
+                depth=self._depth,
+                most_bytes=self._settings.prefetch_batches * CHUNK_BYTES,
+                size_of=attrgetter("prepared.records.size_bytes"),
+            ) as prefetcher:
                 self._prefetcher = prefetcher
                 read: NextBatch = partial(self._read_next_batch, stream, learner, prefetcher)
                 try:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
+from trilith.ingest.record_sizes import SAMPLE_BYTES, memory_bytes
 from trilith.ingest.stream.closing import close_stream
 
 if TYPE_CHECKING:
@@ -28,9 +29,18 @@ class DataSample:
     def first_records(
         self, columns: Sequence[str], most: int = 1, *, is_unsorted: bool = False
     ) -> pa.RecordBatch | None:
-        """Return the stream's first `most` chunks as one, or None if there are none or they lack a column."""
+        """Return the stream's first `most` chunks as one, or None if there are none or they lack a column.
+
+        The sample ends early at SAMPLE_BYTES.
+        """
+        batches = []
+        size_bytes = 0
         with closing(self.first_chunks(columns, most, is_unsorted=is_unsorted)) as chunks:
-            batches = [*islice(chunks, most)]
+            for batch in islice(chunks, most):
+                batches.append(batch)
+                size_bytes += memory_bytes(batch)
+                if size_bytes >= SAMPLE_BYTES:
+                    break
         return concat_batches(batches) if batches else None
 
     def first_chunks(

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 from trilith.worker.stream.batching import cumulative_examples
-from trilith.worker.stream.micro_batch import concat_micro_batches
+from trilith.worker.stream.micro_batch import concat_micro_batches, cumulative_bytes
 from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ class WindowBuffer:
         # take() slices them without renumbering, so their values are relative to their first entries.
         self._examples_before: I64 | F64 = np.zeros(1, np.int64)
         self._slate_begins: I64 = np.zeros(1, np.int64)
+        # Likewise the size of the records before each, or None if all of them fit into a batch.
+        self._bytes_before: I64 | None = None
         # The offset of this pass's ticks, and the tick of the last record that was taken.
         self._first_tick = self._latest_tick = rules.pass_number * _TICKS_PER_PASS
 
@@ -68,6 +71,7 @@ class WindowBuffer:
             ticks[: rows[0]] = ticks[rows[0]]
 
         self._examples_before = cumulative_examples(held, self._rules.sizes)
+        self._bytes_before = cumulative_bytes(held, CHUNK_BYTES)
         self._slate_begins = np.arange(count + 1)
         if held.slates is not None:
             # For example, the edges [0, 2, 3] turn the ticks [5, 6, 7] into [6, 6, 7], with the begins [0, 0, 2].
@@ -110,6 +114,8 @@ class WindowBuffer:
         self._ticks = self._ticks[count:]
         self._examples_before = self._examples_before[count:]
         self._slate_begins = self._slate_begins[count:]
+        if self._bytes_before is not None:
+            self._bytes_before = self._bytes_before[count:]
         return piece
 
     def _current_batch_size(self) -> int:
@@ -126,6 +132,10 @@ class WindowBuffer:
         return self._rules.size_at(0 if self._held is None else self._held.begin)
 
     def _records_that_fit(self, examples: int) -> int:
-        """Return how many of the next records fit within a limit of `examples` examples, but at least one."""
+        """Return how many of the next records fit within `examples` examples and CHUNK_BYTES, but at least one."""
         before = self._examples_before
-        return max(int(np.searchsorted(before, before[0] + examples, "right")) - 1, 1)
+        count = int(np.searchsorted(before, before[0] + examples, "right")) - 1
+        if self._bytes_before is not None:
+            most_bytes = self._bytes_before[0] + CHUNK_BYTES
+            count = min(count, int(np.searchsorted(self._bytes_before, most_bytes, "right")) - 1)
+        return max(count, 1)

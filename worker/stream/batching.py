@@ -3,6 +3,8 @@
 A *place* or *position* is a record's index in the worker's merged stream. A record may count as several examples, so
 sizes are measured with cumulative sums (`before`). For records of 2, 1 and 3 examples, `before` is [0, 2, 3, 6]. A
 batch of size 4 ends at index 2, the last one whose sum is at most 4, and so holds two records.
+
+A batch of long records also ends at CHUNK_BYTES. Record sizes depend only on the values, so this cut is deterministic too.
 """
 
 from __future__ import annotations
@@ -15,7 +17,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.worker.stream.micro_batch import concat_micro_batches
+from trilith.ingest.record_sizes import CHUNK_BYTES, record_sizes
+from trilith.worker.stream.micro_batch import concat_micro_batches, cumulative_bytes
 from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
@@ -183,7 +186,7 @@ def iter_batches(
 ) -> Iterator[MicroBatch]:
     """Yield a stream's records from offset `begin` to `stop` (exclusive) in batches, without gaps.
 
-    A batch holds as many whole records as fit into its size, but at least one. Batches do not
+    A batch holds as many whole records as fit into its size and into CHUNK_BYTES, but at least one. Batches do not
     depend on how the input is chunked. A SourceError is raised after the batch of the records read before it.
 
     pieces: Consecutive chunks of records. None means that the stream is idle, and flushes a partial batch.
@@ -202,6 +205,7 @@ def iter_batches(
 
     parts: list[MicroBatch] = []  # the unfinished batch
     space = 0.0  # the number of examples that still fit into it
+    space_bytes = CHUNK_BYTES
     with closing(flush_at_end(pieces)) as stream:
         for piece in stream:
             if piece is None:
@@ -212,21 +216,26 @@ def iter_batches(
 
             # `taken`, `end` and `last` count records from the start of the piece.
             before = cumulative_examples(piece, sizes)
+            bytes_before = cumulative_bytes(piece, space_bytes if parts else CHUNK_BYTES)
             rest = piece
             taken = 0
             last = (piece.end if stop is None else min(piece.end, stop)) - piece.begin
             while taken < last:
+                # The records up to `reach` fit into the current batch's bytes.
+                space_bytes = space_bytes if parts else CHUNK_BYTES
+                reach = min(_last_within_bytes(bytes_before, taken, space_bytes), last)
+
                 # Choose `end`, up to which the piece's records go into the current batch.
                 if parts:  # continue the batch that an earlier piece began
-                    end = min(_last_at_most(before, before[taken] + space), last)
+                    end = min(_last_at_most(before, before[taken] + space), reach)
                 else:  # begin a batch, which gets at least one record
                     place = piece.begin + taken
                     space = size = size_at(place)
-                    fitting_end = min(_last_at_most(before, before[taken] + size), last)
+                    fitting_end = min(_last_at_most(before, before[taken] + size), reach)
                     end = max(fitting_end, taken + 1)
                     if sizes is None:
                         # Combine several full batches, unless the size changes among them.
-                        count = min(at_once * batch_size, last - taken) // size
+                        count = min(at_once * batch_size, reach - taken) // size
                         if count > 1 and size_at(place + (count - 1) * size) == size:
                             end = taken + count * size
 
@@ -238,13 +247,17 @@ def iter_batches(
                 if end > taken:
                     parts.append(head)
                 space -= float(before[end] - before[taken])
+                if bytes_before is not None:
+                    space_bytes -= int(bytes_before[end] - bytes_before[taken])
                 taken = end
 
                 # If records remain in the piece, the next one did not fit.
-                is_full = space <= 0 or taken < last
+                is_full = space <= 0 or space_bytes < 0 or taken < last
                 if is_full or piece.begin + taken == stop:
                     yield concat_micro_batches(parts)
                     parts = []
+                elif bytes_before is None:
+                    space_bytes -= int(record_sizes(head.columns).sum())
 
             if piece.begin + taken == stop:
                 return
@@ -286,10 +299,14 @@ def iter_slate_batches(
             # The next batch begins at cuts[0], and ends at one of the other cuts.
             cuts = slate_boundaries(held)
             before = cumulative_examples(held, sizes)[cuts - held.begin]
+            bytes_before = cumulative_bytes(held, CHUNK_BYTES)
+            if bytes_before is not None:
+                bytes_before = bytes_before[cuts - held.begin]
             may_get_more = piece is not None and held.end < limit
             while len(cuts) > 1:
                 all_slates_fit = before[-1] <= before[0] + size_at(held.begin)
-                if all_slates_fit and may_get_more:
+                reach = _last_within_bytes(bytes_before, 0, CHUNK_BYTES)
+                if all_slates_fit and reach >= len(cuts) - 1 and may_get_more:
                     break  # The next piece may add to this batch.
 
                 next_slate_crosses_limit = cuts[1] > limit
@@ -297,7 +314,7 @@ def iter_slate_batches(
                     return
 
                 # A batch has at least one slate, even if that slate is too large.
-                within_limit = slice(_last_at_most(cuts, limit) + 1)
+                within_limit = slice(min(_last_at_most(cuts, limit), reach) + 1)
                 end = rules.choose_end(held, cuts[within_limit], before[within_limit])
                 index = max(end.cut, 1)
 
@@ -307,6 +324,7 @@ def iter_slate_batches(
                     return
                 cuts = cuts[index:]
                 before = before[index:]
+                bytes_before = None if bytes_before is None else bytes_before[index:]
 
             if held.begin >= held.end:
                 held = None
@@ -354,6 +372,13 @@ class _SlateRules(NamedTuple):
 def _last_at_most(ascending: I64 | F64, limit: float) -> int:
     """Return the index of the last value that is at most `limit`."""
     return int(ascending.searchsorted(limit, "right")) - 1
+
+
+def _last_within_bytes(bytes_before: I64 | None, first: int, size_bytes: int) -> int:
+    """Return the last index up to which the records from `first` fit into a size. None means that all records fit."""
+    if bytes_before is None:
+        return sys.maxsize
+    return _last_at_most(bytes_before, bytes_before[first] + size_bytes)
 
 
 def cumulative_examples(piece: MicroBatch, sizes: OffsetSizes | None) -> I64 | F64:

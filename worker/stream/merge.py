@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import deque
-from dataclasses import dataclass, replace
-from itertools import islice
+import sys
+from dataclasses import replace
+from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -21,16 +21,18 @@ import numpy as np
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
+from trilith.ingest.record_sizes import CHUNK_BYTES, memory_bytes
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.ordering.passes import strip_pass_suffix
-from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.events import KEY_BITS
+from trilith.ingest.stream.spill import MOST_SPILLED_BYTES, Spill
+from trilith.worker.stream.merge_buffer import Limit, MergeBuffer, MergeInput, Share
 from trilith.worker.stream.micro_batch import InvalidRecord, MicroBatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from trilith.base.arrays import I32, I64
+    from trilith.base.arrays import I32
     from trilith.ingest.stream.event_times import TimedChunk
 
     # Waits briefly for new records of a live stream. Returns False if reading should stop.
@@ -44,19 +46,13 @@ MOST_OPEN = 32
 MOST_MIXED = 128
 # The default for the number of records that all other active partitions buffer together.
 _WAITING_RECORDS = 1 << 18
-
-
-@dataclass(frozen=True, slots=True)
-class MergeInput:
-    """One input partition of the event-time merge. `open` yields its chunks from offset `begin` or later.
-
-    earliest: A lower bound on its event times. The partition is not opened until the merge reaches that time.
-    """
-
-    partition: str
-    begin: int
-    earliest: int
-    open: Callable[[int], Iterator[TimedChunk]]
+# The current chunks of the open partitions take at most this much, unless only one is open. Their readers hold about
+# twice as much again.
+_OPEN_BYTES = 2 * CHUNK_BYTES
+# A step has a fixed cost for each partition. With many partitions, it therefore waits for this many records of each.
+_STEP_RECORDS = 256
+# This limit follows all records.
+_END: Limit = (int(np.iinfo(np.int64).max), sys.maxsize)
 
 
 def mix_in_groups(feeds: Sequence[MergeInput], partitions: Sequence[str]) -> list[MergeInput]:
@@ -94,57 +90,35 @@ def merge_by_event_time(
 ) -> Iterator[MicroBatch | None]:
     """Yield the records of all partitions in event-time order, in pieces of any size.
 
-    If more than `most_open` partitions overlap in time, the excess files are closed between reads and buffer
-    about `waiting_records` records in total. If a partition fails, the others continue, and its SourceError
-    is raised after they end.
+    If more than `most_open` partitions overlap in time, or if their chunks are large, the excess files are closed between
+    reads. They keep about `waiting_records` records in memory, and further ones in a temporary file. If a partition
+    fails, the others continue, and its SourceError is raised after they end.
 
     place: The stream position of the first record.
     wait: Set for a live stream, which keeps all files open. If all partitions are idle, the merge yields None and
         then calls this function.
     on_broken: Called as soon as a partition of a live stream fails.
     """
-    is_live = wait is not None
-    if is_live:
-        most_open = len(feeds)
-
-    # The partitions that the merge has not reached yet. The next one is last.
-    upcoming = [_Buffer(rank, feed) for rank, feed in enumerate(feeds)]
-    upcoming.sort(key=attrgetter("start"), reverse=True)
-    # The partitions that the merge has reached, and that have neither ended nor failed.
-    active: list[_Buffer] = []
-    failures: list[SourceError] = []
+    buffers = _Buffers(feeds, most_open, waiting_records, is_live=wait is not None)
+    failures = buffers.failures
     try:
-        while active or upcoming or is_live:
-            if upcoming and not active:
-                active.append(upcoming.pop())
-            active = _refill_buffers(active, most_open, waiting_records, failures)
-            if is_live:
+        while buffers.active or buffers.upcoming or wait is not None:
+            limit = buffers.read_next_step()
+            if wait is not None:
                 _report_and_clear(failures, on_broken)
 
-            ready = [buffer for buffer in active if not buffer.is_quiet]
-            if not ready:  # all active partitions are idle, or none is left
-                if upcoming:
-                    active.append(upcoming.pop())
-                elif wait is not None:
-                    yield None
-                    if not wait():
-                        return
-                continue
-
-            # The order is known only up to the end of the buffer that runs out first. A limit is a pair of a sort key
-            # and a partition's rank, as is `start`.
-            limit = min((int(buffer.sort_keys[-1]), buffer.rank) for buffer in ready)
-            if upcoming and upcoming[-1].start < limit:
-                # Merge up to the next partition's earliest time, then open that partition.
-                limit = upcoming[-1].start
-                active.append(upcoming.pop())
-
-            piece = _merge_up_to(limit, ready, place)
+            piece = _merge_up_to(limit, buffers.active, place)
+            buffers.drop_ended()
             if piece is not None:
                 place = piece.end
-                yield piece
+                record_bytes = memory_bytes(piece.columns) / (piece.end - piece.begin)
+                yield replace(piece, record_bytes=record_bytes)
+            elif limit == _END and wait is not None:  # all partitions are idle, or none is left
+                yield None
+                if not wait():
+                    return
     finally:
-        for buffer in active:
+        for buffer in buffers.active:
             buffer.close()
 
     if failures:
@@ -161,133 +135,114 @@ def _report_and_clear(
             on_broken(failure)
 
 
-def _refill_buffers(
-    active: Sequence[_Buffer], most_open: int, waiting_records: int, failures: list[SourceError]
-) -> list[_Buffer]:
-    """Refill the partitions' empty read buffers, and return the partitions that have not ended.
+class _Buffers:
+    """The buffers of all partitions. See merge_by_event_time() for the arguments.
 
-    A partition that fails is left out too, and its error is appended to `failures`.
+    upcoming: The partitions that the merge has not reached yet. The next one is last.
+    active: The partitions that the merge has reached, and that have neither ended nor failed.
     """
-    # The partitions beyond `most_open` cannot stay open, so each reads an equal share of `waiting_records` at once.
-    budget = max(1, waiting_records // max(1, len(active) - most_open))
-    free_slots = most_open - sum(buffer.is_open for buffer in active)
 
-    filled = []
-    for buffer in active:
-        was_open = buffer.is_open
-        may_stay_open = was_open or free_slots > 0
-        try:
-            if buffer.fill(budget=None if may_stay_open else budget):
-                filled.append(buffer)
-        except SourceError as error:
-            failures.append(error)
-        free_slots -= buffer.is_open - was_open  # opening takes a slot, and closing frees one
-    return filled
+    def __init__(
+        self, feeds: Sequence[MergeInput], most_open: int, waiting_records: int, *, is_live: bool
+    ) -> None:
+        spill = Spill()
+        self.upcoming = [MergeBuffer(rank, feed, spill) for rank, feed in enumerate(feeds)]
+        self.upcoming.sort(key=attrgetter("start"), reverse=True)
+        self.active: list[MergeBuffer] = []
+        self.failures: list[SourceError] = []
 
+        self._most_open = most_open
+        self._waiting_records = waiting_records
+        self._is_live = is_live
+        # The size of each open partition's latest chunk.
+        self._open_bytes: dict[MergeBuffer, int] = {}
 
-class _Buffer:
-    """The records of one partition that are read but not yet merged. `rank` breaks ties between partitions."""
+    def read_next_step(self) -> Limit:
+        """Read more records, and return the limit up to which their order is known.
 
-    def __init__(self, rank: int, feed: MergeInput) -> None:
-        self.rank = rank
-        self.feed = feed
-        self.start = (feed.earliest, rank)
-        # The offset of the next record to merge.
-        self.position = feed.begin
-        # Whether the last poll returned no records.
-        self.is_quiet = False
-        self._chunks: Iterator[TimedChunk] | None = None
-        # The buffered chunks, oldest first. fill() removes those that have been read completely.
-        self._waiting: deque[TimedChunk] = deque()
-
-    @property
-    def is_open(self) -> bool:
-        return self._chunks is not None
-
-    @property
-    def sort_keys(self) -> I64:
-        """The sort keys of the next buffered records. After a successful fill(), there are none only if `is_quiet`."""
-        if not self._waiting:
-            return np.empty(0, np.int64)
-        first = self._waiting[0]
-        return first.keys[self.position - first.chunk.span.begin :]
-
-    def fill(self, budget: int | None) -> bool:
-        """Read more if the buffer is empty. Return False if the partition has ended.
-
-        budget: How many records to read before closing the file again. If None, read one chunk and keep the file open.
+        That is the lowest horizon of any buffer, or the start of the next partition. With few partitions, a step ends
+        there. With many, that buffer is extended or that partition is opened, until the step is large enough.
         """
-        self.is_quiet = False
-        while len(self.sort_keys) == 0:
-            # The oldest chunk is used up, so drop it. If it is the only one and is an idle marker, stop for now.
-            if len(self._waiting) > 1:
-                self._waiting.popleft()
-                continue
-            if self._waiting and self._waiting.pop().chunk.is_idle_marker:
-                self.is_quiet = True
-                return True
+        for buffer in self.active:
+            if buffer.is_empty:
+                self._extend(buffer)
+        # Ranks differ, so the buffers themselves are never compared.
+        heap = [(buffer.horizon, buffer) for buffer in self.active if _has_more(buffer)]
+        heapify(heap)
 
-            if self._chunks is None:
-                self._chunks = self.feed.open(self.position)
-            if budget is None:
-                self._waiting.extend(islice(self._chunks, 1))
+        # The size of the pieces that lie wholly below the limit.
+        records = 0
+        size_bytes = 0
+        while heap or self.upcoming:
+            has_few = len(heap) <= self._most_open
+            if self.upcoming and (not heap or self.upcoming[-1].start < heap[0][0]):
+                buffer = self.upcoming.pop()
+                self.active.append(buffer)
+                if has_few:
+                    return buffer.start
             else:
-                self._read_ahead(self._chunks, budget)
-                self.close()
-            if not self._waiting:
-                self.close()
-                return False
-        return True
+                _, buffer = heappop(heap)
+                records += buffer.last_records
+                size_bytes += buffer.last_bytes
+                wanted = min(_STEP_RECORDS * len(heap), self._waiting_records)
+                if has_few or records >= wanted or size_bytes >= CHUNK_BYTES:
+                    return buffer.horizon
 
-    def _read_ahead(self, chunks: Iterator[TimedChunk], budget: int) -> None:
-        """Buffer copies of up to `budget` records."""
-        end = self.position + budget
+            self._extend(buffer)
+            if _has_more(buffer):
+                heappush(heap, (buffer.horizon, buffer))
+        return _END
+
+    def drop_ended(self) -> None:
+        """Forget the partitions that have ended. The step in which one ends includes all its records."""
+        self.active = [buffer for buffer in self.active if not buffer.has_ended]
+
+    def _extend(self, buffer: MergeBuffer) -> None:
+        self._open_bytes.pop(buffer, None)
         try:
-            for chunk in chunks:
-                self._waiting.append(chunk.slice_offsets(self.position, end).copy())
-                if chunk.chunk.span.end >= end:
-                    return
-        except SourceError:
-            if not self._waiting:
-                raise
-            # Deliver the buffered records first. The next read will raise the same error again.
+            buffer.extend(self._share_for)
+        except SourceError as error:
+            self.failures.append(error)
+            buffer.has_ended = True
+            buffer.close()
+        if buffer.is_open:
+            self._open_bytes[buffer] = buffer.last_bytes
 
-    def count_records_up_to(self, limit: tuple[int, int]) -> int:
-        """Count the buffered records that sort at or before `limit`, an (event time, partition) pair."""
-        key, rank = limit
-        # Records with exactly this key count only if this partition wins the tie.
-        return int(np.searchsorted(self.sort_keys, key, "right" if self.rank <= rank else "left"))
+    def _share_for(self, chunk_bytes: int) -> Share | None:
+        """Return None if one more partition, whose chunk has this size, may stay open. Otherwise return its share."""
+        others = self._open_bytes
+        if self._is_live or not others:
+            return None
+        if len(others) < self._most_open and sum(others.values()) + chunk_bytes <= _OPEN_BYTES:
+            return None
 
-    def take(self, count: int) -> TimedChunk:
-        """Remove and return the next `count` records, at least one."""
-        begin = self.position
-        self.position = self.position + count
-        return self._waiting[0].slice_offsets(begin, self.position)
-
-    def close(self) -> None:
-        close_stream(self._chunks)
-        self._chunks = None
+        count = len(self.active)
+        return Share(
+            records=max(1, self._waiting_records // count),
+            # More partitions may follow, so even the first ones get only a small share.
+            size_bytes=CHUNK_BYTES // max(count, MOST_OPEN),
+            spilled_bytes=MOST_SPILLED_BYTES // 2 // count,
+        )
 
 
-def _merge_up_to(
-    limit: tuple[int, int], buffers: Sequence[_Buffer], place: int
-) -> MicroBatch | None:
+def _has_more(buffer: MergeBuffer) -> bool:
+    """Return whether the merge must wait for a partition's next records."""
+    return not (buffer.is_quiet or buffer.has_ended)
+
+
+def _merge_up_to(limit: Limit, buffers: Sequence[MergeBuffer], place: int) -> MicroBatch | None:
     """Take the records up to `limit` from the buffers, and return them in order, or None if there are none."""
     # The buffers are in the order of their ranks, so that the stable sort below breaks ties by rank.
-    counts = {}
-    for buffer in sorted(buffers, key=attrgetter("rank")):
-        if count := buffer.count_records_up_to(limit):
-            counts[buffer] = count
-    if not counts:
+    by_rank = sorted(buffers, key=attrgetter("rank"))
+    by_partition = [parts for buffer in by_rank if (parts := buffer.take_up_to(limit))]
+    taken = [part for parts in by_partition for part in parts]
+    if not taken:
         return None
-    if len(counts) == 1:
-        buffer, count = counts.popitem()
-        only = buffer.take(count)
-        return MicroBatch.from_chunk(only.chunk, only.event_ts_us, place)
+    if len(taken) == 1:
+        return MicroBatch.from_chunk(taken[0].chunk, taken[0].event_ts_us, place)
 
-    offsets = tuple(buffer.position for buffer in counts)
-    keys = np.concatenate([buffer.sort_keys[:count] for buffer, count in counts.items()])
-    taken = [buffer.take(count) for buffer, count in counts.items()]
+    first_spans = [parts[0].chunk.span for parts in by_partition]
+    keys = np.concatenate([part.keys for part in taken])
 
     # Each offset gets a position in the merged stream, even if its record is invalid or skipped.
     order = np.argsort(keys, kind="stable")
@@ -311,15 +266,15 @@ def _merge_up_to(
     row_places = np.concatenate(row_places_by_part)
     by_place = np.argsort(row_places)
     origins: I32 = np.repeat(
-        np.arange(len(taken), dtype=np.int32),
-        [part.chunk.span.end - part.chunk.span.begin for part in taken],
+        np.arange(len(by_partition), dtype=np.int32),
+        [sum(len(part.keys) for part in parts) for parts in by_partition],
     )
     columns = concat_batches([part.chunk.columns for part in taken])
     return MicroBatch(
         begin=place,
         end=place + len(order),
-        partitions=tuple(part.chunk.span.partition for part in taken),
-        offsets=offsets,
+        partitions=tuple(span.partition for span in first_spans),
+        offsets=tuple(span.begin for span in first_spans),
         origins=origins[order],
         places=row_places[by_place],
         columns=columns.take(by_place),

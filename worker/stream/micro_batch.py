@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from operator import attrgetter
+from operator import add, attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -18,6 +18,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import concat_batches, filter_rows
 from trilith.ingest.joiner.delayed import OFFSET, delay_column
+from trilith.ingest.record_sizes import may_exceed, record_sizes
 from trilith.ingest.stream.events import RejectedRecord, row_text
 from trilith.ps.stream import FILE_RECORD, Span
 
@@ -28,6 +29,9 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.assembly.assemble import BadRow
     from trilith.ps.stream import Positions, Spans
+
+# A part of a batch with more partitions than this lists only its own, because much of its cost is per partition.
+_MOST_SHARED_PARTITIONS = 32
 
 
 class InvalidRecord(NamedTuple):
@@ -54,6 +58,7 @@ class MicroBatch:
     items: Each row's index in its record's item lists. It is None while every record still has all its rows.
     is_grown: Whether the batch is large because the stream is dense (batching.DensityLimit). Any other large
         micro-batch holds several training batches, and is split later.
+    record_bytes: The average memory per record of the merged piece that the batch comes from, or 0 if it is unknown.
     """
 
     begin: int
@@ -70,6 +75,7 @@ class MicroBatch:
     ranks: Mapping[str, int] | None = None
     items: I64 | None = None
     is_grown: bool = False
+    record_bytes: float = 0.0
 
     @classmethod
     def from_chunk(cls, chunk: EventChunk, event_ts_us: I64, place: int) -> MicroBatch:
@@ -98,6 +104,11 @@ class MicroBatch:
             return None
         ranks = np.array([self.ranks[name] for name in self.partitions], np.int64)
         return ranks[self.origins_at(places - self.begin)]
+
+    @property
+    def size_bytes(self) -> float:
+        """An estimate of the records' memory, which is cheap enough for queues to use on every batch."""
+        return (self.end - self.begin) * self.record_bytes
 
     @property
     def slate_starts(self) -> I64:
@@ -175,9 +186,7 @@ class MicroBatch:
         after = replace(
             self,
             begin=place,
-            offsets=tuple(
-                map(sum, zip(self.offsets, self._partition_counts_before(place), strict=True))
-            ),
+            offsets=tuple(map(add, self.offsets, self._partition_counts_before(place))),
             origins=None if self.origins is None else self.origins[cut:],
             places=self.places[row:],
             columns=self.columns.slice(row),
@@ -186,7 +195,7 @@ class MicroBatch:
             skipped=self.skipped - skipped,
             slates=self.slate_starts_at(slice(row, None)),
         )
-        return before, after
+        return before.without_unused_partitions(), after
 
     def split_every(self, n: int) -> Iterator[tuple[slice, MicroBatch]]:
         """Split the batch into parts of n records without copying, and yield (row slice, part) for each.
@@ -216,21 +225,22 @@ class MicroBatch:
                 event_ts_us=self.event_ts_us[part_rows],
                 invalid_records=bad,
                 skipped=end - begin - count - len(bad),
+                record_bytes=self.record_bytes,
             )
-            yield part_rows, part
+            yield part_rows, part.without_unused_partitions()
 
     def offsets_at(self, indices: I64) -> I64:
         """Return the partition offsets of the records at these ascending indices."""
         if self.origins is None:
             return self.offsets[0] + indices
-        numbers = self.origins[indices]
-        offsets = np.empty(len(indices), np.int64)
-        for number, begin in enumerate(self.offsets):
-            # A record's offset is the partition's first offset plus the partition's records before it in the batch.
-            of_partition = np.flatnonzero(self.origins == number)
-            chosen = numbers == number
-            offsets[chosen] = begin + np.searchsorted(of_partition, indices[chosen])
-        return offsets
+        # A record's offset is the partition's first offset plus the partition's records before it in the batch.
+        counts = np.bincount(self.origins, minlength=len(self.partitions))
+        shifts = np.array(self.offsets, np.int64) - (counts.cumsum() - counts)
+        # The narrowest type lets NumPy sort in linear time.
+        narrow = self.origins.astype(np.min_scalar_type(len(self.partitions)))
+        offsets = np.empty(len(narrow), np.int64)
+        offsets[np.argsort(narrow, kind="stable")] = np.arange(len(narrow)) + shifts.repeat(counts)
+        return offsets[indices]
 
     def rows_from_offsets(self, positions: Positions) -> I64:
         """Return the rows whose records lie at or after the given offset of their partition."""
@@ -306,15 +316,30 @@ class MicroBatch:
         kept = self.select_rows(np.flatnonzero(~is_skipped))
         return replace(kept, skipped=self.skipped + int(is_skipped.sum()))
 
+    def without_unused_partitions(self) -> MicroBatch:
+        """Return the batch with only the partitions that have records in it, if it lists many."""
+        has_many = len(self.partitions) > _MOST_SHARED_PARTITIONS
+        if not has_many or self.origins is None or self.begin == self.end:
+            return self
+        used, origins = np.unique(self.origins, return_inverse=True)
+        numbers = used.tolist()
+        return replace(
+            self,
+            partitions=tuple(self.partitions[number] for number in numbers),
+            offsets=tuple(self.offsets[number] for number in numbers),
+            origins=origins.astype(np.int32),
+        )
+
     def _all_partition_offsets(self, places: I64) -> I64:
-        """Return every partition's offset at each stream position, as int64[places, partitions]."""
+        """Return every partition's offset at ascending positions from `begin` to `end`, as int64[places, partitions]."""
         offsets = np.tile(np.array(self.offsets, np.int64), (len(places), 1))
         if self.origins is None:
             offsets[:, 0] += places - self.begin
         else:
-            for number in range(len(self.partitions)):
-                of_partition = np.flatnonzero(self.origins == number)
-                offsets[:, number] += np.searchsorted(of_partition, places - self.begin)
+            # Count each partition's records between two positions, and add up the counts.
+            intervals = np.arange(1, len(places)).repeat(np.diff(places))
+            cells = intervals * len(self.partitions) + self.origins
+            offsets += np.bincount(cells, minlength=offsets.size).reshape(offsets.shape).cumsum(0)
         return offsets
 
     def _partition_counts_before(self, place: int) -> list[int]:
@@ -324,6 +349,18 @@ class MicroBatch:
         before = self.origins[: place - self.begin]
         counts: list[int] = np.bincount(before, minlength=len(self.partitions)).tolist()
         return counts
+
+
+def cumulative_bytes(piece: MicroBatch, limit: int) -> I64 | None:
+    """Return the size of the records before each of the piece's n offsets, followed by the total, as [n + 1].
+
+    The result is None if the total is clearly at most `limit`, which spares ordinary records the measuring.
+    """
+    if not may_exceed(piece.columns, limit):
+        return None
+    sizes = np.zeros(piece.end - piece.begin + 1, np.int64)
+    sizes[piece.places - piece.begin + 1] = record_sizes(piece.columns)
+    return np.cumsum(sizes, out=sizes)
 
 
 def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
@@ -362,6 +399,7 @@ def concat_micro_batches(batches: Sequence[MicroBatch]) -> MicroBatch:
             invalid_record for batch in filled for invalid_record in batch.invalid_records
         ],
         skipped=sum(batch.skipped for batch in filled),
+        record_bytes=sum(batch.size_bytes for batch in filled) / (filled[-1].end - first.begin),
         slates=None if first.slates is None else np.concatenate([b.slate_starts for b in filled]),
     )
 

@@ -23,6 +23,7 @@ import pyarrow as pa
 from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.event_times import (
     BEFORE_ALL,
@@ -39,10 +40,10 @@ from trilith.worker.stream.batching import flush_at_end, iter_batches, iter_slat
 from trilith.worker.stream.merge import (
     MOST_MIXED,
     MOST_OPEN,
-    MergeInput,
     merge_by_event_time,
     mix_in_groups,
 )
+from trilith.worker.stream.merge_buffer import MergeInput
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.pacing import ALONE, BatchingRules
 from trilith.worker.stream.slates import identify_slates
@@ -431,7 +432,10 @@ def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[Micr
         for batch in stream:
             if batch is not None:
                 held.append(batch)
-            is_full = sum(part.end - part.begin for part in held) >= _PARSED_AT_ONCE
+            is_full = (
+                sum(part.end - part.begin for part in held) >= _PARSED_AT_ONCE
+                or 2 * sum(part.size_bytes for part in held) >= CHUNK_BYTES
+            )
             if batch is not None and not skim.parsers:  # the source has left nothing unparsed
                 yield held.pop()
             elif held and (is_full or batch is None):

@@ -7,6 +7,7 @@ of a limited number of *permits* to run, because more running threads than CPUs 
 
 from __future__ import annotations
 
+import math
 import threading
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
@@ -22,14 +23,18 @@ _TURN = 16
 
 
 class _Link(Generic[T]):
-    """A node of the item list. The last node has `has_ended` set, and `failure` if reading failed."""
+    """A node of the item list. The last node has `has_ended` set, and `failure` if reading failed.
 
-    __slots__ = ("failure", "has_ended", "item", "next")
+    total_bytes: The size of all items up to this one.
+    """
+
+    __slots__ = ("failure", "has_ended", "item", "next", "total_bytes")
 
     def __init__(self, item: T | None = None) -> None:
         self.item = item
         self.next: _Link[T] | None = None
         self.has_ended = False
+        self.total_bytes = 0.0
         self.failure: Exception | None = None
 
 
@@ -45,6 +50,8 @@ class SharedStream(Generic[T]):
         *,
         followers: int,
         most_ahead: int,
+        most_bytes: float = math.inf,
+        size_of: Callable[[T], float] = lambda _: 0,
         at_once: int = 1,
         at_work: int | None = None,
         processor_s: Callable[[], float],
@@ -52,11 +59,14 @@ class SharedStream(Generic[T]):
         """Share `items` among `followers` consumer threads. At most `at_work` (None: all) run at once.
 
         most_ahead: The maximum number of items by which the fastest consumer may lead the slowest.
+        most_bytes: The maximum size of that lead, as measured by `size_of`. One more item may exceed it.
         at_once: The number of items to produce at a time.
         processor_s: Returns the CPU time in seconds, for `spent_s`.
         """
         self._items = items
         self._max_ahead = max(most_ahead, at_once)
+        self._most_bytes = most_bytes
+        self._size_of = size_of
         self._at_once = at_once
         # Waking the waiting followers for every item would cost more than it saves.
         self._notify_every = max(1, self._max_ahead // 8)
@@ -69,6 +79,8 @@ class SharedStream(Generic[T]):
         self._start_links: list[_Link[T] | None] = [self._last] * followers
         # The number of items that each follower has taken. Only that follower counts it up. None means that it has left.
         self._taken: list[int | None] = [0] * followers
+        # The size of those items, which is infinite once the follower has left.
+        self._taken_bytes = [0.0] * followers
 
         self._permits = threading.Semaphore(at_work or followers)
         self._has_permit = [False] * followers
@@ -123,6 +135,7 @@ class SharedStream(Generic[T]):
                 rest_of_turn -= 1
                 taken += 1
                 self._taken[follower] = taken
+                self._taken_bytes[follower] = link.total_bytes
                 if self._waiter_count and taken % self._notify_every == 0:
                     self._notify_followers()
                 yield cast("T", link.item)
@@ -133,6 +146,7 @@ class SharedStream(Generic[T]):
         """Remove a follower, so that the others no longer wait for it. Idempotent."""
         self._start_links[follower] = None
         self._taken[follower] = None
+        self._taken_bytes[follower] = math.inf
         self._release_permit(follower)
         self._notify_followers()
 
@@ -167,14 +181,18 @@ class SharedStream(Generic[T]):
 
     def _can_read_ahead(self, taken: int) -> bool:
         slowest = min((count for count in self._taken if count is not None), default=taken)
-        return taken - slowest < self._max_ahead
+        return taken - slowest < self._max_ahead and not self._is_out_of_bytes()
+
+    def _is_out_of_bytes(self) -> bool:
+        return self._last.total_bytes - min(self._taken_bytes) >= self._most_bytes
 
     def _produce_items(self) -> None:
         began_s = self._cpu_s()
         for _ in range(self._at_once):
             link: _Link[T] = _Link()
             try:
-                link.item = next(self._items)
+                link.item = item = next(self._items)
+                link.total_bytes = self._last.total_bytes + self._size_of(item)
             except StopIteration:
                 link.has_ended = True
             except Exception as error:  # noqa: BLE001  raised to each follower
@@ -185,6 +203,6 @@ class SharedStream(Generic[T]):
             before = self._last
             self._last = link
             before.next = link
-            if link.has_ended:
+            if link.has_ended or self._is_out_of_bytes():
                 break
         self.spent_s += self._cpu_s() - began_s

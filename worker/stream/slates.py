@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import SourceError
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ingest.stream.closing import close_stream
 from trilith.model.features.slates import SLATE_REACH, slate_starts
-from trilith.worker.stream.micro_batch import concat_micro_batches
+from trilith.worker.stream.micro_batch import concat_micro_batches, cumulative_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
@@ -88,7 +89,7 @@ def _yield_complete_slates(
     """Yield the buffered records whose slates are complete, and return the remaining records."""
     # A record joins a slate only within SLATE_REACH of the slate's previous record. So a slate that ends before
     # `settled_end` can get no more records.
-    settled_end = held.end if flush else held.end - SLATE_REACH
+    settled_end = held.end if flush else max(held.end - SLATE_REACH, _start_of_last_bytes(held))
     keys = keys_of(held.columns) if held.begin < settled_end else np.empty(0, np.uint64)
     while held.begin < settled_end:
         if inferred:
@@ -115,6 +116,14 @@ def _yield_complete_slates(
         held = replace(rest, slates=None)  # the slates of the rest are identified again
         keys = keys[len(head.places) :]
     return held if held.begin < held.end else None
+
+
+def _start_of_last_bytes(records: MicroBatch) -> int:
+    """Return the position from which the records take at most CHUNK_BYTES. Long records reach back only that far."""
+    before = cumulative_bytes(records, CHUNK_BYTES)
+    if before is None:
+        return records.begin
+    return records.begin + int(before.searchsorted(before[-1] - CHUNK_BYTES))
 
 
 def _forced_cut(records: MicroBatch, begin: int) -> int:

@@ -47,7 +47,7 @@ def test_bad_line_is_reported_and_the_rest_are_kept(
         (1, "not JSON"),
         (2, "not a JSON object"),
         (3, "not UTF-8 text"),
-        (4, "JSON that is nested too deeply"),
+        (4, "JSON that is nested too deeply (over 500 levels)"),
         (5, "half of a surrogate pair, which is no text"),
         (6, "half of a surrogate pair, which is no text"),
         (7, "a number of too many digits"),

@@ -17,7 +17,7 @@ import pytest
 from tests.conditions import until
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.file_access.files import DataFile
-from trilith.ingest.sources.formats import columnar
+from trilith.ingest.sources.formats import columnar, row_groups
 from trilith.ingest.stream import shared_decoding
 from trilith.ingest.stream.skimming import Skim
 
@@ -38,7 +38,7 @@ TABLE = pa.table(
 def root(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(columnar, "_LEAST_SHARED_ROWS", 20)
-    monkeypatch.setattr(columnar, "_BATCH_ROWS", 16)
+    monkeypatch.setattr(row_groups, "_BATCH_ROWS", 16)
     return tmp_path / f"trilith-decoded-{os.getuid()}"
 
 

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 from tests.worker.streams import TIMED, ListSource, assert_batch_consistent, order_of, timed_source
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
 from trilith.ingest.stream.event_times import BEFORE_ALL, iter_timed_chunks
-from trilith.worker.stream.merge import MergeInput, merge_by_event_time
+from trilith.worker.stream.merge import merge_by_event_time
+from trilith.worker.stream.merge_buffer import MergeInput
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

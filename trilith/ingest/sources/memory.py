@@ -4,9 +4,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import numpy as np
 import xxhash
 
 from trilith.ingest.arrow import table_to_batch
+from trilith.ingest.record_sizes import (
+    CHUNK_BYTES,
+    copy_decoded,
+    may_exceed,
+    record_sizes,
+    size_bounds,
+)
 from trilith.ingest.sources.nested.stored_columns import (
     find_column,
     project_columns,
@@ -39,8 +47,8 @@ class MemorySource(Source):
     def name(self) -> str:
         if self._name is None:
             digest = xxhash.xxh3_64()
-            for offset in range(0, self.table.num_rows, DEFAULT_CHUNK_ROWS):
-                digest.update(memoryview(self._batch_at(offset).serialize()))
+            for _, rows in self._batches_from(0):
+                digest.update(memoryview(rows.serialize()))
             self._name = TABLE_PREFIX + digest.hexdigest()
         return self._name
 
@@ -56,8 +64,7 @@ class MemorySource(Source):
         return self.table.num_rows
 
     def read(self, partition: str, begin: int) -> Iterator[EventChunk]:
-        for offset in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):
-            rows = self._batch_at(offset)
+        for offset, rows in self._batches_from(begin):
             chunk = EventChunk.from_rows(partition, offset, self.select_columns(rows))
             yield reject_rows(chunk, undecodable_rows(rows))
 
@@ -67,5 +74,17 @@ class MemorySource(Source):
             project_columns(rows, [*self._paths.values()], [*self._paths]) if self._paths else rows
         )
 
-    def _batch_at(self, begin: int) -> pa.RecordBatch:
-        return table_to_batch(self.table.slice(begin, DEFAULT_CHUNK_ROWS))
+    def _batches_from(self, begin: int) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """Yield each chunk's offset and rows. A chunk of long records ends at CHUNK_BYTES."""
+        for offset in range(begin, self.table.num_rows, DEFAULT_CHUNK_ROWS):
+            rows = self.table.slice(offset, DEFAULT_CHUNK_ROWS)
+            bounds = []
+            if may_exceed(rows, CHUNK_BYTES):
+                sizes = np.concatenate([*map(record_sizes, rows.to_batches())])
+                bounds = size_bounds(sizes, CHUNK_BYTES)
+
+            if len(bounds) <= 1:
+                yield offset, table_to_batch(rows)
+                continue
+            for first, end in bounds:
+                yield offset + first, copy_decoded(table_to_batch(rows.slice(first, end - first)))

@@ -11,20 +11,21 @@ import logging
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 from trilith.base.machine import available_cpus
 from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.record_sizes import CHUNK_BYTES, MAX_RECORD_BYTES
 from trilith.ingest.sources.file_access.files import READ_ERRORS
 from trilith.ingest.sources.formats.columnar import (
     ColumnarReader,
     ParquetTable,
     parquet_columns,
-    rows_per_batch,
 )
+from trilith.ingest.sources.formats.row_groups import RowGroupDecoder, rows_per_batch
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 
 if TYPE_CHECKING:
@@ -56,14 +57,18 @@ class RayDataParquetReader(ColumnarReader):
     """
 
     def __init__(
-        self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
+        self,
+        *,
+        select: Sequence[str] | None = None,
+        chunk_rows: int = DEFAULT_CHUNK_ROWS,
+        max_record_bytes: int = MAX_RECORD_BYTES,
     ) -> None:
         if not all(map(importlib.util.find_spec, ("pandas", "ray"))):
             raise SourceSpecError(
                 "read_with: ray_data needs Ray Data on every machine; install Trilith with the 'data' "
                 "extra, or remove read_with"
             )
-        super().__init__(_DistributedTable, select, chunk_rows)
+        super().__init__(_DistributedTable, select, chunk_rows, max_record_bytes)
 
 
 class _DistributedTable(ParquetTable):
@@ -146,36 +151,38 @@ def _decode_groups(
     """Decode the requested row groups. Runs in a Ray task on any node."""
     row_groups: Any = wanted.column("groups")[0].as_py()
     with file.open() as raw:
-        stored = pq.ParquetFile(raw)
+        decoder = RowGroupDecoder(cast("IOBase", raw), pq.ParquetFile(raw), select)
         for number in row_groups:
-            group = stored.metadata.row_group(number)
-            batch_rows = rows_per_batch(group.num_rows, group.total_byte_size)
-            for batch in stored.iter_batches(batch_rows, row_groups=[number], columns=select):
+            # Ray Data joins the tables, so all of them must have the file's own types.
+            for batch in decoder.decode(number, decoder.plan(number, keeps_dictionaries=False)):
                 yield pa.Table.from_batches([batch])
 
 
 def _rebatch(
     tables: Iterator[pa.Table], groups: list[_RowGroup]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
-    """Split the rows at the same row group and batch boundaries as the local reader."""
+    """Split the rows at the same row group and batch boundaries as the local reader, and long rows further."""
     # The rows that have arrived but were not yielded yet.
     buffered: list[pa.Table] = []
     n_buffered = 0
     for group in groups:
         batch_rows = rows_per_batch(group.rows, group.size_bytes)
         for start in range(0, group.rows, batch_rows):
-            wanted = min(batch_rows, group.rows - start)
-            while n_buffered < wanted:
-                buffered.append(next(tables))
-                n_buffered += buffered[-1].num_rows
-
-            whole = pa.concat_tables(buffered)
             first_row = group.first + start
-            for batch in whole.slice(0, wanted).combine_chunks().to_batches():
-                yield first_row, batch
-                first_row += batch.num_rows
-            buffered = [whole.slice(wanted)]
-            n_buffered -= wanted
+            wanted = min(batch_rows, group.rows - start)
+            while wanted:
+                while n_buffered < wanted and sum(table.nbytes for table in buffered) < CHUNK_BYTES:
+                    buffered.append(next(tables))
+                    n_buffered += buffered[-1].num_rows
+
+                whole = pa.concat_tables(buffered)
+                count = min(wanted, n_buffered)
+                for batch in whole.slice(0, count).combine_chunks().to_batches():
+                    yield first_row, batch
+                    first_row += batch.num_rows
+                buffered = [whole.slice(count)] if count < n_buffered else []
+                n_buffered -= count
+                wanted -= count
 
 
 def _as_source_error(file: DataFile, begin: int, error: Any) -> Exception:

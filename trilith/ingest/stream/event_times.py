@@ -21,6 +21,7 @@ import numpy as np
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.errors import SourceError
+from trilith.ingest.record_sizes import CHUNK_BYTES, memory_bytes
 from trilith.ingest.stream.clock_errors import (
     BELIEVED,
     LEAST_JUMP_US,
@@ -36,6 +37,7 @@ from trilith.ingest.stream.joiner_marks import (
     tally_kinds,
 )
 from trilith.ingest.stream.source import read_with_context
+from trilith.ingest.stream.spill import Spill, Spilled
 from trilith.ingest.stream.time_units import find_wrong_time_units
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.values import format_scalar
@@ -44,6 +46,8 @@ from trilith.model.record_kinds import Kind, is_kind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
+
+    import pyarrow as pa
 
     from trilith.base.arrays import I64, Bool
     from trilith.ingest.stream.events import EventChunk
@@ -457,9 +461,15 @@ def _with_lookahead(
     """Yield each chunk together with the following chunks, up to `reach` records ahead.
 
     Reading ahead stops early if `is_settled` returns True or a live partition has no new records. The following
-    chunks are a view of the buffer, which is valid only until the next item is requested.
+    chunks are a view of the buffer, which is valid only until the next item is requested. They may lack their
+    columns, which wait in a temporary file once the buffer has CHUNK_BYTES.
     """
     held: deque[Read] = deque()
+    # The sizes of the columns that were in memory when the next chunk was needed, or else the columns in the file.
+    # The keys are the chunks' first offsets.
+    sizes: dict[int, int] = {}
+    spilled: dict[int, Spilled[pa.RecordBatch]] = {}
+    spill = Spill()
     is_open = True
     failure = None
 
@@ -471,8 +481,25 @@ def _with_lookahead(
         is_far_enough = newest.span.end >= oldest.span.end + reach
         return not (is_far_enough or newest.is_idle_marker or is_settled(held))
 
+    def make_room() -> None:
+        """Move the newest chunk's columns to the file if the buffer is full."""
+        newest, stamps = held[-1]
+        begin = newest.span.begin
+        if begin in sizes or begin in spilled:
+            return
+        size_bytes = memory_bytes(newest.columns)
+        is_full = bool(sizes) and sum(sizes.values()) + size_bytes > CHUNK_BYTES
+        columns = spill.put(newest.columns) if is_full else None
+        if columns is None:
+            sizes[begin] = size_bytes
+        else:
+            spilled[begin] = columns
+            held[-1] = replace(newest, columns=newest.columns.select([])), stamps
+
     while held or is_open:
         while is_open and must_read_ahead():
+            if held:
+                make_room()
             try:
                 held.append(next(chunks))
             except StopIteration:
@@ -481,6 +508,11 @@ def _with_lookahead(
                 is_open = False
                 failure = error
         if held:
-            yield held.popleft(), held
+            chunk, stamps = held.popleft()
+            if not chunk.is_idle_marker:
+                sizes.pop(chunk.span.begin, None)
+                if chunk.span.begin in spilled:
+                    chunk = replace(chunk, columns=spilled.pop(chunk.span.begin).load())
+            yield (chunk, stamps), held
     if failure is not None:
         raise failure

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 from collections import deque
 from enum import Enum
@@ -13,7 +14,7 @@ from trilith.base.jit.compilation import is_compiling, on_compile
 from trilith.ingest.stream.closing import close_stream
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 T = TypeVar("T")
 
@@ -35,6 +36,8 @@ IDLE: Final = Idle.IDLE
 class Prefetcher(CloseOnExit, Generic[T]):
     """An iterator that buffers up to `depth` items of another iterator, using a background thread.
 
+    The buffer is also full once its items have `most_bytes`, as measured by `size_of`.
+
     An exception from the inner iterator is raised after the items before it. close(), or leaving the `with`
     block, stops the thread and closes the inner iterator. A thread that stays blocked for `close_s` is
     abandoned, and ends when its source returns.
@@ -45,7 +48,15 @@ class Prefetcher(CloseOnExit, Generic[T]):
     deque and then checks that flag. At least one of them sees the other's change, so no wakeup is lost.
     """
 
-    def __init__(self, items: Iterator[T], depth: int = 2, *, close_s: float = _CLOSE_S) -> None:
+    def __init__(
+        self,
+        items: Iterator[T],
+        depth: int = 2,
+        *,
+        most_bytes: float = math.inf,
+        size_of: Callable[[T], float] = lambda _: 0,
+        close_s: float = _CLOSE_S,
+    ) -> None:
         if depth < 1:
             raise ValueError(f"depth must be at least 1, not {depth}")
         self._items = items
@@ -53,6 +64,11 @@ class Prefetcher(CloseOnExit, Generic[T]):
         # A full buffer is refilled once it has shrunk to this size.
         self._refill_size = depth // 2
         self._close_s = close_s
+        self._most_bytes = most_bytes
+        self._size_of = size_of
+        # The total sizes of the items that the producer has added, and of those that the consumer has taken.
+        self._added_bytes = 0
+        self._taken_bytes = 0
 
         self._ready: deque[T] = deque()
         self._changed = threading.Condition()
@@ -82,17 +98,29 @@ class Prefetcher(CloseOnExit, Generic[T]):
         return self._next_item(timeout_s)
 
     def peek(self, count: int, timeout_s: float) -> tuple[list[T], bool]:
-        """Wait for up to `count` items, and return them without taking them. Also return whether the wait timed out."""
+        """Wait for up to `count` items, and return them without taking them. Also return whether the wait timed out.
+
+        Fewer items are returned if they fill the buffer's bytes.
+        """
         if not count:
             return [], False
         count = min(count, self._refill_size + 1)  # the thread does not refill a fuller buffer
         with self._changed:
             self._is_awaited = True
             is_complete = self._changed.wait_for(
-                lambda: len(self._ready) >= count or self._finished, timeout_s
+                lambda: len(self._ready) >= count or self._is_out_of_bytes or self._finished,
+                timeout_s,
             )
             self._is_awaited = False
         return [*self._ready.copy()][:count], not is_complete
+
+    @property
+    def _is_out_of_bytes(self) -> bool:
+        return self._added_bytes - self._taken_bytes >= self._most_bytes
+
+    @property
+    def _may_refill(self) -> bool:
+        return len(self._ready) <= self._refill_size and not self._is_out_of_bytes
 
     def wake(self) -> None:
         """End the current or next wait of next_with_timeout() early. Thread-safe."""
@@ -123,7 +151,8 @@ class Prefetcher(CloseOnExit, Generic[T]):
             raise StopIteration
         if self._ready:
             item = self._ready.popleft()
-            if self._is_full and len(self._ready) <= self._refill_size:
+            self._taken_bytes += int(self._size_of(item))
+            if self._is_full and self._may_refill:
                 self._notify()
             return item
         if not has_ended:
@@ -178,15 +207,14 @@ class Prefetcher(CloseOnExit, Generic[T]):
 
     def _fill_buffer(self) -> None:
         for item in self._items:
-            if len(self._ready) >= self._depth:
+            if len(self._ready) >= self._depth or self._is_out_of_bytes:
                 with self._changed:
                     self._is_full = True
-                    self._changed.wait_for(
-                        lambda: len(self._ready) <= self._refill_size or self._closed
-                    )
+                    self._changed.wait_for(lambda: self._may_refill or self._closed)
                     self._is_full = False
             if self._closed:
                 return
             self._ready.append(item)
+            self._added_bytes += int(self._size_of(item))
             if self._is_awaited:
                 self._notify()

@@ -13,6 +13,7 @@ import pyarrow as pa
 from trilith.base.clock import SystemClock
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError, UnusableDataError
+from trilith.ingest.record_sizes import SAMPLE_BYTES
 from trilith.ingest.sources.file_access.parts import in_file_order
 from trilith.ingest.stream.source import BEYOND
 from trilith.job.data_notes.condense import merge_columns, relevant_notes
@@ -212,13 +213,15 @@ class _SampleTotals:
         self._rejected: dict[str, Counter[str | None]] = {}
         # The sampled examples, with their computed columns.
         self._chunks: list[pa.RecordBatch] = []
+        self._size_bytes = 0.0
         # Computed columns whose function is not deterministic.
         self._nondeterministic: list[str] = []
 
     def add(self, sample: Iterator[MicroBatch]) -> None:
         explode = self._plan.examples.explode
         features = self._plan.examples.features
-        for raw in sample:
+        while self._size_bytes < SAMPLE_BYTES and (raw := next(sample, None)) is not None:
+            self._size_bytes += raw.size_bytes
             # The reader marks an implausible event time by making it negative.
             if (raw.event_ts_us < 0).any():
                 raw, retimed = correct_event_times(raw)

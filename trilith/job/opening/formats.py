@@ -14,7 +14,14 @@ if TYPE_CHECKING:
 
     from trilith.ingest.sources.csv.id_fields import IdColumns
     from trilith.ingest.sources.file_access.reader import Reader
-    from trilith.job.schema.sources import CsvSource, JsonlSource, ParquetSource, TsvSource
+    from trilith.job.schema.sources import (
+        ArrowSource,
+        CsvSource,
+        JsonlSource,
+        ParquetSource,
+        TfRecordSource,
+        TsvSource,
+    )
 
 
 @dataclass(frozen=True)
@@ -109,22 +116,24 @@ def _parquet(section: ParquetSource, options: ReadOptions) -> Reader:
     if section.read_with == "ray_data":
         from trilith.ingest.sources.ray_data import RayDataParquetReader
 
-        return RayDataParquetReader(select=options.columns)
+        return RayDataParquetReader(
+            select=options.columns, max_record_bytes=section.max_record_bytes
+        )
     from trilith.ingest.sources.formats.columnar import ParquetReader
 
-    return ParquetReader(select=options.columns)
+    return ParquetReader(select=options.columns, max_record_bytes=section.max_record_bytes)
 
 
-def _arrow(_: object, options: ReadOptions) -> Reader:
+def _arrow(section: ArrowSource, options: ReadOptions) -> Reader:
     from trilith.ingest.sources.formats.columnar import ArrowReader
 
-    return ArrowReader(select=options.columns)
+    return ArrowReader(select=options.columns, max_record_bytes=section.max_record_bytes)
 
 
-def _tfrecord(_: object, options: ReadOptions) -> Reader:
+def _tfrecord(section: TfRecordSource, options: ReadOptions) -> Reader:
     from trilith.ingest.sources.formats.tfrecord import TfRecordReader
 
-    return TfRecordReader(options.columns)
+    return TfRecordReader(options.columns, section.max_record_bytes)
 
 
 def _is_tfrecord(head: bytes) -> bool:

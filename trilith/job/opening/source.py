@@ -277,10 +277,12 @@ def _open_table_source(
     for name in table.missing_columns(_required_columns(job, wanted)):
         reject_missing_column(job, name, known)
     wanted = [*wanted, *(name for name in also if name in known)]
+    reader = cast("ColumnarReader", make_reader(section, ReadOptions(wanted)))
     return TableSource(
         table,
         wanted,
-        opener=cast("ColumnarReader", make_reader(section, ReadOptions(wanted))).opener,
+        opener=reader.opener,
+        max_record_bytes=reader.max_record_bytes,
         ordered=lambda reader: _apply_order_by(job, reader),
         event_time=resolve_timestamps(job),
         reopen=partial(_try_open_table, section, source_path(job) or ""),

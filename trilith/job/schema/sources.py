@@ -123,18 +123,21 @@ class ParquetSource(FilesSource):
         "ray_data",
         default="pyarrow",
     )
+    max_record_bytes: int = _record_bytes_field()
 
 
 class ArrowSource(FilesSource):
     """Arrow IPC or Feather files."""
 
     format: Literal["arrow"]
+    max_record_bytes: int = _record_bytes_field()
 
 
 class TfRecordSource(FilesSource):
     """TFRecord files of tf.train.Example, uncompressed or compressed with GZIP or ZLIB."""
 
     format: Literal["tfrecord"]
+    max_record_bytes: int = _record_bytes_field()
 
 
 class LibsvmSource(FilesSource):

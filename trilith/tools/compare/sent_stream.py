@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, TypeVar
+from operator import attrgetter
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from trilith.base.clock import thread_cpu_s
 from trilith.base.process_channel import SharedPayload
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ingest.sources.staged import StagedSource
+from trilith.ingest.stream.closing import map_stream
 from trilith.tools.compare.learner_messages import Batches
 from trilith.tools.compare.packed_batches import pack_batch
-from trilith.tools.compare.shared_batches import MOST_AHEAD, buffered_batch_size
+from trilith.tools.compare.shared_batches import (
+    MOST_AHEAD,
+    MOST_AHEAD_BYTES,
+    batch_bytes,
+    buffered_batch_size,
+)
 from trilith.worker.stream.batching import batches_per_read
 from trilith.worker.stream.reader import StreamRequest
 from trilith.worker.stream.shared_stream import SharedStream
@@ -34,6 +42,13 @@ def is_shareable_source(source: Source) -> bool:
     return not (source.is_live or source.has_retention or isinstance(source, StagedSource))
 
 
+class _SizedPayload(NamedTuple):
+    """A message, and the size of the records from which it was made."""
+
+    payload: SharedPayload
+    size_bytes: float
+
+
 class SentStream:
     """A stream of training batches that is read once and sent to `followers` processes."""
 
@@ -48,10 +63,12 @@ class SentStream:
         self._opened: Opened | None = None
         batch_size = buffered_batch_size(stream.plan)
         self._batches_at_once = batches_per_read(batch_size)
-        self._shared: SharedStream[SharedPayload] = SharedStream(
+        self._shared: SharedStream[_SizedPayload] = SharedStream(
             self._iter_shared_payloads(),
             followers=followers,
             most_ahead=MOST_AHEAD // (batch_size * self._batches_at_once),
+            most_bytes=MOST_AHEAD_BYTES,
+            size_of=attrgetter("size_bytes"),
             processor_s=thread_cpu_s,
         )
 
@@ -69,13 +86,13 @@ class SentStream:
         """
         with self._open_lock:
             self._opened = self._opened or opened
-        return self._shared.iter_for_follower(follower, is_left)
+        return map_stream(attrgetter("payload"), self._shared.iter_for_follower(follower, is_left))
 
     def remove_follower(self, follower: int) -> None:
         """Unregister a process, so that the others do not wait for it."""
         self._shared.remove_follower(follower)
 
-    def _iter_shared_payloads(self) -> Iterator[SharedPayload]:
+    def _iter_shared_payloads(self) -> Iterator[_SizedPayload]:
         opened = self._opened
         assert opened is not None  # noqa: S101  # iter_for_follower() has set it
         plan = self._stream.plan
@@ -84,22 +101,28 @@ class SentStream:
         request = StreamRequest(
             opened.partitions, opened.states, is_over=lambda: self._shared.is_finished
         )
-        for group in iter_groups(self._stream.read(self._clock, request), self._batches_at_once):
+        batches = self._stream.read(self._clock, request)
+        for group in iter_groups(batches, self._batches_at_once, batch_bytes):
             packed = [
                 None if batch is None else pack_batch(batch, columns, served) for batch in group
             ]
-            yield SharedPayload(Batches(self._number, packed))
+            payload = SharedPayload(Batches(self._number, packed))
+            yield _SizedPayload(payload, sum(map(batch_bytes, group)))
 
 
-def iter_groups(items: Iterator[T], most: int) -> Iterator[list[T]]:
-    """Yield the items in lists of up to `most`. If the iterator raises, yield the earlier items first."""
+def iter_groups(
+    items: Iterator[T], most: int, size_of: Callable[[T], float] = lambda _: 0
+) -> Iterator[list[T]]:
+    """Yield the items in lists of up to `most`, which end at CHUNK_BYTES. After an error, yield the earlier items first."""
     error: Exception | None = None
     has_ended = False
     while not has_ended:
         group: list[T] = []
+        size_bytes = 0.0
         try:
-            while len(group) < most:
+            while len(group) < most and size_bytes < CHUNK_BYTES:
                 group.append(next(items))
+                size_bytes += size_of(group[-1])
         except StopIteration:
             has_ended = True
         except Exception as failure:  # noqa: BLE001  raised below

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import thread_cpu_s
 from trilith.ingest.errors import SourceError
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.source import Source
 from trilith.job.opening.removals import source_removals
@@ -32,6 +33,13 @@ if TYPE_CHECKING:
 
 # How many examples one model may be ahead of another. The examples in between stay in memory.
 MOST_AHEAD = 1 << 16
+# The same limit for the bytes of long records.
+MOST_AHEAD_BYTES = 2 * CHUNK_BYTES
+
+
+def batch_bytes(prepared: PreparedBatch | None) -> float:
+    """Estimate the memory of a shared batch, or of the None that ends a pass."""
+    return 0 if prepared is None else prepared.records.size_bytes
 
 
 def buffered_batch_size(plan: Plan) -> int:
@@ -110,6 +118,8 @@ class SharedBatches:
             self._read_batches(),
             followers=followers,
             most_ahead=MOST_AHEAD // batch_size,
+            most_bytes=MOST_AHEAD_BYTES,
+            size_of=batch_bytes,
             at_once=at_once,
             at_work=at_work,
             processor_s=thread_cpu_s,

@@ -14,6 +14,7 @@ import numpy as np
 from trilith.base import phrases
 from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
 from trilith.ingest.errors import SourceError
+from trilith.ingest.record_sizes import SAMPLE_BYTES, record_sizes
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder
 from trilith.ingest.sources.file_access.constant_columns import (
     ConstantColumnsReader,
@@ -28,7 +29,11 @@ from trilith.ingest.sources.tables.opening import open_table
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.source import count_records
-from trilith.job.data_notes.data_facts import SAMPLE_RECORDS, partitions_to_sample, sample_spans
+from trilith.job.data_notes.data_facts import (
+    SAMPLE_RECORDS,
+    partitions_to_sample,
+    sample_spans,
+)
 from trilith.job.opening.file import (
     all_columns_reader,
     format_by_signature,
@@ -55,7 +60,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import I64, Bool
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.events import EventChunk, RejectedRecord
@@ -291,11 +296,16 @@ def _read_sample(
             failures[number] = error
             length = error.offset
         is_complete &= length <= kept_per_file
+        passes = _plan_passes(length, kept_per_file, is_long=length > parsed_per_file)
+        budget = _ByteBudget(
+            SAMPLE_BYTES / len(reads), [span for spans in passes for span in spans]
+        )
         try:
-            for spans in _plan_passes(length, kept_per_file, is_long=length > parsed_per_file):
-                chunks.extend((number, chunk) for chunk in _read_spans(read, spans))
+            for spans in passes:
+                chunks.extend((number, chunk) for chunk in _read_spans(read, spans, budget))
         except SourceError as error:
             failures[number] = error
+        is_complete &= not budget.has_dropped
 
     rejected = [record for _, chunk in chunks for record in chunk.rejected]
     notes = [*map(str, failures.values()), *_describe_rejections(rejected)]
@@ -330,8 +340,35 @@ def _plan_passes(length: int, records: int, *, is_long: bool) -> list[list[tuple
     return [spans or [(0, 1)]]  # even an empty file is read, to report its errors
 
 
-def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventChunk]:
-    """Yield the records in ascending ranges of offsets, in one pass over a file."""
+class _ByteBudget:
+    """The bytes that one file's sample may take. Each range of offsets gets an equal share, and any unused earlier ones."""
+
+    def __init__(self, size_bytes: float, spans: Sequence[tuple[int, int]]) -> None:
+        self._share_bytes = size_bytes / len(spans)
+        self._begins = np.array([begin for begin, _ in spans])
+        self._used_bytes = 0
+        self.has_dropped = False
+
+    def admit(self, chunk: EventChunk, is_wanted: Bool) -> Bool:
+        """Return a mask of the wanted rows that fit, which are the first ones of each range."""
+        sizes = record_sizes(chunk.columns)
+        ranges_begun = self._begins.searchsorted(chunk.offsets, "right")
+        is_admitted = is_wanted.copy()
+        for shares in np.unique(ranges_begun[is_wanted]).tolist():
+            rows = np.flatnonzero(is_wanted & (ranges_begun == shares))
+            used_before = self._used_bytes + sizes[rows].cumsum() - sizes[rows]
+            fits = used_before < shares * self._share_bytes
+
+            is_admitted[rows] = fits
+            self._used_bytes += int(sizes[rows[fits]].sum())
+            self.has_dropped |= not fits.all()
+        return is_admitted
+
+
+def _read_spans(
+    read: Read, spans: Sequence[tuple[int, int]], budget: _ByteBudget
+) -> Iterator[EventChunk]:
+    """Yield the records in ascending ranges of offsets that fit the budget, in one pass over a file."""
     # Begins and ends alternate, so an offset is inside a range if it has reached an odd number of edges.
     edges = np.ravel(spans)
     stream = read(spans[0][0])
@@ -343,7 +380,7 @@ def _read_spans(read: Read, spans: Sequence[tuple[int, int]]) -> Iterator[EventC
                 for record in chunk.rejected
                 if edges.searchsorted(record.offset, "right") % 2
             ]
-            columns = filter_rows(decode_columns(chunk.columns), is_inside)
+            columns = filter_rows(decode_columns(chunk.columns), budget.admit(chunk, is_inside))
             yield replace(chunk, columns=columns, rejected=invalid)
             if chunk.span.end >= edges[-1]:
                 return

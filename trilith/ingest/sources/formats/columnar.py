@@ -5,16 +5,33 @@ from __future__ import annotations
 import math
 from collections import Counter
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from trilith.base import phrases
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
+from trilith.ingest.record_sizes import (
+    CHUNK_BYTES,
+    MAX_RECORD_BYTES,
+    copy_decoded,
+    record_sizes,
+    size_bounds,
+    split_by_size,
+)
 from trilith.ingest.sources.file_access.content import FileChangedError, WatchedFile, read_error
 from trilith.ingest.sources.file_access.files import READ_ERRORS
 from trilith.ingest.sources.file_access.reader import Reader
+from trilith.ingest.sources.formats.expansion import (
+    ExpansionError,
+    check_arrow_batch,
+    check_arrow_dictionaries,
+)
+from trilith.ingest.sources.formats.row_groups import RowGroupDecoder
 from trilith.ingest.sources.nested.stored_columns import (
     column_names,
     find_column,
@@ -23,10 +40,11 @@ from trilith.ingest.sources.nested.stored_columns import (
     project_columns,
     undecodable_rows,
 )
-from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, reject_rows
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, RejectedRecord, reject_rows
+from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from io import IOBase
     from typing import IO
 
@@ -34,8 +52,6 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.nested.stored_columns import ColumnPath
 
 _ARROW_FILE = b"ARROW1"
-_BATCH_ROWS = 65_536
-_BATCH_BYTES = 64 << 20
 # Workers on one machine share the decoding of a Parquet row group by splitting its columns into at most _MOST_PARTS
 # sets. With fewer than _LEAST_SHARED_ROWS rows in the group, sharing would cost more than it saves.
 _MOST_PARTS = 16
@@ -65,7 +81,8 @@ class ColumnarReader(Reader):
 
     select: The columns to read, in order, or None for all. "user.id" selects the field `id` of the struct
         column `user`. A column missing from a file reads as null, but the file must have one of the columns.
-    A record with a string that is not UTF-8 is rejected.
+    max_record_bytes: A record is rejected if the strings and lists that are read exceed this size once decoded.
+    A record with a string that is not UTF-8 is rejected too.
     """
 
     def __init__(
@@ -73,10 +90,12 @@ class ColumnarReader(Reader):
         opener: Callable[[DataFile, IOBase], StoredTable],
         select: Sequence[str] | None,
         chunk_rows: int,
+        max_record_bytes: int = MAX_RECORD_BYTES,
     ) -> None:
         if chunk_rows < 1:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
         self.opener = opener
+        self.max_record_bytes = max_record_bytes
         self._select = list(select) if select is not None else None
         self._chunk_rows = chunk_rows
 
@@ -93,7 +112,8 @@ class ColumnarReader(Reader):
                     # Keys inside maps and JSON strings can only be found in the rows.
                     _, batch = next(stored.batches(None, 0), (0, None))
                     if batch is not None:
-                        names += nested_column_names(batch, lacking)
+                        undecodable_rows(batch)  # only a valid batch can be measured
+                        names += nested_column_names(next(split_by_size(batch), batch), lacking)
                 return list(dict.fromkeys(names))
             except READ_ERRORS as error:
                 raise _damaged_file_error(file, 0, error) from error
@@ -117,18 +137,52 @@ class ColumnarReader(Reader):
                         rows = batch.slice(start, chunk_rows)
                         is_valid = isinstance(stored, ParquetTable) and stored.is_validated
                         undecodable = {} if is_valid else undecodable_rows(rows)
-                        if paths is not None and self._select is not None:
-                            rows = project_columns(rows, paths, self._select)
-
-                        raw.check_unchanged()
-                        chunk = EventChunk.from_rows(file.partition, first + start, rows)
-                        offset = chunk.span.end
-                        yield reject_rows(chunk, undecodable)
+                        whole = EventChunk.from_rows(file.partition, first + start, rows)
+                        for chunk in self._limit_sizes(whole):
+                            raw.check_unchanged()
+                            offset = chunk.span.end
+                            yield self._finish_chunk(chunk, paths, undecodable, whole.span.begin)
 
                 if begin > stored.n_rows:
                     raise CutShortError(file.partition, begin, str(file), stored.n_rows)
             except READ_ERRORS as error:
                 raise _damaged_file_error(file, offset, error) from error
+
+    def _limit_sizes(self, chunk: EventChunk) -> Iterator[EventChunk]:
+        """Yield a chunk in parts of at most CHUNK_BYTES, and reject the records above the limit without decoding them."""
+        sizes = record_sizes(chunk.columns)
+        is_too_long = sizes > self.max_record_bytes
+        if sizes.sum() <= CHUNK_BYTES and not is_too_long.any():
+            yield chunk
+            return
+
+        partition = chunk.span.partition
+        first = chunk.span.begin
+        reason = f"{phrases.LONGER_THAN} {self.max_record_bytes} bytes"
+        for begin, end in size_bounds(np.where(is_too_long, 0, sizes), CHUNK_BYTES):
+            is_kept = ~is_too_long[begin:end]
+            rejected = [
+                RejectedRecord(partition, first + row, reason, f"({sizes[row]:,} bytes)")
+                for row in (begin + np.flatnonzero(~is_kept)).tolist()
+            ]
+            rows = copy_decoded(chunk.columns.slice(begin, end - begin), is_kept)
+            span = Span(partition, first + begin, first + end)
+            yield EventChunk(span, chunk.offsets[begin:end][is_kept], rows, rejected)
+
+    def _finish_chunk(
+        self,
+        chunk: EventChunk,
+        paths: Sequence[ColumnPath | None] | None,
+        reasons: Mapping[int, str],
+        first: int,
+    ) -> EventChunk:
+        """Select a chunk's columns, and reject the records in `reasons`, whose keys count from the offset `first`."""
+        if paths is not None and self._select is not None:
+            chunk = replace(chunk, columns=project_columns(chunk.columns, paths, self._select))
+        if not reasons:
+            return chunk
+        keys = enumerate((chunk.offsets - first).tolist())
+        return reject_rows(chunk, {row: reasons[key] for row, key in keys if key in reasons})
 
     def _open_table(self, file: DataFile, raw: WatchedFile) -> StoredTable | None:
         return self.opener(file, cast("IOBase", raw)) if raw.size_bytes() else None
@@ -171,13 +225,17 @@ class ParquetReader(ColumnarReader):
     """A reader for Parquet files.
 
     Row groups before the requested offset are not read. The reader keeps one row group's selected columns in
-    memory, still encoded, plus a decoded batch of at most 65,536 rows.
+    memory, still encoded, plus a decoded batch whose size ingest.sources.formats.row_groups bounds.
     """
 
     def __init__(
-        self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
+        self,
+        *,
+        select: Sequence[str] | None = None,
+        chunk_rows: int = DEFAULT_CHUNK_ROWS,
+        max_record_bytes: int = MAX_RECORD_BYTES,
     ) -> None:
-        super().__init__(ParquetTable, select, chunk_rows)
+        super().__init__(ParquetTable, select, chunk_rows, max_record_bytes)
 
 
 class ArrowReader(ColumnarReader):
@@ -187,9 +245,13 @@ class ArrowReader(ColumnarReader):
     """
 
     def __init__(
-        self, *, select: Sequence[str] | None = None, chunk_rows: int = DEFAULT_CHUNK_ROWS
+        self,
+        *,
+        select: Sequence[str] | None = None,
+        chunk_rows: int = DEFAULT_CHUNK_ROWS,
+        max_record_bytes: int = MAX_RECORD_BYTES,
     ) -> None:
-        super().__init__(_open_arrow_table, select, chunk_rows)
+        super().__init__(_open_arrow_table, select, chunk_rows, max_record_bytes)
 
 
 class ParquetTable:
@@ -204,6 +266,7 @@ class ParquetTable:
         self._version = None
         if self._decoding is not None:
             self._version = file.partition, file.filesystem.ukey(file.path)
+        self._raw = raw
         self._file = pq.ParquetFile(cast("IO[bytes]", raw))
         self.schema = self._file.schema_arrow
         self.n_rows = self._file.metadata.num_rows
@@ -221,12 +284,15 @@ class ParquetTable:
         self, paths: Sequence[ColumnPath] | None, begin: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         columns = parquet_columns(self.schema, paths)
+        decoder = RowGroupDecoder(self._raw, self._file, columns)
         for number, first, group in self.row_groups(begin):
-            batch_rows = rows_per_batch(group.num_rows, group.total_byte_size)
-            decode = partial(self._file.iter_batches, batch_rows, [number])
-            shared = self._read_shared(decode, number, group.num_rows, columns or [])
+            plan = decoder.plan(number)
+            shared = None
+            if plan.is_plain:
+                decode = partial(self._file.iter_batches, plan.step_rows, [number])
+                shared = self._read_shared(decode, number, group.num_rows, columns or [])
             self.is_validated = shared is not None
-            for batch in decode(columns) if shared is None else shared.to_batches():
+            for batch in decoder.decode(number, plan) if shared is None else shared.to_batches():
                 yield first, batch
                 first += batch.num_rows
 
@@ -262,11 +328,6 @@ class ParquetTable:
         return self._decoding.read(key, rows, parts)
 
 
-def rows_per_batch(rows: int, size_bytes: int) -> int:
-    """Return how many rows of a row group to decode at once, which is fewer for long rows."""
-    return max(1, min(_BATCH_ROWS, _BATCH_BYTES * rows // max(size_bytes, 1)))
-
-
 def parquet_columns(schema: pa.Schema, paths: Sequence[ColumnPath] | None) -> list[str] | None:
     """Return the column names to request from pyarrow. For a path inside a list or map, request its whole column."""
     if paths is None:
@@ -293,11 +354,14 @@ class _ArrowStream:
         """Yield the batches from row `begin` on. An IPC stream cannot seek, so earlier batches are discarded."""
         names = self.schema.names
         wanted = None if paths is None else sorted({names.index(path[0]) for path in paths})
-        for batch in self._open_reader(wanted):
+        reader = self._open_reader(wanted)
+        check_arrow_batch(self._raw, self._raw.tell())
+        for batch in reader:
             first = self.n_rows
             self.n_rows += batch.num_rows
             if self.n_rows > begin:
                 yield first, batch
+            check_arrow_batch(self._raw, self._raw.tell())
 
     def _open_reader(self, fields: list[int] | None) -> pa.RecordBatchStreamReader:
         self._raw.seek(0)
@@ -311,6 +375,7 @@ class _ArrowTable:
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._raw = raw
         self.schema = pa.ipc.open_file(raw).schema
+        self._positions = check_arrow_dictionaries(raw)
         self.n_rows = 0
 
     def batches(
@@ -322,6 +387,8 @@ class _ArrowTable:
         narrow = self._open_reader([0])  # one column is enough to count the rows before `begin`
 
         for i in range(whole.num_record_batches):
+            if i < len(self._positions):  # otherwise the footer is damaged
+                check_arrow_batch(self._raw, self._positions[i])
             first = self.n_rows
             starts_before = first < begin
             batch = (narrow if starts_before else whole).get_batch(i)
@@ -337,6 +404,8 @@ class _ArrowTable:
 def _damaged_file_error(file: DataFile, offset: int, error: Exception) -> SourceError:
     if isinstance(error, FileChangedError):
         return read_error(file, offset, error)
+    if isinstance(error, ExpansionError):
+        return SourceError(file.partition, offset, f"{file} has {error}")
     return SourceError(
         file.partition,
         offset,

@@ -270,7 +270,8 @@ def parse_object_leniently(line: bytes) -> dict[str, Any] | str:
     except UnicodeEncodeError:
         return "half of a surrogate pair, which is no text"
     except RecursionError:
-        return "JSON that is nested too deeply"
+        # The limit is Python's, which depends on its version. Every version parses at least this depth.
+        return "JSON that is nested too deeply (over 500 levels)"
     except json.JSONDecodeError:
         return phrases.NOT_JSON
     except ValueError:

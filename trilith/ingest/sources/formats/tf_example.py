@@ -18,6 +18,7 @@ import pyarrow as pa
 from google.protobuf.struct_pb2 import Struct, Value
 from google.protobuf.wrappers_pb2 import BytesValue
 
+from trilith.base import phrases
 from trilith.base.arrays import I64, U8
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.kernels.tf_example import FLOATS, INTS, find_features, read_values
@@ -33,7 +34,10 @@ REASONS = (
     "a wrong checksum",
     "not a valid tf.train.Example; convert other messages, such as Monolith's own, to that",
     "a tf.train.SequenceExample or another message; write its lists as features of a tf.train.Example",
+    f"{phrases.LONGER_THAN} source.max_record_bytes",
 )
+# The reader sets this fault itself.
+TOO_LONG = len(REASONS) - 1
 
 
 class ExampleParser:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from dataclasses import dataclass, replace
+from tempfile import gettempdir
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -22,6 +23,7 @@ from trilith.ingest.stream.events import (
     RejectedRecord,
     reject_rows,
 )
+from trilith.ingest.stream.spill import LongRecords
 from trilith.model.columns.times import ISO, parse_times
 from trilith.model.columns.values import format_scalar
 from trilith.model.features.rows import InputRows
@@ -46,12 +48,14 @@ class _SortedFile:
 
     order: The offset that each record had before sorting.
     records: The total number of records, including rejected ones.
+    long_records: The long records, for which `columns` has stand-ins.
     """
 
     columns: pa.RecordBatch
     rejected: list[RejectedRecord]
     order: I64
     records: int
+    long_records: LongRecords
 
 
 class OrderedReader(Reader):
@@ -65,7 +69,7 @@ class OrderedReader(Reader):
     applies, the column is sorted as strings.
 
     Concurrent reads share one sorted copy of the whole file, which is kept in memory. That takes about 45 bytes
-    per MovieLens rating, and twice as much during the sort. Thread-safe.
+    per MovieLens rating, and twice as much during the sort. Long records wait in a temporary file. Thread-safe.
     """
 
     def __init__(
@@ -93,9 +97,10 @@ class OrderedReader(Reader):
         with self._partition_locks.setdefault(file.partition, threading.Lock()):
             sorted_file = self._in_use.get(file.partition)
             if sorted_file is None:
-                chunks = list(self._reader.read(replace(file, skim=None), 0))
+                long_records = LongRecords()
+                chunks = self._read_unsorted(file, begin, long_records)
                 if chunks:
-                    sorted_file = self._sort_records(file, chunks)
+                    sorted_file = self._sort_records(file, chunks, long_records)
                     self._in_use[file.partition] = sorted_file
                 del chunks  # free the unsorted copy while this generator runs
 
@@ -117,7 +122,7 @@ class OrderedReader(Reader):
             first_rejected = max(start - n_valid, 0)
             end_rejected = max(end - n_valid, 0)
             rejected = sorted_file.rejected[first_rejected:end_rejected]
-            yield EventChunk(
+            chunk = EventChunk(
                 Span(file.partition, start, end),
                 np.arange(start, start + rows.num_rows),
                 rows,
@@ -125,6 +130,7 @@ class OrderedReader(Reader):
                 skipped=end - start - rows.num_rows - len(rejected),
                 order=sorted_file.order,
             )
+            yield from sorted_file.long_records.restore(chunk)
 
     def count_records(self, file: DataFile) -> int:
         return count_complete_records(self._reader, file)
@@ -145,7 +151,27 @@ class OrderedReader(Reader):
                 break
         return True
 
-    def _sort_records(self, file: DataFile, chunks: list[EventChunk]) -> _SortedFile:
+    def _read_unsorted(
+        self, file: DataFile, begin: int, long_records: LongRecords
+    ) -> list[EventChunk]:
+        """Read a whole file, and set its long records aside. `begin` is only for the error."""
+        chunks = []
+        for chunk in self._reader.read(replace(file, skim=None), 0):
+            try:
+                rows = long_records.set_aside(chunk.columns, kept=[self._by])
+            except OSError as error:
+                raise SourceError(
+                    file.partition,
+                    begin,
+                    f"cannot sort through a temporary file in {gettempdir()}: {error.strerror or error}; "
+                    "set TMPDIR to a folder with more free space",
+                ) from error
+            chunks.append(replace(chunk, columns=rows))
+        return chunks
+
+    def _sort_records(
+        self, file: DataFile, chunks: list[EventChunk], long_records: LongRecords
+    ) -> _SortedFile:
         whole = EventChunk(
             Span(file.partition, 0, chunks[-1].span.end),
             np.concatenate([chunk.offsets for chunk in chunks]),
@@ -180,7 +206,11 @@ class OrderedReader(Reader):
         rejected_offsets = np.array([record.offset for record in usable_only.rejected], np.int64)
         unsorted_offsets = np.append(usable_only.offsets[order.to_numpy()], rejected_offsets)
         return _SortedFile(
-            usable_only.columns.take(order), rejected, unsorted_offsets, whole.span.end
+            usable_only.columns.take(order),
+            rejected,
+            unsorted_offsets,
+            whole.span.end,
+            long_records,
         )
 
     def _sort_keys(self, columns: pa.RecordBatch) -> tuple[ArrowArray, Mapping[int, str]]:

@@ -30,6 +30,7 @@ from trilith.ingest.sources.file_access.parts import FilePart, RecordOrder
 from trilith.ingest.sources.ordering.order_check import check_order
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, KEY_BITS, EventChunk
 from trilith.ingest.stream.hashing import salted_hash
+from trilith.ingest.stream.spill import LongRecords
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.features.slates import is_in_slate, slate_keys
 from trilith.ps.stream import FILE_RECORD, Span
@@ -106,6 +107,7 @@ class Shuffler:
         self._partition_locks: dict[str, threading.Lock] = {}
         self._file = SpooledTemporaryFile(_SPOOLED_BYTES)  # noqa: SIM115  # it lives as long as the source
         weakref.finalize(self, self._file.close)
+        self._long_records = LongRecords()
 
     def choose_order(
         self, files: Sequence[str], known: Iterable[str], read: Read
@@ -168,7 +170,8 @@ class Shuffler:
                 end += sum(piece.records for piece in bucket)
                 if end > first:
                     pieces = [self._load(piece.position) for piece in bucket]
-                    yield _sorted_chunk(_join(pieces), Span(partition, first, end))
+                    chunk = _sorted_chunk(_join(pieces), Span(partition, first, end))
+                    yield from self._long_records.restore(chunk)
         except OSError as error:
             raise SourceError(
                 partition,
@@ -190,6 +193,7 @@ class Shuffler:
 
         for chunk in read():
             keyed = _with_keys(chunk, part, ties)
+            keyed = keyed._replace(rows=self._long_records.set_aside(keyed.rows))
             held.append(keyed)
             held_bytes += keyed.rows.nbytes + keyed.numbers.nbytes + keyed.keys.nbytes
             end = chunk.span.end

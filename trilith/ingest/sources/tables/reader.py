@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import arrow_array
 from trilith.ingest.errors import SourceError
+from trilith.ingest.record_sizes import split_by_size
 from trilith.ingest.sources.file_access.files import READ_ERRORS, DataFile
 from trilith.ingest.sources.file_access.reader import Reader
 from trilith.ingest.sources.formats.columnar import ColumnarReader, ParquetTable
@@ -53,7 +54,9 @@ class LakeTableReader(Reader):
     Removing them here would change the offsets that a sorting reader assigns to the other rows.
     """
 
-    def __init__(self, table: LakeTable, select: Sequence[str], opener: Opener) -> None:
+    def __init__(
+        self, table: LakeTable, select: Sequence[str], opener: Opener, max_record_bytes: int
+    ) -> None:
         self._names = table.schema.names
         self._select = list(select)
         # Skip SageMaker's deleted rows, unless the job itself reads the column is_deleted.
@@ -63,6 +66,7 @@ class LakeTableReader(Reader):
             partial(MappedTable, table.columns, opener),
             [*select, *self._flag_columns],
             DEFAULT_CHUNK_ROWS,
+            max_record_bytes,
         )
 
     def columns(self, file: DataFile) -> Sequence[str]:
@@ -147,7 +151,8 @@ class LakeRowReader:
             with file.open() as raw:
                 stored = MappedTable(self._columns, ParquetTable, file, cast("IOBase", raw))
                 for _, batch in stored.batches([path for path in paths if path], 0):
-                    yield project_columns(batch, paths, names)
+                    for rows in split_by_size(batch):
+                        yield project_columns(rows, paths, names)
         except READ_ERRORS as error:
             raise SourceError(
                 file.partition, 0, f"cannot read {file} to find the table's new rows: {error}"

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.errors import SourceError, SourceSpecError
+from trilith.ingest.record_sizes import MAX_RECORD_BYTES
 from trilith.ingest.sources.file_access.fingerprint import parse_partition_name
 from trilith.ingest.sources.file_access.parts import FilePart, in_file_order
 from trilith.ingest.sources.file_access.table_logs import ICEBERG_DATA
@@ -64,6 +65,7 @@ class TableSource(Source):
         select: Sequence[str],
         *,
         opener: Opener = ParquetTable,
+        max_record_bytes: int = MAX_RECORD_BYTES,
         ordered: Callable[[Reader], Reader] = lambda reader: reader,
         event_time: EventTimeSpec | None = None,
         reopen: Callable[[], LakeTable | None] = lambda: None,
@@ -72,6 +74,7 @@ class TableSource(Source):
         self._shuffler = Shuffler(shuffle)
         self._select = select
         self._opener = opener
+        self._max_record_bytes = max_record_bytes
         self._ordered = ordered
         self._event_time = event_time
         self._reopen = reopen
@@ -181,7 +184,8 @@ class TableSource(Source):
         }
         self._trained_names |= {self._live_file_name(name): name for name in learned}
 
-        self.reader: Reader = self._ordered(LakeTableReader(table, self._select, self._opener))
+        reader = LakeTableReader(table, self._select, self._opener, self._max_record_bytes)
+        self.reader: Reader = self._ordered(reader)
         self._rows = LakeRowReader(table, self._select)
         self._rewrites = RewriteTracker(table, self._rows, self._trained_offset)
 

@@ -1,0 +1,160 @@
+"""The stream's memory is bounded in bytes, and its work is linear in the number of overlapping partitions."""
+
+import tempfile
+from dataclasses import replace
+from itertools import count
+from unittest.mock import Mock
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.worker.stream.test_merge import feeds_of, reference_order
+from tests.worker.streams import TIMED, ListSource, order_of, timed_source
+from trilith.ingest.stream import event_times
+from trilith.ingest.stream.events import EventChunk
+from trilith.ingest.stream.prefetch import Prefetcher
+from trilith.worker.pacing import window_buffer
+from trilith.worker.stream import batching, merge
+from trilith.worker.stream.merge_buffer import MergeBuffer
+from trilith.worker.stream.micro_batch import MicroBatch
+from trilith.worker.stream.pacing import BatchingRules
+from trilith.worker.stream.shared_stream import SharedStream
+
+
+class LongSource(ListSource):
+    """A source whose records have a string of 1,000 bytes."""
+
+    def chunk(self, partition, begin, end):
+        chunk = super().chunk(partition, begin, end)
+        texts = pa.array(["x" * 1_000] * chunk.columns.num_rows)
+        return replace(chunk, columns=chunk.columns.append_column("text", texts))
+
+
+def interleaved(partitions, records):
+    owners = np.random.default_rng(0).integers(0, partitions, records)
+    return {f"p{number}": np.flatnonzero(owners == number).tolist() for number in range(partitions)}
+
+
+def merged(source, **options):
+    feeds = feeds_of(source, {}, {name: times[0] for name, times in source.times.items()})
+    return merge.merge_by_event_time(feeds, 0, **options)
+
+
+def test_many_overlapping_partitions_are_merged_in_few_steps_and_opened_once(monkeypatch):
+    source = timed_source(interleaved(100, 20_000), [1_000])
+    source.read = Mock(wraps=source.read)
+    visits = count()
+    take = MergeBuffer.take_up_to
+    monkeypatch.setattr(MergeBuffer, "take_up_to", lambda *args: (next(visits), take(*args))[1])
+
+    pieces = list(merged(source, waiting_records=5_000))
+    assert np.concatenate([piece.event_ts_us for piece in pieces]).tolist() == list(range(20_000))
+    assert source.read.call_count == 100
+    assert next(visits) < 20_000 / 10
+
+    # A batch lists only its own partitions, and knows its records' offsets.
+    piece = max(pieces, key=lambda piece: piece.end - piece.begin)
+    parts = [part for _, part in piece.split_every(16)]
+    assert max(len(part.partitions) for part in parts) <= 16
+    assert order_of(parts) == order_of([piece])
+    assert piece.sources()[1].tolist() == piece.columns["value"].to_pylist()
+
+
+def test_the_merge_reads_again_if_it_has_no_temporary_folder(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    times = interleaved(5, 100)
+    pieces = list(merged(timed_source(times, [9]), most_open=1, waiting_records=10))
+    earliest = {name: times[name][0] for name in times}
+    assert order_of(pieces) == reference_order(times, frozenset(), {}, earliest)
+
+
+def test_partitions_with_large_chunks_do_not_stay_open(monkeypatch):
+    monkeypatch.setattr(merge, "CHUNK_BYTES", 100_000)
+    monkeypatch.setattr(merge, "_OPEN_BYTES", 200_000)
+    times = interleaved(20, 2_000)
+    source = LongSource({name: len(times[name]) for name in times}, [100], times=times)
+
+    before = pa.total_allocated_bytes()
+    assert max(pa.total_allocated_bytes() - before for _ in merged(source)) < 600_000
+    assert source.most_open <= 3
+
+
+def test_the_check_of_event_times_does_not_hold_the_records_that_it_reads_ahead(monkeypatch):
+    monkeypatch.setattr(event_times, "CHUNK_BYTES", 100_000)
+    source = LongSource({"p": 2_000}, [50], times={"p": range(10**15, 10**15 + 2_000)})
+
+    before = pa.total_allocated_bytes()
+    values = []
+    for timed in event_times.iter_timed_chunks(lambda at: source.read("p", at), 0, TIMED, 10**9):
+        assert source.reached["p"] > 1_000
+        assert pa.total_allocated_bytes() - before < 400_000
+        values += timed.chunk.columns["value"].to_pylist()
+    assert values == list(range(2_000))
+
+
+def expected_ends(sizes, batch_size, most_bytes):
+    ends = []
+    begin = 0
+    for end in range(1, len(sizes)):
+        if end - begin == batch_size or sum(sizes[begin : end + 1]) > most_bytes:
+            ends.append(end)
+            begin = end
+    return [*ends, len(sizes)]
+
+
+@given(
+    sizes=st.lists(st.sampled_from([0, 10, 40, 100, 150]), min_size=1, max_size=30),
+    chunk=st.integers(1, 30),
+    batch_size=st.integers(1, 8),
+)
+def test_batches_end_at_the_same_bytes_for_any_chunks(sizes, chunk, batch_size):
+    def pieces():
+        for begin in range(0, len(sizes), chunk):
+            rows = pa.record_batch({"text": ["x" * size for size in sizes[begin : begin + chunk]]})
+            times = np.zeros(len(rows), np.int64)
+            yield MicroBatch.from_chunk(EventChunk.from_rows("p", begin, rows), times, begin)
+
+    expected = expected_ends(sizes, batch_size, 100)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(batching, "CHUNK_BYTES", 100)
+        patch.setattr(window_buffer, "CHUNK_BYTES", 100)
+
+        groups = batching.iter_batches(pieces(), 0, lambda _: batch_size, at_once=3)
+        ends = [part.end for group in groups for _, part in group.split_every(batch_size)]
+        assert ends == expected
+        slates = batching.iter_slate_batches(pieces(), lambda _: batch_size, None)
+        assert [batch.end for batch in slates] == expected
+
+        rules = BatchingRules(lambda batch: batch.event_ts_us, lambda _: batch_size, None, None, 0)
+        buffer = window_buffer.WindowBuffer(rules)
+        for piece in pieces():
+            buffer.add(piece)
+        assert [buffer.take(Mock(end=1, batch_size=None)).end for _ in expected] == expected
+
+
+@pytest.mark.system
+def test_the_prefetcher_stops_at_its_bytes():
+    with Prefetcher(iter(range(50)), depth=40, most_bytes=30, size_of=lambda _: 10) as prefetcher:
+        assert prefetcher.peek(20, 60.0) == ([0, 1, 2], False)
+        assert list(prefetcher) == list(range(50))
+
+
+def test_a_shared_stream_leads_by_at_most_its_bytes():
+    stream = SharedStream(
+        iter(range(50)),
+        followers=2,
+        most_ahead=40,
+        most_bytes=30,
+        size_of=lambda _: 10,
+        at_once=8,
+        processor_s=lambda: 0.0,
+    )
+    leader = stream.iter_for_follower(0, lambda: False)
+    assert next(leader) == 0
+    assert stream._last.item == 2
+
+    stream.remove_follower(1)
+    assert list(leader) == list(range(1, 50))
