@@ -91,9 +91,6 @@ class Sequence(nn.Module):
     def unit_entries(self, _item, read, *_):
         return (read / read.norm(dim=2, keepdim=True)).sum(1)
 
-    def unit_item(self, item, *_):
-        return item[:, 0] / item.norm(dim=2)
-
     def trimmed(self, _item, read, lengths, _padding):
         return read[:, : lengths.max()].mean(1)
 
@@ -107,6 +104,53 @@ class Sequence(nn.Module):
         if self.training:
             self.average.lerp_(item[:, 0].detach().var(0), 0.1)
         return item[:, 0] - self.average
+
+
+class UnitNumbers(nn.Module):
+    def __init__(self, _):
+        super().__init__()
+
+    def forward(self, x):
+        return x.linear + x.numbers[:, 0] / x.numbers.norm(dim=1)
+
+
+class Cosine(nn.Module):
+    """Scores the cosine of `user` and `item`, whose zeros each variant normalizes in another way."""
+
+    def __init__(self, shapes, how):
+        super().__init__()
+        self.scale = nn.Parameter(torch.full((1,), 4.0))
+        self.bias = nn.Parameter(torch.zeros(shapes.dim))
+        self.unit = getattr(self, how)
+
+    def forward(self, x):
+        user, item = self.unit(x.embeddings["user"]), self.unit(x.embeddings["item"])
+        return self.scale * (user * item).sum(1)
+
+    def with_epsilon(self, vectors):
+        return nn.functional.normalize(vectors)
+
+    def without_epsilon(self, vectors):
+        return vectors / vectors.norm(dim=1, keepdim=True)
+
+    def with_zero_bias(self, vectors):
+        return nn.functional.normalize(vectors + self.bias)
+
+
+class UnitInputs(nn.Module):
+    """Divides some features by their norms."""
+
+    def __init__(self, _, names):
+        super().__init__()
+        self.names = names
+        self.out = nn.LazyLinear(1)
+
+    def forward(self, x):
+        inputs = [
+            values / values.norm(dim=1, keepdim=True) if name in self.names else values
+            for name, values in {**x.embeddings, **x.vectors}.items()
+        ]
+        return x.linear + self.out(torch.cat(inputs, 1))[:, 0]
 
 
 class Normalized(nn.Module):

@@ -1,13 +1,18 @@
 """A gradient changes only the row that produced it, whatever happens between a pull and its push."""
 
+from contextlib import closing
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
+import trilith
+from tests.e2e.shop import FIRST_S, ITEM, USER, shop_job, train
 from tests.ps.net.frames import round_trip
-from tests.worker.learning import TABLE, prepared, records
+from tests.ps.net.served import ConcurrentShard, remote, serve
+from tests.worker.learning import TABLE, make_ready, prepared, records
 from tests.worker.test_working_copy import Setup
+from trilith.base.clock import ManualClock
 from trilith.model.batch import Lookup
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.client import RoutingClient
@@ -20,7 +25,9 @@ from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.stream import Span
 from trilith.ps.table import SlotPolicy, Table, TableSpec
+from trilith.worker.learning.pipeline import PipelinedLearner
 from trilith.worker.learning.step import Compensation, own_row_gradients
+from trilith.worker.metrics.stages import StageTimer
 
 # A row is a linear weight, which starts at zero, and a vector of two weights.
 SPEC = TableSpec("t", 3, Sgd(1.0), Initializer("normal", 0.1, leading_zeros=1))
@@ -173,6 +180,60 @@ def test_layers_do_not_train_the_rows_that_their_batch_admits(monkeypatch):
         setup.train(prepared(records(0, 200)))
     assert len(plain.shards[0].table(TABLE))
     assert inflated.parameters() == plain.parameters()
+
+
+@pytest.mark.system
+def test_pipelined_pulls_of_zeros_train_no_vector_over_grpc(monkeypatch):
+    slots = tuple(SlotPolicy(slot, admission=AdmitAfter(2)) for slot in range(4))
+    setup = Setup(1, slots=slots)
+    backward = setup.model.backward
+
+    def with_huge_gradients(errors):
+        gradients = backward(errors)
+        gradients.rows[TABLE][:, 1:] = 1e20
+        return gradients
+
+    monkeypatch.setattr(setup.model, "backward", with_huge_gradients)
+    with (
+        serve(ConcurrentShard(setup.shards[0], 1)) as server,
+        closing(remote(server, 0, 1)) as handle,
+    ):
+        client, stages = RoutingClient([handle]), StageTimer(ManualClock())
+        with PipelinedLearner(
+            setup.model, client, staleness=1, generation=0, stages=stages
+        ) as learner:
+            # Both batches are pulled before the first push admits their IDs.
+            for batch in prepared(records(0, 100), records(100, 200)):
+                learner.enqueue(make_ready(batch))
+            while learner.has_next:
+                learner.train_next()
+            learner.flush()
+            results = [outcome.learned for outcome in learner.collect()]
+
+    assert [(result.dropped, result.spoilers) for result in results] == [(None, None)] * 2
+    table = setup.shards[0].table(TABLE)
+    rows = table.export()
+    assert rows.weights[:, 0].any()
+    initial = Table(replace(table.spec, slots=()), seed=3).pull(rows.fids)
+    np.testing.assert_array_equal(rows.weights[:, 1:], initial[:, 1:])
+
+
+@pytest.mark.system
+def test_job_does_not_train_the_successor_of_a_row_that_expires_within_a_batch(tmp_path):
+    embeddings = []
+    for click in 0, 1:
+        log = [{"ts": FIRST_S + at, "user": 1, "item": at % 2, "click": at % 2} for at in range(50)]
+        log += [record | {"ts": record["ts"] + 1_000, "click": click} for record in log]
+        (folder := tmp_path / str(click)).mkdir()
+        features = [USER | {"ttl": "5m", "keep_names": True}, ITEM | {"keep_names": True}]
+        keys = {"model": {"kind": "fm"}, "train": {"batch_size": 50, "grain": "batch"}}
+        train(job := shop_job(folder, log, features=features, **keys))
+        model = trilith.load(job)
+        embeddings.append([model.embeddings(name).to_pylist() for name in ("user", "item")])
+    (user, items), (other_user, other_items) = embeddings
+    assert len(user) == 1
+    assert user == other_user
+    assert items != other_items
 
 
 @pytest.mark.parametrize("compensation", [None, Compensation(4)])

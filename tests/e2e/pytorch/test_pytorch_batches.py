@@ -6,7 +6,17 @@ import numpy as np
 import pytest
 
 from tests.e2e.exported import check_export
-from tests.e2e.shop import BEFORE, ITEM, USER, open_job_store, query, records, shop_job, train
+from tests.e2e.shop import (
+    BEFORE,
+    ITEM,
+    PRICE,
+    USER,
+    open_job_store,
+    query,
+    records,
+    shop_job,
+    train,
+)
 from trilith.base.clock import SystemClock
 from trilith.job import load_job
 from trilith.job.errors import JobFileError
@@ -62,8 +72,9 @@ def test_invalid_module_is_rejected_with_a_suggested_fix(tmp_path, arguments, sa
         resolve_plan(load_job(module_job(tmp_path, records(1), "Sequence", arguments)))
 
 
-def test_a_module_that_fails_on_an_unknown_id_is_reported(tmp_path, caplog) -> None:
-    resolve_plan(load_job(module_job(tmp_path, records(1), "Sequence", {"how": "unit_item"})))
+def test_a_module_that_fails_on_a_missing_number_is_reported(tmp_path, caplog) -> None:
+    job = module_job(tmp_path, records(1), "UnitNumbers", features=[ITEM, PRICE])
+    resolve_plan(load_job(job))
     assert "returns NaN or infinity for inputs of zeros" in caplog.text
 
 

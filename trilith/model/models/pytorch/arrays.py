@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     from trilith.model.features.candidates import Candidates
     from trilith.model.models.pytorch.module import ModuleSpec
 
+# A summed gradient beyond this, of an embedding that is all zeros, comes from normalizing it. PyTorch divides zeros by
+# an epsilon of 1e-8 or 1e-12.
+_SINGULAR_GRADIENT = 1e6
+
 
 class InputArrays:
     """Builds the arrays of the features in `spec`. Each call reuses the memory of the previous one."""
@@ -84,6 +88,7 @@ class InputArrays:
             rows = slice(begin, begin + size)
             weights = []
             arrays: list[Any] = [ids[rows], linear[rows], inputs.numbers[rows].copy()]
+            spec.replace_zeros(arrays)
             for field, whole in zip(spec.history_fields, columns, strict=True):
                 column = whole.slice(slice(0, 1) if field.name in context else rows)
                 places = _padded_places(column, field, len(tables[field.table]))
@@ -118,6 +123,16 @@ class InputArrays:
             )
             rows[field.table] = grads[:-1]
         return rows
+
+
+def bound_gradients_of_zero_rows(grads: F32, rows: F32) -> None:
+    """Scale the huge gradients of embeddings that are all zeros to at most 1, in place (docs/design/pytorch.md#zeros)."""
+    if max(grads.max(initial=0), -grads.min(initial=0)) <= _SINGULAR_GRADIENT:
+        return
+    largest = np.abs(grads[:, 1:]).max(axis=1)
+    is_huge = (largest > _SINGULAR_GRADIENT) & np.isfinite(largest)
+    is_singular = is_huge & ~rows[:, 1:].any(axis=1)
+    grads[is_singular, 1:] /= largest[is_singular, None]
 
 
 def history_rows(inputs: Inputs, history: FidField, padding: int) -> I64:

@@ -113,7 +113,7 @@ class _ModuleChecker:
         self.is_finite = self._has_finite_outputs(spec.synthetic_inputs(_EXAMPLES, empty=()))
 
     def check_zero_inputs(self) -> None:
-        """Check that the module's output is finite for all-zero inputs, such as padding or unknown IDs."""
+        """Check that the module's output is finite for all-zero inputs. If not, try giving it stand-ins instead."""
         padded = self.spec.synthetic_inputs(_EXAMPLES, empty=())
         if not self.is_finite:
             # The padding is at fault if the outputs become finite without zeros.
@@ -124,14 +124,44 @@ class _ModuleChecker:
                 )
             return
 
-        embeddings, linear, numbers, *histories = padded
-        zeros = [np.zeros_like(array) for array in (embeddings, linear, numbers)]
-        if not self._has_finite_outputs(zeros + histories):
+        if self._is_finite_for_zeros(self.spec):
+            return
+
+        # An ID that is not admitted, an empty list and a missing vector are all zeros. Start with a stand-in for every
+        # feature, and take away each one that the module does not need.
+        names = (*self.spec.shapes.ids, *self.spec.shapes.vectors)
+        spec = replace(self.spec, never_zero=names)
+        needs_stand_ins = not self._is_finite_for_zeros(self.spec, only=names)
+        if needs_stand_ins and self._is_finite_for_zeros(spec, only=names):
+            for name in names:
+                others = tuple(other for other in spec.never_zero if other != name)
+                if self._is_finite_for_zeros(replace(spec, never_zero=others), only=names):
+                    spec = replace(spec, never_zero=others)
+            self.spec = spec
+
+        if not self._is_finite_for_zeros(self.spec):
             logger.warning(
-                "%s returns NaN or infinity for inputs of zeros, which stand for unknown IDs and missing vectors. Use F.normalize, "
-                "or add an epsilon to the divisor",
+                "%s returns NaN or infinity for inputs of zeros, which stand for missing numbers and unknown IDs in a history. "
+                "Use F.normalize, or add an epsilon to the divisor",
                 self.spec.path,
             )
+
+    def _is_finite_for_zeros(self, spec: ModuleSpec, only: Collection[str] | None = None) -> bool:
+        """Return whether logits and gradients are finite if these features, or else all inputs, are zeros.
+
+        spec: The spec whose stand-ins replace the zeros.
+        """
+        arrays = spec.synthetic_inputs(_EXAMPLES, empty=())
+        if only is None:
+            embeddings, linear, numbers, *lists = arrays
+            histories = lists[: 2 * len(spec.shapes.histories) : 2]  # without lengths and weights
+            zeroed = [embeddings, linear, numbers, *histories]
+        else:
+            zeroed = [array for name in only for array in spec.feature_arrays(arrays, name)]
+        for array in zeroed:
+            array[:] = 0
+        spec.replace_zeros(arrays)
+        return self._has_finite_outputs(arrays)
 
     def check_empty_histories(self) -> None:
         """Check that the module handles empty histories. If not, try giving it one all-zero entry instead."""

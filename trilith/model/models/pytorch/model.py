@@ -20,7 +20,12 @@ from trilith.model.batch import Gradients, Inputs
 from trilith.model.errors import ModelOptionsError
 from trilith.model.graph import concat_tensors
 from trilith.model.model import BUFFER, DenseShape, ModuleCore
-from trilith.model.models.pytorch.arrays import InputArrays, examples_agree, history_rows
+from trilith.model.models.pytorch.arrays import (
+    InputArrays,
+    bound_gradients_of_zero_rows,
+    examples_agree,
+    history_rows,
+)
 from trilith.model.models.pytorch.batch_norm import streaming_batch_norm
 from trilith.model.models.pytorch.checks import validate_spec
 from trilith.model.models.pytorch.device import current_placement
@@ -33,6 +38,7 @@ from trilith.model.models.pytorch.module import (
     ModuleSpec,
     encodes_context,
     import_torch,
+    nonzero_stand_in,
     persistent_buffers,
     seeded_rng,
 )
@@ -263,8 +269,9 @@ class ModuleModel(ModuleCore):
         for gradient in dense.values():
             if isinstance(gradient, np.ndarray):
                 gradient.flags.writeable = False  # lets a push to a remote shard skip its copy
-        for grads in rows.values():
+        for table, grads in rows.items():
             grads *= np.float32(len(dlogits))
+            bound_gradients_of_zero_rows(grads, inputs.rows[table])
 
         # A buffer that the forward pass has changed replaces the stored one. Its variable is a running mean, and a push
         # to it is a count followed by the values.
@@ -304,9 +311,20 @@ class ModuleModel(ModuleCore):
         flat = [given.numbers.columns(0, 0)]
         linear = [given.numbers.apply("Pad", [0, 1, 0, 0]).columns(0, 1)]
         for name in spec.shapes.ids:
-            flat.append(given.rows[name].columns(1, 1 + dims[name]))
+            embedding = given.rows[name].columns(1, 1 + dims[name])
+            if name in spec.never_zero:
+                embedding += _onnx_is_zero(embedding) * nonzero_stand_in(dims[name])
+            flat.append(embedding)
             linear.append(given.rows[name].columns(0, 1))
-        values = [concat_tensors(flat), concat_tensors(linear).sum(1), given.numbers]
+
+        numbers = given.numbers
+        for name, span in spec.layout.dense_slices.items():
+            if name in spec.never_zero:
+                stand_in = np.zeros(spec.layout.dense_width, np.float32)
+                stand_in[span] = nonzero_stand_in(span.stop - span.start)
+                numbers += _onnx_is_zero(numbers.columns(span.start, span.stop)) * stand_in
+
+        values = [concat_tensors(flat), concat_tensors(linear).sum(1), numbers]
         for name in spec.shapes.histories:
             values += [given.lists[name].rows.columns(1, 1 + dims[name]), given.lists[name].lengths]
         weights = [given.lists[name].weights for name in spec.weighted]
@@ -479,6 +497,11 @@ def _add_missing_context(
     if len(args) == 1 and not kwargs:
         args = (*args, module.encode_context(*args))
     return args, kwargs
+
+
+def _onnx_is_zero(vectors: Value) -> Value:
+    """Return [n, 1], with 1 for each vector that is all zeros, and otherwise 0."""
+    return vectors.apply("Abs").sum(1, keepdims=True).apply("Equal", 0.0).to_float()
 
 
 def _to_numpy(tensor: Any) -> Any:

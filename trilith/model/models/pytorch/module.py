@@ -41,6 +41,13 @@ _EMBEDDINGS, _LINEAR, _DENSE, _FIRST_HISTORY = range(4)
 _rng_lock = threading.RLock()
 # Copying a tensor with fewer values takes less time than an autograd function in Python.
 _LEAST_ALIASED = 1 << 16
+# A stand-in is about as small as a new embedding.
+_STAND_IN_SCALE = 0.01
+
+
+def nonzero_stand_in(size: int) -> NDArray[np.float32]:
+    """Return the fixed vector that replaces zeros for a module that divides by their norm or variance."""
+    return (_STAND_IN_SCALE * np.cos(np.arange(size))).astype(np.float32)
 
 
 def import_torch() -> Any:
@@ -118,6 +125,7 @@ class ModuleSpec:
 
     path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
     never_empty: The histories that get one all-zero entry when they are empty.
+    never_zero: The ID features and vectors that get nonzero_stand_in() when they are all zeros.
     has_own_statistics: Whether the module's own code updates buffers from each batch.
     has_indexes: Whether synthetic numbers with a fixed scale are 0 or 1, instead of between 0 and 2.
     has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
@@ -134,6 +142,7 @@ class ModuleSpec:
     labels: int
     seed: int
     never_empty: tuple[str, ...] = ()
+    never_zero: tuple[str, ...] = ()
     has_own_statistics: bool = False
     has_indexes: bool = False
     has_loss: bool = False
@@ -175,6 +184,13 @@ class ModuleSpec:
             begin = sum(self.shapes.dims[earlier] for earlier in ids[: ids.index(name)])
             return [arrays[_EMBEDDINGS][:, begin : begin + self.shapes.dims[name]]]
         return [arrays[index] for index, owner in enumerate(self._input_names) if owner == name]
+
+    def replace_zeros(self, arrays: Sequence[Any]) -> None:
+        """Write the stand-in into each example in which a feature of `never_zero` is all zeros."""
+        for name in self.never_zero:
+            # A spec with fewer features, such as that of a tower, has no arrays for the others.
+            for values in self.feature_arrays(arrays, name):
+                values[~values.any(axis=1)] = nonzero_stand_in(values.shape[1])
 
     @cached_property
     def has_mixed_dims(self) -> bool:

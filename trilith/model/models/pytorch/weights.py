@@ -36,6 +36,9 @@ _WRITES = re.compile(
 _may_write = cache(_WRITES.fullmatch)
 # The keyword arguments that make a function write into a tensor, unless they are None or False.
 _WRITING_OPTIONS = ("out", "inplace", "max_norm")
+# A mean gradient beyond this, of a parameter that is all zeros, comes from normalizing zeros. PyTorch divides those by
+# an epsilon of 1e-8 or 1e-12.
+_SINGULAR_GRADIENT = 1e3
 # A process creates several models from one job. They share their initial weights, by name, shape and digest.
 _initial_arrays: WeakValueDictionary[object, F32] = WeakValueDictionary()
 
@@ -66,6 +69,8 @@ class ModuleWeights:
             array = np.ascontiguousarray(array) if name in self._borrowed else array.copy()
             key = name, array.shape, xxh3_128_digest(array.data)
             self.initial[name] = _initial_arrays.setdefault(key, array)
+        # The parameters that started at zero, and that no batch has seen with other values.
+        self._at_zero = {name for name, array in self.initial.items() if not array.any()}
         self.release()
 
     def move_to(self, device: Any) -> None:
@@ -127,7 +132,10 @@ class ModuleWeights:
         arrays: list[Any] = []
         used_addresses = set()
         names = [*(None for _ in leaves), *trained]
-        for name, tensor, gradient in zip(names, tensors, gradients, strict=True):
+        for name, tensor, raw in zip(names, tensors, gradients, strict=True):
+            gradient = raw
+            if name in self._at_zero and raw is not None:
+                gradient = self._bounded_at_zero(name, raw)
             if name in self._on_device:
                 dense = self._torch.zeros_like(tensor) if gradient is None else gradient.to_dense()
                 arrays.append(DeviceTensor(dense.detach().float()))
@@ -140,6 +148,19 @@ class ModuleWeights:
             used_addresses.add(_address(dense))
             arrays.append(np.atleast_1d(dense.numpy(force=True)))
         return arrays[: len(leaves)], dict(zip(trained, arrays[len(leaves) :], strict=True))
+
+    def _bounded_at_zero(self, name: str, gradient: Any) -> Any:
+        """Return a parameter's gradient, scaled to at most 1 if it is huge while the parameter is still all zeros.
+
+        A layer whose bias is zero passes the zeros of a stand-in on. If the module then normalizes them, the bias gets
+        a gradient that would freeze it under Adam, and ruin it under SGD. One ordinary step ends that state.
+        """
+        if self._parameters[name].detach().any():
+            self._at_zero.remove(name)
+            return gradient
+        dense = gradient.to_dense()
+        largest = dense.abs().max()
+        return dense / largest if largest > _SINGULAR_GRADIENT else gradient
 
     def _set_parameters(self, arrays: Iterable[tuple[str, F32 | DeviceTensor]]) -> None:
         """Point the borrowed parameters at their arrays, and copy the arrays of the other parameters."""
