@@ -27,7 +27,7 @@ from trilith.ingest.sources.ordering.passes import LABELS, partition_name_in_pas
 from trilith.model.assembly.assemble import select_rows
 from trilith.ps.client import RoutingClient
 from trilith.ps.store.records.retired import expand_retired_offsets
-from trilith.ps.stream import min_positions
+from trilith.ps.stream import max_positions, min_positions
 from trilith.worker.accounting.ledger import Ledger
 from trilith.worker.learning.step import require_offset_ranges
 from trilith.worker.metrics.heads import metrics_of_each_label, new_metrics
@@ -199,6 +199,7 @@ class AssignedStream:
 
         newest = self._max_shard_positions()
         self.reached = min_positions(self.states)
+        self.ledger.files.resumed = max_positions(self.states)
         self.uneven = {
             name: offset for name, offset in newest.items() if offset > self.reached[name]
         }

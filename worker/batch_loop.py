@@ -169,7 +169,12 @@ class BatchLoop:
         assignment = stream.assignment
         states = stream.offsets_with_retired
         return StreamRequest(
-            assignment.partitions, states, assignment.skips, deletions=self.deletions, **options
+            assignment.partitions,
+            states,
+            assignment.skips,
+            deletions=self.deletions,
+            files=stream.ledger.files,
+            **options,
         )
 
     def _scan(self, stream: AssignedStream, client: RoutingClient) -> Scan:

@@ -1,7 +1,7 @@
 """Logs are rotated, cut short, replaced and deleted while a process that learns from them is killed.
 
 What stays readable is learned once; a file that was taken away while it was read is a named error, which the
-next start does not meet again.
+next start does not meet again. A file that was cut short within its read part is an error until it is removed.
 """
 
 from __future__ import annotations
@@ -101,9 +101,13 @@ def test_readable_records_are_trained_on_once(
         assert set(ends) <= {Exit.OK, Exit.SOURCE, -signal.SIGKILL}
         logs.settle()
     write_job(tmp_path, folder, shards, follow=False)
+    readable = logs.readable()
     outcome = run_to_end(job)
     if "error" in outcome:  # something was taken away from the last life
         print(outcome["error"])
+        for name, numbers in logs.truncated.items():
+            (folder / name).unlink()
+            readable.difference_update(numbers)
         outcome = run_to_end(job)
     print(f"{changes} changes, {logs.written} records, lives that ended with {ends}")
     record_property("kills", ends.count(-signal.SIGKILL))
@@ -111,6 +115,6 @@ def test_readable_records_are_trained_on_once(
 
     counts = outcome["counts"]
     assert set(counts.values()) == {1.0}
-    assert {str(make_fid(SLOT, number)) for number in logs.readable()} <= counts.keys()
+    assert {str(make_fid(SLOT, number)) for number in readable} <= counts.keys()
     assert counts.keys() <= {str(make_fid(SLOT, number)) for number in range(logs.written)}
     assert outcome["examples"] == len(counts)

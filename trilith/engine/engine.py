@@ -229,6 +229,7 @@ class Engine:
         finally:
             self._reading = None
             self.ledger.validating = True
+            self.ledger.files.detach(self.client.positions())
             # The offsets of in-memory tables leave the shards between calls, so the ledger drops them too.
             self.ledger.drop_partitions(self.tables.detach_offsets())
             self.clear_removal_log()

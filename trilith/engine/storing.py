@@ -32,7 +32,8 @@ from trilith.ps.store.resume import Restorer
 from trilith.ps.store.settings import CompactSection, InitFromSection, KeepSection, StoreSection
 from trilith.ps.store.writer import WrittenEpoch
 from trilith.ps.withdrawals import WithdrawalChange
-from trilith.worker.accounting.state import read_worker_state
+from trilith.worker.accounting.state import WorkerState, read_worker_state
+from trilith.worker.stream.trained_files import TrainedFiles
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
@@ -85,6 +86,8 @@ def warm_start_engine(
 
     engine = Engine.from_restored_shards(spec.with_pinned_encoders(), clock, shards, None)
     if isinstance(start, StoreStart):
+        if start.worker:  # the model resumes the other one's stream
+            engine.ledger.files = TrainedFiles(WorkerState.decode(start.worker).files)
         engine.adopt_deletions(start.notice.removals.deletions.as_of(start.manifest.at.epoch))
         engine.inherit_removals(start.notice)
     else:

@@ -185,7 +185,10 @@ def _first_worker_state(spec: ModelSpec, manifest: Manifest) -> WorkerState:
     stored = read_worker_state(manifest)
     first_us = None if stored is None else stored.first_event_ts_us
     metrics = new_metrics(spec.train.metrics).to_dict()
-    return WorkerState(metrics, event_ts_us=manifest.event_ts_us, first_event_ts_us=first_us or 0)
+    files = {} if stored is None else stored.files
+    return WorkerState(
+        metrics, event_ts_us=manifest.event_ts_us, first_event_ts_us=first_us or 0, files=files
+    )
 
 
 def _check_correction_is_kept(stored: ModelDescription, job: ModelDescription, where: str) -> None:

@@ -71,8 +71,22 @@ class CutShortError(SourceError):
         super().__init__(
             partition,
             offset,
-            f"{file} was truncated to {records} records, fewer than were already trained on. New "
-            "records are ignored until it exceeds its previous length; write to a new file instead",
+            f"{file} was truncated to {records} records, fewer than were already trained on. Restore "
+            "it, or replace it with a file that has only the new records",
+        )
+
+
+class ChangedFileError(SourceError):
+    """A file no longer begins with the bytes that were read from it, so its offsets may mean other records."""
+
+    def __init__(self, partition: str, file: str, *, is_shorter: bool) -> None:
+        self.is_shorter = is_shorter
+        change = "was truncated" if is_shorter else "has changed"
+        super().__init__(
+            partition,
+            0,
+            f"{file} {change} in the part that was already read, so its new records cannot be found. Restore "
+            "it, or replace it with a file that has only the new records, or train a new model in another store",
         )
 
 

@@ -42,6 +42,7 @@ from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.heads import metrics_of_each_label
 from trilith.worker.stream.known_records import KnownRecords
 from trilith.worker.stream.reader import LOST
+from trilith.worker.stream.trained_files import TrainedFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -141,6 +142,7 @@ class Ledger:
     recent_batches: If set, it gets each new batch of the first pass, without replayed examples.
     recent_records: If set, it gets the numbers of each such batch's records and of its quarantined ones.
     passes: The progress of early stopping, which the ledger only saves and restores.
+    files: The marks of the files that were trained on.
     """
 
     def __init__(
@@ -176,6 +178,7 @@ class Ledger:
         self.counters = TrainingCounters()
         self.positions: Positions = {}
         self.passes: PassProgress | None = None
+        self.files = TrainedFiles()
 
         self._max_unusable = max_unusable
         self._usability = UsabilityMonitor(max_unusable)
@@ -225,6 +228,7 @@ class Ledger:
             event_ts_us=self.event_ts_us,
             first_event_ts_us=self._first_event_ts_us,
             passes=self.passes,
+            files=self.files.marks(self.positions),
         )
 
     def restore(self, state: WorkerState) -> None:
@@ -239,6 +243,7 @@ class Ledger:
         self.event_ts_us = state.event_ts_us
         self._first_event_ts_us = state.first_event_ts_us
         self.passes = state.passes
+        self.files = TrainedFiles(own=state.files)
 
         # Unreadable metrics are reset too.
         with suppress(MetricsError):
@@ -254,6 +259,7 @@ class Ledger:
         self.event_ts_us = state.event_ts_us
         self._first_event_ts_us = state.first_event_ts_us
         self.passes = state.passes
+        self.files = TrainedFiles(others=state.files)
         self.quarantine.restore(
             replace(state.quarantine, records=0, dropped_batches=0, dropped_positions=0, reasons={})
         )

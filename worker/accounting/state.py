@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgpack
 
+from trilith.ingest.stream.file_marks import FileMark
 from trilith.worker.accounting.quarantine import QuarantineState
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
@@ -27,6 +28,8 @@ _VERSION = 1
 _HEADER = struct.Struct("<BQ")
 # The limit of the uncompressed state. A hundred group-by columns use half of it.
 _MOST_BYTES = 64 << 20
+# The samples of a file's mark take 256 bytes, so only this many of the latest files keep them.
+_MOST_SAMPLED_FILES = 4_096
 # The level of zlib. Level 6 is 2 to 6% smaller but takes at least twice as long.
 _LEVEL = 1
 # Every state has these numbers, in this order. Other counters are saved only if they are not zero.
@@ -80,6 +83,7 @@ class WorkerState:
     first_event_ts_us: The earliest event time. It is None before the first example, and 0 if it is unknown.
     prior_examples: The part of `examples` that the shards' own count does not include. The coordinator sets it. If a
         state was saved without it, decode() takes all its examples for such.
+    files: The mark of each partition that is a file, in the order in which they were first trained on.
     """
 
     metrics: Mapping[str, Any]
@@ -91,6 +95,7 @@ class WorkerState:
     first_event_ts_us: int | None = None
     passes: PassProgress | None = None
     prior_examples: int | None = field(default=None, compare=False)
+    files: Mapping[str, FileMark] = field(default_factory=dict, compare=False)
 
     def without_partitions(self, partitions: Positions) -> Self:
         """Return the state without the offsets of these partitions."""
@@ -103,7 +108,10 @@ class WorkerState:
             counted_upto=remaining(self.quarantine.counted_upto),
             dropped_upto=remaining(self.quarantine.dropped_upto),
         )
-        return replace(self, positions=remaining(self.positions), quarantine=quarantine)
+        files = {name: mark for name, mark in self.files.items() if name not in partitions}
+        return replace(
+            self, positions=remaining(self.positions), quarantine=quarantine, files=files
+        )
 
     def encode(self) -> bytes:
         """Serialize the state. Raises WorkerStateError if it is too large."""
@@ -124,6 +132,12 @@ class WorkerState:
             fields["passes"] = self.passes[:-1]  # without `generation`
         if self.prior_examples is not None:
             fields["prior"] = self.prior_examples
+        if self.files:
+            unsampled = len(self.files) - _MOST_SAMPLED_FILES
+            fields["files"] = {
+                name: mark.without_samples() if index < unsampled else mark
+                for index, (name, mark) in enumerate(self.files.items())
+            }
 
         plain = msgpack.packb(fields)
         if len(plain) > _MOST_BYTES:
@@ -151,6 +165,7 @@ class WorkerState:
                 ),
                 passes=PassProgress(*fields["passes"]) if "passes" in fields else None,
                 prior_examples=int(fields.get("prior", fields.get("examples", 0))),
+                files=_parse_marks(fields.get("files", {})),
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error
@@ -189,6 +204,11 @@ def _parse_quarantine(fields: Mapping[str, Any]) -> QuarantineState:
         counted_upto=_parse_counts(fields["counted_upto"]),
         dropped_upto=_parse_counts(fields["dropped_upto"]),
     )
+
+
+def _parse_marks(fields: Mapping[str, Any]) -> dict[str, FileMark]:
+    marks = {str(name): FileMark(*entry) for name, entry in dict(fields).items()}
+    return {name: mark._replace(columns=tuple(mark.columns)) for name, mark in marks.items()}
 
 
 def _parse_counts(fields: Mapping[str, Any]) -> dict[str, int]:

@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from trilith.worker.stream.batching import DensityLimit, OffsetSizes
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.slates import SlateKeys
+    from trilith.worker.stream.trained_files import TrainedFiles
 
 # While a live stream is idle, the reader checks every _QUIET_S seconds whether it should stop. After _IDLE_WAITS checks,
 # the interval becomes _IDLE_S seconds.
@@ -92,6 +93,7 @@ class StreamRequest:
     is_over: Returns whether to end a live stream.
     pacing: Keeps this worker in step with the others.
     until: The offset at which to stop in each partition. Here, a partition's name includes the suffix of its pass.
+    files: If set, the source checks its files against these marks, and adds to them.
     """
 
     partitions: Sequence[str]
@@ -102,6 +104,7 @@ class StreamRequest:
     pacing: Pacing = ALONE
     until: Positions | None = None
     deletions: Deletions = NO_DELETIONS
+    files: TrainedFiles | None = None
 
     @property
     def is_history(self) -> bool:

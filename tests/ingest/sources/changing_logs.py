@@ -40,6 +40,8 @@ class ChangingLogs:
         self.folder = folder
         self.written = 0
         self.changes: list[str] = []
+        # The names of the files that were cut short, and the records that they have kept.
+        self.truncated: dict[str, list[int]] = {}
         self._rng = rng
         self._records = records
         self._held: dict[Path, list[int]] = {}
@@ -219,6 +221,7 @@ class ChangingLogs:
         os.truncate(path, size)
         left = path.read_bytes()[len(HEADER) :]
         self._held[path] = [n for n in self._held[path] if line(n).rstrip() in left.split(b"\n")]
+        self.truncated[path.name] = self._held[path]
         self.changes.append(
             f"{path.name}: cut short to {size} bytes, {len(self._held[path])} records"
         )

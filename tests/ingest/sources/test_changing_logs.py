@@ -13,12 +13,13 @@ import pytest
 from tests.ingest.sources.changing_logs import ChangingLogs
 from tests.more import extra_cases
 from tests.seeds import seed_of
-from trilith.ingest.errors import SourceError
+from trilith.ingest.errors import BrokenPartitionsError, SourceError
 from trilith.ingest.sources.csv.delimited import DelimitedReader
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.trained_files import TrainedFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -35,6 +36,7 @@ class Learner:
     chunk: int
     positions: dict[str, int] = field(default_factory=dict)
     learned: Counter[int] = field(default_factory=Counter)
+    files: TrainedFiles = field(default_factory=TrainedFiles)
 
     def live(self, between: Callable[[], bool]) -> None:
         """Read on from where the last one stood, to the end, or until between() says so."""
@@ -42,8 +44,13 @@ class Learner:
             find_files(str(self.folder)),
             DelimitedReader(select=COLUMNS, chunk_rows=self.chunk),
             lambda: find_files(str(self.folder)),
+            compared=COLUMNS,
         )
         source.match_partitions(self.positions)
+        source.resume(self.positions, None)
+        self.files = TrainedFiles(self.files.marks(self.positions))
+        self.files.resumed = dict(self.positions)
+        self.files.attach(source)
         reader = StreamReader(
             source, EventTimeSpec("ts", "s"), columns=COLUMNS, batch_size=self.chunk
         )
@@ -78,6 +85,15 @@ def test_readable_records_are_trained_on_once(tmp_path: Path, records: int, live
             with suppress(SourceError):
                 learner.live(between)
         logs.settle()
-    learner.live(lambda: False)
+    errors = []
+    try:
+        learner.live(lambda: False)
+    except SourceError as error:
+        errors = error.reasons if isinstance(error, BrokenPartitionsError) else [str(error)]
     assert max(learner.learned.values()) == 1
-    assert logs.readable() <= learner.learned.keys()
+
+    # Only a truncated file is an error, and keeps its other records from being read.
+    stopped = {error.partition(" at record")[0] for error in errors}
+    assert stopped <= logs.truncated.keys(), errors
+    withheld = {number for name in stopped for number in logs.truncated[name]}
+    assert logs.readable() - withheld <= learner.learned.keys()

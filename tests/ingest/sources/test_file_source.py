@@ -82,12 +82,11 @@ def test_known_partition_names_override_generated_ones(day: Path) -> None:
     assert found.partitions() == [name]
 
 
-def test_replaced_log_is_a_new_partition_and_is_reported(day: Path) -> None:
+def test_replaced_log_is_a_new_partition(day: Path) -> None:
     [old] = source(day).partitions()
     write(day / "day.csv", 500, 700)
     found = FileSource(find_files(str(day)), DelimitedReader())
-    [note] = found.match_partitions([old])
-    assert "different records than before" in note
+    assert found.match_partitions([old]) == []
     [new] = found.partitions()
     assert (new != old, display_name(new)) == (True, "day.csv")
     assert values(found, new) == [str(i) for i in range(500, 700)]

@@ -23,6 +23,7 @@ from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamReader
+from trilith.worker.stream.trained_files import TrainedFiles
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -50,10 +51,16 @@ class Follower:
     is_over: bool = False
 
     def follow(self) -> None:
-        source = FollowedFiles(self.reader, partial(find_files, str(self.folder)), self._pause)
+        source = FollowedFiles(
+            self.reader, partial(find_files, str(self.folder)), self._pause, compared=COLUMNS
+        )
+        files = TrainedFiles()
         while not self.is_over:
             source.match_partitions(self.positions)
             names = source.partitions()
+            source.resume(self.positions, None)
+            files.resumed = dict(self.positions)
+            files.attach(source)
             reader = StreamReader(
                 source,
                 EventTimeSpec("ts", "s"),

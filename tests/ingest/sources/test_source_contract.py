@@ -126,6 +126,7 @@ def mock_source(**flags):
     inner.partitions.return_value = ["p"]
     inner.count_records.return_value = 1
     inner.match_partitions.return_value = ["a notice"]
+    inner.file_marks.return_value = {"p": "a mark"}
     inner.filter_owned_records.side_effect = lambda chunk: chunk
     return inner
 
@@ -148,6 +149,7 @@ def arguments_for(method, partition, offset):
     arguments = {
         **dict.fromkeys(["known", "names"], [partition]),  # noqa: RUF024
         **dict.fromkeys(["learned", "positions"], {partition: offset}),  # noqa: RUF024
+        "marks": {partition: "a mark"},
         "partition": partition,
         "chunk": EventChunk(Span(partition, 0, 0), (), None, []),
         "consumer": "job",
@@ -167,6 +169,8 @@ def test_wrapper_forwards_every_method_with_the_names_of_its_source(wrapper, met
         list(result)
     elif method in ("match_partitions", "unreadable_reason", "drifting_columns"):
         assert result == getattr(inner, method).return_value
+    elif method == "file_marks":
+        assert result == {name: "a mark"}
     offset = 90
     if wrapper is NegativeSampler:
         # Each record takes three offsets. The pool of earlier records must be retained as well.

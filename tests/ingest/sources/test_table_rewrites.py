@@ -23,8 +23,9 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.sources.tables.opening import open_table
-from trilith.ingest.sources.tables.row_values import multiset_match_mask, row_hashes
+from trilith.ingest.sources.tables.row_values import multiset_match_mask
 from trilith.ingest.sources.tables.source import TableSource
+from trilith.ingest.stream.row_hashes import row_hashes
 from trilith.job import load_job
 from trilith.job.opening.stream import iter_passes
 from trilith.job.planner import resolve_plan

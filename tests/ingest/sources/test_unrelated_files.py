@@ -18,6 +18,7 @@ from trilith.ingest.sources.checks.unrelated_files import (
 from trilith.ingest.sources.csv.delimited import DelimitedReader
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.formats.columnar import ParquetReader
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 
@@ -42,7 +43,17 @@ STRANGERS = {
 
 def log_of(folder: Path, reader: Reader) -> FileSource:
     found = find_files(str(folder))
-    return FileSource(found, RelatedFilesReader(reader, WANTED, ["at", "clicked"], lambda: found))
+
+    def make_reader(names: list[str]) -> Reader:
+        return type(reader)(select=names)
+
+    related = RelatedFilesReader(reader, WANTED, ["at", "clicked"], lambda: found, make_reader)
+    return FileSource(found, related)
+
+
+def write_events(path: Path, header: str, first: int = 0) -> None:
+    lines = (f"{1_700_000_000 + n},u{n % 9},{n % 2}\n" for n in range(first, first + 40))
+    path.write_text(f"{header}\n" + "".join(lines))
 
 
 @pytest.mark.parametrize("kind", LOG)
@@ -112,27 +123,86 @@ def test_source_without_a_matching_file_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("other", ["user_id", "userId", "the user"])
-def test_renamed_column_is_reported_with_its_likely_name(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, other: str
-) -> None:
+def test_renamed_column_is_an_error_with_its_likely_name(tmp_path: Path, other: str) -> None:
     (tmp_path / "day-1.csv").write_text("at,user,shop_user,clicked\n1,a,s,0\n")
     (tmp_path / "day-2.csv").write_text(f"at,{other},shop_user,clicked\n2,b,s,0\n")
     source = log_of(tmp_path, LOG["csv"][0])
-    assert [row["user"] for row in rows(source)] == ["a", None]
     note = f"day-2.csv has no column user; it has {other},"
-    assert [note in record.getMessage() for record in caplog.records] == [True]
+    with pytest.raises(SourceError, match=note):
+        rows(source)
     heads = [next(source.preview(name)) for name in source.partitions()]
     assert [note in (attached_rename_warning(head) or "") for head in heads] == [False, True]
 
 
-def test_uppercase_parquet_column_is_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_uppercase_parquet_column_is_an_error(tmp_path: Path) -> None:
     for day, name in enumerate(("user", "USER")):
         table = pa.table({"at": [day], name: ["a"], "clicked": [0]})
         pq.write_table(table, tmp_path / f"day-{day}.parquet")
-    assert len(rows(log_of(tmp_path, ParquetReader(select=WANTED)))) == 2
-    assert "day-1.parquet has no column user; it has USER," in caplog.text
+    with pytest.raises(SourceError, match=r"day-1\.parquet has no column user; it has USER,"):
+        rows(log_of(tmp_path, ParquetReader(select=WANTED)))
+
+
+@pytest.mark.parametrize("header", ["ts,user,y", "at,user,y", "at,customer,clicked", "ts,uid,y"])
+@pytest.mark.parametrize("name", ["day-0.csv", "day-2.csv"])
+def test_columns_with_unlike_names_are_recognized_by_their_values(
+    tmp_path: Path, header: str, name: str
+) -> None:
+    write_events(tmp_path / "day-1.csv", "at,user,clicked")
+    write_events(tmp_path / name, header, first=40)
+    with pytest.raises(SourceError, match=f"{name} has no column"):
+        rows(log_of(tmp_path, LOG["csv"][0]))
+
+    (tmp_path / name).rename(tmp_path / f"_{name}")
+    assert len(rows(log_of(tmp_path, LOG["csv"][0]))) == 40
+
+
+def test_stray_files_do_not_stall_a_followed_folder(tmp_path: Path) -> None:
+    reader, text = LOG["jsonl"]
+    (tmp_path / "day-1.jsonl").write_bytes(text)
+    (tmp_path / "day-2.jsonl").write_bytes(text.replace(b"user", b"user_id"))
+    (tmp_path / "manifest.json").write_bytes(STRANGERS["manifest.json"])
+    found = find_files(str(tmp_path))
+    related = RelatedFilesReader(reader, WANTED, ["at", "clicked"], lambda: found)
+    source = FollowedFiles(related, lambda: found)
+    data, renamed, manifest = (source.read(name, 0) for name in source.partitions())
+    assert list(manifest) == []
+    with pytest.raises(SourceError, match="it has user_id"):
+        next(renamed)
+    assert next(data).columns.num_rows == 1
+
+
+def test_lookup_table_with_a_date_and_a_flag_is_skipped(tmp_path: Path) -> None:
+    write_events(tmp_path / "day-1.csv", "at,user,clicked")
+    lines = (f"u{n},2024-01-0{n + 1},{n % 2}\n" for n in range(9))
+    (tmp_path / "users.csv").write_text("user,joined,is_member\n" + "".join(lines))
+    assert len(rows(log_of(tmp_path, LOG["csv"][0]))) == 40
+
+
+def test_trained_file_may_keep_its_old_column_names(tmp_path: Path) -> None:
+    write_events(tmp_path / "day-1.csv", "at,user_id,clicked")
+    write_events(tmp_path / "day-2.csv", "at,user,clicked", first=40)
+    source = log_of(tmp_path, LOG["csv"][0])
+    old, _ = source.partitions()
+    source.resume({old: 40}, None)
+    assert len(rows(source)) == 80
+    source.resume({old: 39}, None)
+    with pytest.raises(SourceError, match="has no column user"):
+        rows(source)
+
+
+@pytest.mark.parametrize(
+    ("early", "late"),
+    [
+        ("user_agent", "user_agent,user"),  # added beside a column with a similar name
+        ("user", "country"),  # dropped, while an unlike column is added
+        ("user", "user_agent,user"),
+    ],
+)
+def test_added_or_dropped_column_is_no_renaming(tmp_path: Path, early: str, late: str) -> None:
+    for day, names in enumerate((early, late)):
+        values = ",".join(f"{name}-1" for name in names.split(","))
+        (tmp_path / f"day-{day}.csv").write_text(f"at,clicked,{names}\n{day},0,{values}\n")
+    assert len(rows(log_of(tmp_path, LOG["csv"][0]))) == 2
 
 
 def test_column_added_in_later_files_is_not_reported(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import threading
 from collections import defaultdict
@@ -10,8 +9,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from trilith.ingest.errors import CutShortError, MovedError, SourceError
-from trilith.ingest.sources.file_access.fingerprint import HEAD_BYTES, read_head
+from trilith.ingest.errors import ChangedFileError, CutShortError, MovedError, SourceError
+from trilith.ingest.sources.changes.changed_files import ChangeCheck
+from trilith.ingest.sources.file_access.fingerprint import (
+    HEAD_BYTES,
+    parse_partition_name,
+    read_head,
+)
 from trilith.ingest.sources.file_access.parts import (
     FilePart,
     PartReader,
@@ -28,15 +32,15 @@ from trilith.ingest.stream.source import Source, count_records
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from trilith.ingest.sources.changes.read_progress import ReadProgress
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.fingerprint import Fingerprint, KnownFile
     from trilith.ingest.sources.file_access.parts import RecordOrder
     from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.sources.ordering.shuffled import ShuffleRule
     from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.file_marks import FileMark
     from trilith.ingest.stream.skimming import Skim
-
-logger = logging.getLogger(__name__)
 
 # A file that has a schema or header but no records is assumed to be shorter than this.
 _MOST_EMPTY_BYTES = 4_096
@@ -61,11 +65,18 @@ class FileSource(Source):
         reader: Reader,
         find_again: Callable[[], Sequence[DataFile]] | None = None,
         shuffle: ShuffleRule | None = None,
+        *,
+        compared: Sequence[str] = (),
     ) -> None:
-        """Create the source. `find_again` lists the files again to find renamed ones. Without it, they count as gone."""
+        """Create the source.
+
+        find_again: Lists the files again to find renamed ones. Without it, they count as gone.
+        compared: The columns by which a new file is found to repeat trained records, the most telling first.
+        """
         self._sorting_reader = reader if isinstance(reader, SortingReader) else None
         self.reader: Reader = self._sorting_reader or PartReader(reader)
         self._shuffler = Shuffler(shuffle)
+        self._changes = ChangeCheck(self.reader, compared)
 
         # The files found by the last scan, which may be none.
         self.files = files
@@ -78,6 +89,8 @@ class FileSource(Source):
         # The offsets and the latest event time that training has reached, as given to resume().
         self._trained_offsets: Mapping[str, int] = {}
         self._until_us = 0
+        # The number of each file's first records that have been trained on, by FilePart.file.
+        self._trained_records: Mapping[str, int] = {}
 
         # The files, keyed by the partition name of the whole file (FilePart.file). None until they are identified.
         self._files: Mapping[str, KnownFile] | None = None
@@ -89,8 +102,6 @@ class FileSource(Source):
         # The notices that match_partitions() has yet to return, and all that were ever queued.
         self._notes: list[str] = []
         self._noted: set[str] = set()
-        # The partitions whose truncation has been logged.
-        self._truncated: set[str] = set()
         # Held while files are matched to partitions, so that an older scan cannot overwrite a newer one.
         self._names_lock = threading.RLock()
 
@@ -104,12 +115,25 @@ class FileSource(Source):
         return self._shuffler.drifting_columns(self.partitions(), self._read_in_order)
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
+        trained: dict[str, int] = {}
+        for partition, offset in learned.items():
+            part = FilePart.from_name(partition)
+            if offset:
+                trained[part.file] = max(part.first + offset, trained.get(part.file, 0))
+        self._trained_records = trained
+
         if event_ts_us is None:
             return  # the caller is a worker, whose partition names already say which records to read
         with self._names_lock:
             self._trained_offsets = dict(learned)
             self._until_us = event_ts_us
             self._files = None  # divide the files into partitions again, with these offsets
+
+    def check_files(self, marks: Mapping[str, FileMark]) -> None:
+        self._changes.adopt(marks, self._trained_records, self._files or {})
+
+    def file_marks(self, positions: Mapping[str, int]) -> Mapping[str, FileMark]:
+        return self._changes.marks_at(positions)
 
     def match_partitions(self, known: Collection[str]) -> list[str]:
         """Match files by content to the `known` partition names from earlier reads. Return new notices for
@@ -144,26 +168,53 @@ class FileSource(Source):
         return self.skim(partition, begin, None)
 
     def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
-        """Yield chunks from record `begin`. Warns once if the file was truncated below that record."""
+        """Yield chunks from record `begin`. Raises SourceError if the records before it have changed."""
         try:
             is_unshuffled = in_file_order(partition) == partition
             if is_unshuffled:
                 yield from self._read_in_order(partition, begin, skim)
             else:
+                # The shuffler does not open the file of a finished partition.
+                self._call_with_file(partition, lambda file: self._check_file(file, begin))
                 yield from self._shuffler.read(
                     partition, begin, partial(self._read_unshuffled, partition)
                 )
-        except CutShortError as error:
-            if partition not in self._truncated:
-                self._truncated.add(partition)
-                logger.warning("%s", error)
+        except CutShortError:
+            if not self._is_rotated_copy(partition):
+                raise
 
     def _read_in_order(
         self, partition: str, begin: int, skim: Skim | None = None
     ) -> Iterator[EventChunk]:
         return self._read_across_renames(
-            partition, begin, lambda file: self.reader.read(replace(file, skim=skim), begin)
+            partition, begin, lambda file: self._read_checked(replace(file, skim=skim), begin)
         )
+
+    def _read_checked(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        progress = self._check_file(file, begin)
+        if progress is None:
+            return self.reader.read(file, begin)
+        return progress.read(self.reader, file, begin)
+
+    def _check_file(self, file: DataFile, begin: int) -> ReadProgress | None:
+        """Check a file as ChangeCheck.open() does, but accept the shorter copy of a rotated log."""
+        try:
+            return self._changes.open(file, begin, self._files or {})
+        except ChangedFileError as error:
+            if error.is_shorter and self._is_rotated_copy(file.partition):
+                return None
+            raise
+
+    def _is_rotated_copy(self, partition: str) -> bool:
+        """Return whether a partition has moved to another file, while a file with its first name exists.
+
+        A log that is copied and then truncated may get records in between, which are read but are not in the copy.
+        """
+        name = FilePart.from_name(partition).file
+        first_name, _ = parse_partition_name(name)
+        file = (self._files or {}).get(name)
+        has_moved = file is not None and file.partition != first_name
+        return has_moved and any(other.partition == first_name for other in self.files)
 
     def _read_unshuffled(self, partition: str) -> Iterator[EventChunk]:
         """Read the records of a shuffled partition in their order before the shuffle."""
@@ -202,7 +253,9 @@ class FileSource(Source):
                 file = (self._files or {}).get(name)
         if file is None:
             raise SourceError(partition, begin, "the file is gone; its unread records are lost")
-        return replace(file, partition=partition)
+        return replace(
+            file, partition=partition, trained_records=self._trained_records.get(name, 0)
+        )
 
     def _assign_partition_names(self, known: Collection[str]) -> None:
         """Identify the files and divide them into partitions, keeping the `known` names valid."""

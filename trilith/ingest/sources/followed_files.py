@@ -9,14 +9,17 @@ from __future__ import annotations
 import logging
 import math
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
-from trilith.ingest.errors import ListingError, MovedError, SourceError
+from trilith.ingest.errors import ChangedFileError, ListingError, MovedError, SourceError
 from trilith.ingest.sources.file_access.files import Bookmarks, is_local
+from trilith.ingest.sources.file_access.fingerprint import read_head
 from trilith.ingest.sources.file_access.parts import FilePart
+from trilith.ingest.sources.file_access.stamps import read_stamp
 from trilith.ingest.sources.file_source import FileSource
+from trilith.ingest.stream.events import idle_marker_chunk
 from trilith.ingest.stream.source import BEYOND, count_records
 
 if TYPE_CHECKING:
@@ -26,6 +29,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.fingerprint import KnownFile
     from trilith.ingest.sources.file_access.reader import Reader
+    from trilith.ingest.sources.file_access.stamps import FileStamp
     from trilith.ingest.stream.events import EventChunk
     from trilith.ingest.stream.skimming import Skim
 
@@ -39,6 +43,8 @@ _LISTED_EVERY_S = 1.0
 _LISTED_SHARE = 5
 # How many times to search for a moved file before its records count as lost.
 _MOST_LOOKS = 3
+# A file that is rewritten in place is short for a while, so it has this long to regain the part that was read.
+_REWRITE_S = 10.0
 
 
 class FollowedFiles(FileSource):
@@ -56,9 +62,11 @@ class FollowedFiles(FileSource):
         find: Callable[[], Sequence[DataFile]],
         pause: Callable[[float], None] = time.sleep,
         clock: Clock | None = None,
+        *,
+        compared: Sequence[str] = (),
     ) -> None:
-        """Create the source. `find` lists the current files, and `pause` sleeps between polls."""
-        super().__init__((), reader, find)
+        """Create the source. `find` lists the current files, and `pause` sleeps between polls. See FileSource."""
+        super().__init__((), reader, find, compared=compared)
         self._find = find
         self._pause = pause
         self._clock = clock or SystemClock()
@@ -71,7 +79,7 @@ class FollowedFiles(FileSource):
         self.files = self._list_files()
         self._bookmarks: dict[str, Bookmarks] = {}
         # Each file's metadata at the last listing, by path.
-        self._stamp: dict[str, _FileStamp] = {}
+        self._stamp: dict[str, FileStamp] = {}
 
     def partitions(self) -> Sequence[str]:
         with self._names_lock:
@@ -123,30 +131,43 @@ class FollowedFiles(FileSource):
 
         offset = begin
         retries = 0
+        # The monotonic time until which a shortened file may grow again.
+        deadline_s = math.inf
         while True:
             file = self._file_with_bookmarks(partition, offset)
-            stamp = self._stamp.get(file.path)
+            listed = self._stamp.get(file.path)
+            opened = read_stamp(file)
             try:
-                for chunk in self.reader.read(file, offset):
+                for chunk in self._read_checked(file, offset):
                     offset = chunk.span.end
                     retries = 0
+                    deadline_s = math.inf
                     yield chunk
                     # If a remote object was replaced, open the new one at the same offset.
-                    if chunk.is_idle_marker and self._is_replaced(file, stamp):
+                    if chunk.is_idle_marker and self._is_replaced(file, listed):
                         break
-                else:  # the reader has ended, so the file will not grow
-                    return
+                else:  # the reader has ended, so the open file will not grow
+                    if not _has_newer_version(file, opened):
+                        return
             except MovedError as error:
                 retries += 1
                 if retries > _MOST_LOOKS:
                     raise SourceError(partition, offset, error.reason) from error
                 self._rescan()
+            except ChangedFileError as error:
+                deadline_s = min(deadline_s, self._clock.monotonic_s() + _REWRITE_S)
+                if not error.is_shorter or self._clock.monotonic_s() >= deadline_s:
+                    raise
+                while self._clock.monotonic_s() < deadline_s:
+                    yield idle_marker_chunk(partition, offset, is_silent=True)
+                    if read_stamp(file) != opened:
+                        break
 
     def skim(self, partition: str, begin: int, skim: Skim | None) -> Iterator[EventChunk]:
         del skim  # FileSource.skim() would stop at the current end of the file
         return self.read(partition, begin)
 
-    def _is_replaced(self, file: DataFile, stamp: _FileStamp | None) -> bool:
+    def _is_replaced(self, file: DataFile, stamp: FileStamp | None) -> bool:
         """Return whether an object store has a newer object under the name of an open file."""
         if is_local(file):
             return False
@@ -209,7 +230,7 @@ class FollowedFiles(FileSource):
                 self._listed_until_s = began_s + max(_LISTED_EVERY_S, _LISTED_SHARE * took_s)
 
             # Files that have only grown keep their partitions. Any other change needs a new identification.
-            stamps = {file.path: _read_stamp(file) for file in files}
+            stamps = {file.path: read_stamp(file) for file in files}
             identified_paths = {file.path for file in (self._files or {}).values()}
             is_same = stamps.keys() == self._stamp.keys() and all(
                 current.is_continuation_of(self._stamp[path], is_known=path in identified_paths)
@@ -239,32 +260,11 @@ class FollowedFiles(FileSource):
             super()._rescan()
 
 
-@dataclass(frozen=True, slots=True)
-class _FileStamp:
-    """File metadata that shows, without reading the file, whether its records may have changed."""
-
-    identity: object
-    size_bytes: int
-    # The ETag of a remote object. It changes on every write, because objects are always replaced whole.
-    version: object = None
-
-    def is_continuation_of(self, before: _FileStamp, *, is_known: bool) -> bool:
-        """Return whether the file is unchanged since `before`, or has only been appended to.
-
-        is_known: Whether the file has a partition. If not, growth returns False, as the file may now be identifiable.
-        """
-        if self.identity != before.identity:
-            return False
-        if self.size_bytes == before.size_bytes and self.version != before.version:
-            return False
-        return self.size_bytes >= before.size_bytes if is_known else self == before
-
-
-def _read_stamp(file: DataFile) -> _FileStamp:
+def _has_newer_version(file: DataFile, opened: FileStamp) -> bool:
+    """Return whether a file with the same first bytes has taken the place of one that was opened with this stamp."""
+    if read_stamp(file) == opened or not file.filesystem.isfile(file.path):
+        return False
     try:
-        info = file.filesystem.info(file.path)
-    except OSError:  # gone since it was listed
-        return _FileStamp(None, 0)
-    return _FileStamp(
-        info.get("ino"), int(info.get("size") or 0), info.get("ETag") or info.get("etag")
-    )
+        return bool(read_head(file))
+    except MovedError:  # the first bytes differ
+        return False

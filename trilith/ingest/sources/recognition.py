@@ -8,7 +8,7 @@ from itertools import zip_longest
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import MovedError
-from trilith.ingest.sources.file_access.constant_columns import hive_partition_values
+from trilith.ingest.sources.file_access.constant_columns import hive_values_differ
 from trilith.ingest.sources.file_access.fingerprint import (
     Fingerprint,
     KnownFile,
@@ -76,7 +76,9 @@ class KnownPartitions:
 
         same_name = self.partitions_for_file(file.partition)
         matches = [
-            name for name in matches if not _values_differ(parse_partition_name(name)[0], file.path)
+            name
+            for name in matches
+            if not hive_values_differ(parse_partition_name(name)[0], file.path)
         ]
         # Prefer partitions with this file's name. The sort is stable, so longer fingerprints still come first.
         matches.sort(key=lambda partition: partition not in same_name)
@@ -127,10 +129,6 @@ def assign_partition_names(
                 f"{head.file} changed during the scan for files, because it was still being copied",
             )
         named[head.file.fingerprint.partition_name(name)] = head.file
-        if any(partition not in named for partition in known.partitions_for_file(name)):
-            notes.append(
-                f"{head.file} holds different records than before, so it is read from the beginning"
-            )
     return named, notes
 
 
@@ -174,7 +172,7 @@ def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterat
         while prefix_stack and not start.startswith(heads[prefix_stack[-1]].start):
             prefix_stack.pop()
         for earlier in prefix_stack[-_MOST_COMPARED:]:
-            if _values_differ(heads[index].file.path, heads[earlier].file.path):
+            if hive_values_differ(heads[index].file.path, heads[earlier].file.path):
                 continue
             shorter = _find_prefix_file(heads[earlier].file, heads[index].file)
             if shorter is None:
@@ -189,13 +187,6 @@ def _skip_duplicate_files(heads: Sequence[FileHead], notes: list[str]) -> Iterat
             copies.add(copy)
         prefix_stack.append(index)
     return (head for index, head in enumerate(heads) if index not in copies)
-
-
-def _values_differ(first: str, other: str) -> bool:
-    """Return whether two paths have conflicting partition values, such as country=DE and country=FR."""
-    values = hive_partition_values(first)
-    others = hive_partition_values(other)
-    return any(values[name] != others[name] for name in values.keys() & others.keys())
 
 
 def _find_prefix_file(first: KnownFile, other: KnownFile) -> KnownFile | None:

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.ingest.stream.events import EventChunk
+    from trilith.ingest.stream.file_marks import FileMark
     from trilith.ingest.stream.skimming import Skim
     from trilith.ps.store.removals.board import EventLogBoard
 
@@ -122,6 +123,16 @@ class Source(ABC):
         event_ts_us: The latest event time trained on. Workers pass None and read their assigned partitions.
         """
 
+    def check_files(self, marks: Mapping[str, FileMark]) -> None:
+        """Check files from now on against the marks of the trained partitions. Call this after resume().
+
+        read() then raises SourceError if a file has changed in the part that was read, or repeats trained records.
+        """
+
+    def file_marks(self, positions: Mapping[str, int]) -> Mapping[str, FileMark]:
+        """Return the marks that cover these offsets, for the files that were read since check_files()."""
+        return {}
+
     def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         """Keep each partition's records from the offsets `positions` on, until `consumer` calls again.
 
@@ -207,6 +218,19 @@ class WrappedSource(Source):
         for source in (*self._others, self._source):
             source.resume(self._offsets_in(source, learned), event_ts_us)
 
+    def check_files(self, marks: Mapping[str, FileMark]) -> None:
+        for source in self._checked_sources():
+            names = self._outer_names(source, marks)
+            source.check_files({name: marks[outer] for name, outer in names.items()})
+
+    def file_marks(self, positions: Mapping[str, int]) -> Mapping[str, FileMark]:
+        marks: dict[str, FileMark] = {}
+        for source in self._checked_sources():
+            names = self._outer_names(source, positions)
+            inner_marks = source.file_marks(self._offsets_in(source, positions))
+            marks |= {names[name]: mark for name, mark in inner_marks.items()}
+        return marks
+
     def retain_from(self, consumer: str, positions: Mapping[str, int]) -> None:
         self._source.retain_from(consumer, self._offsets_in(self._source, positions))
 
@@ -244,6 +268,15 @@ class WrappedSource(Source):
         """Return the entries of `offsets` that belong to the wrapped `source`, keyed by that source's partition names."""
         located = ((*self._locate(partition), offset) for partition, offset in offsets.items())
         return {name: offset for owner, name, offset in located if owner is source}
+
+    def _checked_sources(self) -> Sequence[Source]:
+        """Return the wrapped sources whose files must not change once they are trained on."""
+        return (*self._others, self._source)
+
+    def _outer_names(self, source: Source, partitions: Collection[str]) -> dict[str, str]:
+        """Return those of the `partitions` that belong to the wrapped `source`, by their names in that source."""
+        located = ((*self._locate(partition), partition) for partition in partitions)
+        return {name: partition for owner, name, partition in located if owner is source}
 
     def _names_in(self, source: Source, partitions: Collection[str]) -> list[str]:
         return list(self._offsets_in(source, dict.fromkeys(partitions, 0)))

@@ -147,7 +147,7 @@ def _check_ignored_keys(preview: DataPreview) -> Iterable[Note]:
 
 # Each check yields warnings that name the setting to fix.
 _CHECKS: Sequence[Callable[[DataPreview], Iterable[Note]]] = (
-    _check_renamed_columns,  # first, so that the reader does not log the same warning again
+    _check_renamed_columns,
     times.check_timestamps,
     times.check_time_order,
     labels.check_label_leaks,

@@ -42,6 +42,7 @@ from trilith.job.schema.columns import (
 )
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
+from trilith.job.schema.event_source import deduplication_column
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
@@ -161,10 +162,18 @@ def _open_files(
         # A followed source finds new files as it runs, so the callback returns its current list. The callback refers
         # to `live` and `files`, which are assigned below because a followed source needs this reader.
         reader: Reader = RelatedFilesReader(
-            file_reader, wanted, essential, lambda: files if live is None else live.files
+            file_reader,
+            wanted,
+            essential,
+            lambda: files if live is None else live.files,
+            lambda names: _make_job_reader(job, names, None),
+            optional=set(wanted).difference(_required_columns(job, wanted)),
         )
         reader = ConstantColumnsReader(reader, wanted)
-        live = FollowedFiles(reader, list_files) if section.follow else None
+        # With source.unique, files may overlap, because training drops the duplicates.
+        has_duplicates = deduplication_column(job.settings.source) is not None
+        compared = [] if has_duplicates else list(dict.fromkeys([*essential, *wanted]))
+        live = FollowedFiles(reader, list_files, compared=compared) if section.follow else None
         files = live.files if live is not None else list_files()
 
         # `missing` lists the required columns that no file has, and `known` lists the columns that exist.
@@ -185,7 +194,7 @@ def _open_files(
         _check_group_by(job, reader, files[0])
     if live is not None:
         return live
-    return FileSource(files, _apply_order_by(job, reader), list_files, shuffle)
+    return FileSource(files, _apply_order_by(job, reader), list_files, shuffle, compared=compared)
 
 
 def _present_optional_columns(

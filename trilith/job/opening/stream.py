@@ -143,6 +143,8 @@ def _iter_sized_passes(
 
     positions = min_positions(states)
     plan.source.resume(positions_in_all_passes(positions, plan.train.passes), None)
+    if request.files is not None:
+        request.files.attach(plan.source)
     if plan.train.delay is None:
         _check_no_pending_labels(plan, partitions, positions)
 

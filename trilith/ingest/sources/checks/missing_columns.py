@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceError
@@ -87,7 +88,8 @@ def _find_absent_names(files: Sequence[DataFile], names: list[str], is_json: boo
     for file in files:
         before = b""  # the end of the previous block, because a name may span two blocks
         try:
-            with TextContent(file) as content:
+            # With bookmarks, the search would wait forever at the end of a followed file.
+            with TextContent(replace(file, bookmarks=None)) as content:
                 for block in content.blocks() if is_json else content.read_bytes():
                     text = before + block
                     names = [name for name in names if not any(n in text for n in needles[name])]

@@ -1,26 +1,28 @@
-"""Detection of unrelated files in a data folder, and of columns that newer files have renamed."""
+"""Skipping of unrelated files in a data folder, and rejection of data files with renamed columns."""
 
 from __future__ import annotations
 
-import difflib
 import logging
-import re
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from itertools import chain
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 import pyarrow.types as pt
 
 from trilith.ingest.errors import CutShortError, MovedError, SourceError
 from trilith.ingest.sources.checks.missing_columns import find_missing_columns
+from trilith.ingest.sources.checks.renamed_columns import RenameFinder, find_similar_name
 from trilith.ingest.sources.file_access.constant_columns import hive_partition_values
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.events import idle_marker_chunk
+from trilith.ingest.stream.source import BEYOND
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
+    from trilith.ingest.sources.checks.renamed_columns import MakeReader
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.events import EventChunk
@@ -30,29 +32,23 @@ logger = logging.getLogger(__name__)
 # This many skipped files are logged by name. After that, only their count is logged occasionally.
 _MOST_NAMED = 10
 _MOST_COLUMNS = 12
-# This many files that lack the same columns are all checked for renamed columns.
-_ALWAYS_CHECKED = 8
-# The difflib ratio from which two column names count as similar.
-_SIMILAR = 0.75
 # A file has renamed columns, and is not unrelated, if this fraction has similar names.
 _RENAMED_SHARE = 0.5
 # The suffixes of checksum files that accompany a data file, such as day-1.csv.md5.
 _CHECKSUMS = (".crc", ".md5", ".sha1", ".sha256", ".sha512", ".asc", ".sig")
 # The key of the schema metadata in which head() attaches a warning.
 _NOTE = b"trilith.note"
-# The notes that attached_rename_warning() has returned, so that they are not also logged.
-_reported: set[str] = set()
-_NO_LETTERS = re.compile(r"[\W_]+")
 
 
 class RelatedFilesReader:
     """A reader wrapper that skips, with one warning each, the files that do not belong to the data set.
 
-    A file is unrelated if it has neither time nor label, or is unreadable and has another suffix. A corrupt
-    data file is still an error, as is a folder without any data file.
+    A file is unrelated if it has neither time nor label under any name, or is unreadable and has another suffix. A
+    corrupt data file is still an error, as are a folder without any data file and a file with renamed columns.
 
     select, keys: The columns that the inner reader reads, and those of them that every record needs.
     files: Lists the files among which to find a typical data file. Called only when needed.
+    make_reader, optional: See RenameFinder.
     """
 
     def __init__(
@@ -61,15 +57,16 @@ class RelatedFilesReader:
         select: Sequence[str],
         keys: Sequence[str],
         files: Callable[[], Sequence[DataFile]],
+        make_reader: MakeReader | None = None,
+        optional: Collection[str] = (),
     ) -> None:
         self._reader = reader
         self._select = tuple(select)
         self._keys = frozenset(keys)
         self._files = files
-        self._reference: _ReferenceFile | None = None
+        self._renames = RenameFinder(reader, self._select, self._keys, files, make_reader, optional)
+        self._data_suffix: str | None = None
         self._unrelated_files: set[str] = set()
-        # By set of absent columns: how often it occurred, and its note, which may be empty.
-        self._renamed: dict[tuple[str, ...], tuple[int, str]] = {}
 
     def columns(self, file: DataFile) -> Sequence[str]:
         return self._reader.columns(file)
@@ -103,24 +100,32 @@ class RelatedFilesReader:
             name: pa.nulls(chunk.columns.num_rows) for name in absent if name not in columns
         }
         whole = pa.RecordBatch.from_pydict(columns)
-        if note := self._renamed_columns_warning(file, absent):
+        if not file.trained_records and (note := self._describe_renames(file, absent)):
             whole = whole.replace_schema_metadata({_NOTE: note.encode()})
         return replace(chunk, columns=whole)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         chunks = self._reader.read(file, begin)
         try:
-            first = self._first_chunk(file, begin, chunks)
-            if first is not None:
+            # The first records show the file's columns. A followed file may have none after `begin` yet.
+            while (first := self._first_chunk(file, begin, chunks)) and first.is_idle_marker:
                 yield first
-                yield from chunks
+            if first is None:
+                return
+
+            problem = self._describe_renames(file, self._absent_columns(file, first))
+            for chunk in chain([first], chunks):
+                # Records that were trained on under the old names may stay in the folder.
+                if problem and chunk.span.end > file.trained_records:
+                    raise SourceError(file.partition, chunk.span.begin, problem)
+                yield chunk
         finally:
             close_stream(chunks)
 
     def _first_chunk(
         self, file: DataFile, begin: int, chunks: Iterator[EventChunk]
     ) -> EventChunk | None:
-        """Return the first of `chunks`, or None if there is none or the file is skipped as unrelated."""
+        """Return the next of `chunks`, or None if there is none or the file is skipped as unrelated."""
         try:
             first = next(chunks, None)
         except (CutShortError, MovedError):
@@ -134,16 +139,9 @@ class RelatedFilesReader:
         if first is None or first.is_idle_marker:
             return first
         absent = self._absent_columns(file, first)
-        if not absent:
-            return first
-        if self._may_be_unrelated(first, absent) and self._is_unrelated(file):
+        if absent and self._may_be_unrelated(first, absent) and self._is_unrelated(file):
             self._skip_file(file, begin)
             return None
-
-        note = self._renamed_columns_warning(file, absent)
-        if note and note not in _reported:
-            _reported.add(note)
-            logger.warning("%s", note)
         return first
 
     def _absent_columns(self, file: DataFile, chunk: EventChunk) -> tuple[str, ...]:
@@ -162,11 +160,12 @@ class RelatedFilesReader:
     def _is_unrelated(self, file: DataFile) -> bool:
         """Return whether a file is not part of the data set. Without a typical file to compare with, none is.
 
-        A file belongs to the data set if it has a key column, seems to lack its header, or has similar names for
-        enough of the wanted columns. A file without readable columns belongs to it if it has the typical suffix.
+        A file belongs to the data set if it has a key column, has all of them under other names, seems to lack its
+        header, or has similar names for enough of the wanted columns. A file without readable columns belongs to it
+        if it has the typical suffix.
         """
-        reference = self._reference_file()
-        if reference is None:
+        data_suffix = self._find_data_suffix()
+        if data_suffix is None:
             return False
 
         path_columns = hive_partition_values(file.path)
@@ -178,15 +177,29 @@ class RelatedFilesReader:
 
         missing, file_columns = find_missing_columns([file], self._reader, wanted)
         if not file_columns:
-            return file.format_suffix != reference.format_suffix
+            return file.format_suffix != data_suffix
         present = set(wanted).difference(missing)
         has_key = bool(present) if lacks_time_or_label else bool(present & self._keys)
         if has_key:
             return False
         if len(file_columns) >= len(wanted) and any(map(_looks_like_number, file_columns)):
             return False  # a data file without its header
-        renamed = [name for name in missing if _find_similar_name(name, file_columns)]
-        return len(renamed) < _RENAMED_SHARE * len(wanted)
+        similar = [name for name in missing if find_similar_name(name, file_columns)]
+        if len(similar) >= _RENAMED_SHARE * len(wanted):
+            return False
+        return not self._has_renamed_keys(file, missing, sorted(present))
+
+    def _has_renamed_keys(
+        self, file: DataFile, missing: Sequence[str], present: Sequence[str]
+    ) -> bool:
+        """Return whether a file without any key column holds events, whose keys have other names."""
+        renamed = self._renames.find(file, missing).keys()
+        # Many tables have a flag or a number, so one stand-in proves nothing.
+        if len(renamed) < 2 or not self._keys.intersection(missing) <= renamed:
+            return False
+        # A table of items may have a date and a flag too.
+        has_all_columns = len(present) > 1 and len(renamed) == len(missing)
+        return has_all_columns or not self._renames.is_lookup_table(file, present)
 
     def _has_any_column(self, file: DataFile, wanted: Sequence[str]) -> bool:
         try:
@@ -195,7 +208,7 @@ class RelatedFilesReader:
             return False
 
     def _skip_file(self, file: DataFile, begin: int) -> None:
-        """Warn once that an unrelated file is skipped. Raises CutShortError if it was partly read before."""
+        """Warn once that an unrelated file is skipped. Raises CutShortError to a caller that counts its records."""
         if file.path not in self._unrelated_files:
             self._unrelated_files.add(file.path)
             count = len(self._unrelated_files)
@@ -203,7 +216,7 @@ class RelatedFilesReader:
                 logger.warning("%s", self._unrelated_reason(file))
             elif str(count).strip("0") == "1":  # a power of ten
                 logger.warning("skipped %d files so far that are not part of the data set", count)
-        if begin:
+        if begin >= BEYOND:
             raise CutShortError(file.partition, begin, str(file), 0)
 
     def _unrelated_reason(self, file: DataFile) -> str:
@@ -219,59 +232,29 @@ class RelatedFilesReader:
         )
         return f"{file} is not part of the data set and is skipped: {why}"
 
-    def _renamed_columns_warning(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        """Return a warning if the missing columns appear to have been renamed, or else an empty string."""
-        occurrences, note = self._renamed.get(absent, (0, ""))
-        # Thousands of old files may lack a column, so reopen exponentially fewer of them.
-        is_power_of_two = occurrences.bit_count() == 1
-        if not note and (occurrences < _ALWAYS_CHECKED or is_power_of_two):
-            note = self._describe_renames(file, absent)
-        self._renamed[absent] = (occurrences + 1, note)
-        return note
-
-    def _describe_renames(self, file: DataFile, absent: tuple[str, ...]) -> str:
-        reference = self._reference_file()
-        path_columns = hive_partition_values(file.path)
-        try:
-            file_columns = self._reader.columns(file)
-        except SourceError:  # reported when the file is read
-            return ""
-
-        renames = {}
-        for name in absent:
-            if name in path_columns or name in file_columns:
-                continue
-            # A name that occurs together with the column in the data set is not a renaming of it.
-            beside = (
-                reference.columns
-                if reference is not None and name in reference.columns
-                else frozenset()
-            )
-            other = _find_similar_name(
-                name, [column for column in file_columns if column not in beside]
-            )
-            if other is not None:
-                renames[name] = other
-
+    def _describe_renames(self, file: DataFile, absent: Sequence[str]) -> str:
+        """Return the problem if some absent columns appear to have been renamed, or else an empty string."""
+        renames = self._renames.find(file, absent) if absent else {}
         if not renames:
             return ""
         return (
             f"{file} has no column {', '.join(renames)}; it has {', '.join(renames.values())}, which "
-            "training ignores. Use the same column names in all files"
+            "training would ignore. Use the same column names in all files. If a column was dropped on purpose, "
+            "keep it without values, and if the file is not part of the data, start its name with _"
         )
 
-    def _reference_file(self) -> _ReferenceFile | None:
-        """Return the first file that has a key column, or None if no file has one yet."""
-        if self._reference is None:
+    def _find_data_suffix(self) -> str | None:
+        """Return the suffix of the first file that has a key column, or None if no file has one yet."""
+        if self._data_suffix is None:
             for file in self._files():
                 try:
                     names = self._reader.columns(file)
                 except SourceError:
                     continue
                 if self._keys.intersection(names):
-                    self._reference = _ReferenceFile(file.format_suffix, frozenset(names))
+                    self._data_suffix = file.format_suffix
                     break
-        return self._reference
+        return self._data_suffix
 
 
 class DataFileFinder:
@@ -316,46 +299,10 @@ def _uncompressed_path(file: DataFile) -> str:
     return file.path.rpartition(".")[0] if file.codec else file.path
 
 
-class _ReferenceFile(NamedTuple):
-    """A typical data file, with which other files are compared."""
-
-    format_suffix: str
-    columns: frozenset[str]
-
-
 def attached_rename_warning(head: EventChunk) -> str | None:
     """Return the warning about renamed columns that is attached to a chunk, if any, for the caller to show."""
     encoded = (head.columns.schema.metadata or {}).get(_NOTE)
-    if encoded is None:
-        return None
-    note = encoded.decode()
-    _reported.add(note)
-    return note
-
-
-def _find_similar_name(name: str, others: Sequence[str]) -> str | None:
-    """Return the name in `others` that probably means `name`, such as userId or user_id for user."""
-    normalized = _normalize_name(name)
-    by_letters = {_normalize_name(other): other for other in reversed(others)}
-    # Prefer an equal name, then the shortest that shares a start or end, and then the most similar one.
-    if normalized in by_letters:
-        return by_letters[normalized]
-
-    overlapping = [
-        letters
-        for letters in by_letters
-        if _starts_or_ends_with(letters, normalized) or _starts_or_ends_with(normalized, letters)
-    ]
-    nearest = overlapping or difflib.get_close_matches(normalized, by_letters, 1, _SIMILAR)
-    return by_letters[min(nearest, key=len)] if nearest else None
-
-
-def _starts_or_ends_with(name: str, short: str) -> bool:
-    return len(short) > 2 and (name.startswith(short) or name.endswith(short))
-
-
-def _normalize_name(name: str) -> str:
-    return _NO_LETTERS.sub("", name).casefold()
+    return None if encoded is None else encoded.decode()
 
 
 def _looks_like_number(name: str) -> bool:

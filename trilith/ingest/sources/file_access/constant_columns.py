@@ -42,6 +42,13 @@ def hive_partition_values(path: str) -> dict[str, str | None]:
     }
 
 
+def hive_values_differ(first: str, other: str) -> bool:
+    """Return whether two paths have conflicting partition values, such as country=DE and country=FR."""
+    values = hive_partition_values(first)
+    others = hive_partition_values(other)
+    return any(values[name] != others[name] for name in values.keys() & others.keys())
+
+
 def hive_partition_scalars(file: DataFile) -> Constants:
     """Return a file's Hive partition values as Arrow scalars."""
     return {

@@ -64,7 +64,7 @@ class WatchedFile:
         # The size and modification time at the last check, and the end of the furthest read.
         self._stamp = self._stat()
         self._end = 0
-        # The first and the latest bytes read, with their positions.
+        # The first bytes, and the last ones of the latest two reads, with their positions.
         self._byte_samples: dict[str, tuple[int, bytes]] = {}
 
     @property
@@ -85,6 +85,9 @@ class WatchedFile:
         if data and self._appends:
             if position == 0:
                 self._byte_samples["head"] = (0, data[:_SAMPLE_BYTES])
+            # New bytes always match the file, so only the end of the read before them can show a rewrite.
+            if "tail" in self._byte_samples:
+                self._byte_samples["earlier tail"] = self._byte_samples["tail"]
             tail = data[-_SAMPLE_BYTES:]
             self._byte_samples["tail"] = (position + len(data) - len(tail), tail)
         self.check_unchanged()
@@ -156,6 +159,10 @@ class TextContent:
         self._follows = file.bookmarks is not None and self._codec is None
         self._is_wide = False  # whether the text is transcoded, as UTF-16 is
         self._stream = open_decompressed(cast("BinaryIO", self._raw), self._codec)
+        # The position of the next block in the decompressed bytes.
+        self._position = 0
+        if file.digest is not None:
+            file.digest.has_reader = True
 
     def __enter__(self) -> Self:
         return self
@@ -172,7 +179,15 @@ class TextContent:
 
     def seek(self, byte: int) -> None:
         """Make blocks() start at a position that byte_position() returned."""
-        self._raw.seek(byte)
+        digest = self._file.digest
+        if digest is not None:
+            # The digest needs the skipped bytes too. It usually has them from an earlier read.
+            position = self._raw.seek(digest.position)
+            with suppress(*READ_ERRORS):  # the next block raises the error again
+                while position < byte and (block := self._raw.read(self._block_bytes)):
+                    digest.add(position, block)
+                    position += len(block)
+        self._position = self._raw.seek(byte)
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the text in blocks of about `block_bytes`. The same file always yields the same blocks.
@@ -217,7 +232,6 @@ class TextContent:
 
     def read_bytes(self) -> Iterator[bytes]:
         """Yield the decompressed bytes like blocks(), but without treating them as text."""
-        delivered = 0
         while True:
             try:
                 block = self._stream.read(self._block_bytes)
@@ -227,15 +241,20 @@ class TextContent:
                 break
             if not block and (not self._follows or self._raw.is_deleted()):
                 return
-            delivered += len(block)
-            yield block
+            yield self._count_block(block)
 
         # A decompressor drops the valid start of the block in which it fails.
         if self._codec is not None and not isinstance(failure, FileChangedError):
-            rest = salvage_bytes(cast("BinaryIO", self._raw), self._codec, delivered, BLOCK_BYTES)
-            if rest:
-                yield rest
+            raw = cast("BinaryIO", self._raw)
+            if rest := salvage_bytes(raw, self._codec, self._position, BLOCK_BYTES):
+                yield self._count_block(rest)
         raise BrokenStreamError(str(failure)) from failure
+
+    def _count_block(self, block: bytes) -> bytes:
+        if self._file.digest is not None:
+            self._file.digest.add(self._position, block)
+        self._position += len(block)
+        return block
 
 
 def _encoding_of_mark(start: bytes) -> str | None:

@@ -9,12 +9,14 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from glob import glob
+from io import BytesIO
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, NoReturn, cast
 
 import fsspec
 import pyarrow as pa
 from fsspec.implementations.local import LocalFileSystem
+from fsspec.implementations.memory import MemoryFileSystem
 
 from trilith.base.redaction import redact_text, redact_url, url_secrets
 from trilith.ingest.errors import ListingError, MovedError, SourceError, SourceSpecError
@@ -28,6 +30,7 @@ from trilith.ingest.sources.file_access.table_logs import find_enclosing_tables,
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.ingest.sources.file_access.digest import ContentDigest
     from trilith.ingest.stream.skimming import Skim
 
     Codec = Literal["gzip", "zstd"]
@@ -82,6 +85,8 @@ class DataFile:
     path: The path within its file system.
     bookmarks: Known byte positions of records. Set only if readers wait for new records, as in `tail -f`.
     skim: Lets the reader defer columns. A wrapper that needs their values must clear it.
+    digest: Gets the bytes that are read.
+    trained_records: The number of first records that the model had trained on when it resumed.
     """
 
     partition: str
@@ -89,6 +94,8 @@ class DataFile:
     filesystem: Any
     bookmarks: Bookmarks | None = field(default=None, kw_only=True, compare=False)
     skim: Skim | None = field(default=None, kw_only=True, compare=False)
+    digest: ContentDigest | None = field(default=None, kw_only=True, compare=False)
+    trained_records: int = field(default=0, kw_only=True, compare=False)
 
     def __str__(self) -> str:
         return _escape_surrogates(self.path)
@@ -122,6 +129,9 @@ class DataFile:
             if isinstance(self.filesystem, LocalFileSystem):
                 # fsspec's wrapper costs as much as reading a small file.
                 return open(self.path, "rb")  # noqa: PTH123
+            if isinstance(self.filesystem, MemoryFileSystem):
+                # Its open() gives all readers of a file the same object, and so the same position.
+                return BytesIO(self.filesystem.cat_file(self.path))
             return cast("BinaryIO", self.filesystem.open(self.path, "rb"))
         except FileNotFoundError as error:
             raise MovedError(

@@ -91,6 +91,10 @@ class FilePart:
         """Whether this record range covers the whole file, however long the file grows."""
         return self.first == 0 and self.end is None
 
+    def records_read(self, offset: int) -> int:
+        """Return how many first records of the file are read to reach an offset. A closed part is read whole."""
+        return self.first + offset if self.end is None else self.end
+
     @property
     def name(self) -> str:
         if self.is_whole_file:

@@ -113,6 +113,11 @@ class ItemListSource(WrappedSource):
                 if loaded.isdisjoint(self.partitions()):
                     self.rows.warn(self.if_changed)
 
+    def _checked_sources(self) -> Sequence[Source]:
+        return (
+            () if self.events is None else (self.events,)
+        )  # a list of items is expected to change
+
     def _without_updates(self, chunk: EventChunk) -> EventChunk:
         """Skip the events without a user, which would otherwise add their items to the catalog."""
         if self.weights is None or not len(chunk.offsets):

@@ -17,9 +17,9 @@ from trilith.ingest.sources.file_access.reader import Reader
 from trilith.ingest.sources.formats.columnar import ColumnarReader, ParquetTable
 from trilith.ingest.sources.nested.stored_columns import find_column, project_columns
 from trilith.ingest.sources.tables.columns import MappedTable
-from trilith.ingest.sources.tables.row_values import row_hashes
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
+from trilith.ingest.stream.row_hashes import row_hashes
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.features.rows import InputRows
 

@@ -1,0 +1,133 @@
+"""Whatever continues a model's stream also checks that its files are unchanged."""
+
+import json
+import pickle
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+import trilith
+from tests.ingest.sources.test_changed_files import LONG, as_csv, events
+from tests.ingest.sources.tf_examples import tfrecords
+from trilith.cli.app import app
+from trilith.ingest.errors import SourceError
+
+pytestmark = pytest.mark.system
+
+JOB = {
+    "job": "shop",
+    "source": {"format": "csv", "path": "data"},
+    "event_time": {"column": "ts"},
+    "label": {"column": "click"},
+    "features": [{"name": "item", "kind": "categorical"}],
+    "model": {"kind": "logistic"},
+    "store": {"url": "store"},
+}
+LATE = events(LONG - 200, LONG - 100)
+FIRST_EXPORT = events(0, LONG - 200) + events(LONG - 100, LONG)
+CHANGED = "has changed in the part that was already read"
+
+
+@pytest.fixture(autouse=True)
+def _in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+
+def write(rows, name="log.csv", encode=as_csv):
+    Path("data", name).write_bytes(encode(rows))
+
+
+def train(*options, **keys):
+    """Return the model's number of examples, or the output if the source fails."""
+    Path("job.yaml").write_text(json.dumps(JOB | keys))
+    command = ["train", "job.yaml", "--no-report", "--json", "run.json", *options]
+    result = CliRunner().invoke(app, command)
+    if result.exit_code == 3:
+        return " ".join(result.output.split())
+    assert result.exit_code == 0, result.output
+    return json.loads(Path("run.json").read_text())["examples"]
+
+
+@pytest.mark.parametrize("files", [1, 2], ids=["in turns", "a file each"])
+def test_several_workers_stop_until_the_late_rows_are_in_a_new_file(files):
+    workers = {"workers": 2, "active_workers": "all"}
+    write(FIRST_EXPORT)
+    if files == 2:
+        write([row | {"item": "other"} for row in events(0, LONG)], "other.csv")
+    assert train(train=workers) == files * LONG - 100
+
+    write(events(0, LONG))
+    assert CHANGED in train(train=workers)
+    write(events(0, LONG)[::-1])
+    assert "repeats records" in train(train=workers)
+
+    write(FIRST_EXPORT)
+    write(LATE, "late.csv")
+    assert train(train=workers) == files * LONG
+
+
+def test_checkpoint_that_precedes_a_file_accepts_its_correction():
+    write(events(-100, 0), "earlier.csv")
+    train()
+    epoch = int(max(Path("store/commits").iterdir()).name[1:13])
+    write(FIRST_EXPORT)
+    train()
+
+    write(events(0, LONG))
+    assert CHANGED in train(store={"url": "copy"}, init_from={"store": "store", "resume": True})
+    assert train("--from", str(epoch)) == LONG + 100
+
+
+def test_exports_may_overlap_if_duplicates_are_dropped():
+    source = JOB["source"] | {"unique": {"column": "ts"}}
+    write(events(0, 200))
+    train(source=source)
+    write(events(100, 300))
+    assert train(source=source) == 300
+
+
+def as_libsvm(rows):
+    return "".join(f"{row['click']} {row['ts'] % 9_973}:1 9999:1\n" for row in rows).encode()
+
+
+@pytest.mark.parametrize(
+    ("kind", "encode", "keys"),
+    [
+        ("tfrecord", tfrecords, {}),
+        (
+            "libsvm",
+            as_libsvm,
+            {
+                "event_time": None,
+                "label": {"column": "label"},
+                "features": [{"name": "ids_all", "kind": "multi_valued"}],
+            },
+        ),
+    ],
+    ids=["tfrecord", "libsvm"],
+)
+def test_other_formats_are_checked(kind, encode, keys):
+    keys = keys | {"source": {"format": kind, "path": "data"}}
+    write(FIRST_EXPORT, "log", encode)
+    train(**keys)
+    write(events(0, LONG), "log", encode)
+    assert CHANGED in train(**keys)
+    write(LATE + FIRST_EXPORT, "log", encode)
+    assert "repeats records" in train(**keys)
+    write(FIRST_EXPORT + LATE, "log", encode)
+    assert train(**keys) == LONG
+
+
+def test_model_and_its_copies_reject_a_rewritten_file():
+    write(FIRST_EXPORT)
+    model = trilith.Model(features=["item"], label="click", time="ts").fit("data/log.csv")
+    model.save("saved")
+    write(events(0, LONG))
+    for copy in model, trilith.load("saved"), pickle.loads(pickle.dumps(model)):  # noqa: S301
+        with pytest.raises(SourceError, match=CHANGED):
+            copy.partial_fit("data/log.csv")
+
+    write(FIRST_EXPORT + events(LONG, LONG + 100))
+    model.partial_fit("data/log.csv")
