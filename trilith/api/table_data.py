@@ -13,6 +13,7 @@ from trilith.api.inferred_features import DataSample, infer_kinds
 from trilith.api.model_keys import job_from_keys, with_in_memory_source
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.record_sizes import split_by_size
 from trilith.ingest.sources.drawn_negatives import NegativeSampler
 from trilith.ingest.sources.memory import TABLE_PREFIX, MemorySource
 from trilith.ingest.sources.nested.stored_columns import find_column
@@ -390,15 +391,20 @@ def _order_free_partition_name(table: pa.Table) -> str | None:
     Returns None if the table has nested columns, or so few distinct rows that another table could match by chance.
     """
     # Each row gets a hash of its values. The sum of these hashes does not depend on their order.
-    hashes = np.zeros(table.num_rows, np.uint64)
-    for column in map(to_simplest_type, table_to_batch(table).columns):
-        if pa.types.is_nested(column.type):
-            return None
-        if pa.types.is_floating(column.type):
-            values = np.asarray(column, np.float64).view(np.uint64)
-        else:
-            values = column_fids(np.uint64(0), to_identifiers(column)[0], USUAL_MISSING)
-        hashes = salted_hash(hashes, values)
+    parts = [np.empty(0, np.uint64)]
+    for rows in split_by_size(table_to_batch(table)):
+        hashes = np.zeros(rows.num_rows, np.uint64)
+        for column in map(to_simplest_type, rows.columns):
+            if pa.types.is_nested(column.type):
+                return None
+            if pa.types.is_floating(column.type):
+                values = np.asarray(column, np.float64).view(np.uint64)
+            else:
+                values = column_fids(np.uint64(0), to_identifiers(column)[0], USUAL_MISSING)
+            hashes = salted_hash(hashes, values)
+        parts.append(hashes)
+
+    hashes = np.concatenate(parts)
     is_varied = len(np.unique(hashes[:10_000])) >= FEW_ROWS
     return f"{TABLE_PREFIX}{hashes.sum():016x}" if is_varied else None
 

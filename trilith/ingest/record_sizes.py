@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 64 << 20
 # A sample of the data ends at this size.
 SAMPLE_BYTES = 2 * CHUNK_BYTES
+# Training takes many times the size of a long list, for its IDs and their lookups. So in a batch or a queue, a record
+# above this size counts several times. No record of numbers, vectors and ordinary histories is that long.
+_VERY_LONG_BYTES = 64 << 10
+VERY_LONG_WEIGHT = 4
 # The default of source.max_record_bytes.
 MAX_RECORD_BYTES = 1 << 20
 # Each element of a list counts as at least this size, because even a bit or a null becomes a number in training.
@@ -41,6 +45,17 @@ def record_sizes(rows: pa.RecordBatch) -> I64:
         if not is_fixed_size(kind):
             sizes += _value_sizes(rows.column(index))
     return sizes
+
+
+def training_weight(size_bytes: I64 | float) -> I64:
+    """Return how many times each size counts toward the limit of a batch or of a queue."""
+    return np.where(size_bytes > _VERY_LONG_BYTES, VERY_LONG_WEIGHT, 1)
+
+
+def training_sizes(rows: pa.RecordBatch) -> I64:
+    """Return the size with which each row counts toward the limit of a batch, int64[n]."""
+    sizes = record_sizes(rows)
+    return sizes * training_weight(sizes)
 
 
 def may_exceed(rows: pa.RecordBatch | pa.Table, size_bytes: float) -> bool:

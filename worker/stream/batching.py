@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.ingest.errors import SourceError
-from trilith.ingest.record_sizes import CHUNK_BYTES, record_sizes
+from trilith.ingest.record_sizes import CHUNK_BYTES, training_sizes
 from trilith.worker.stream.micro_batch import concat_micro_batches, cumulative_bytes
 from trilith.worker.stream.slates import slate_boundaries
 
@@ -257,7 +257,7 @@ def iter_batches(
                     yield concat_micro_batches(parts)
                     parts = []
                 elif bytes_before is None:
-                    space_bytes -= int(record_sizes(head.columns).sum())
+                    space_bytes -= int(training_sizes(head.columns).sum())
 
             if piece.begin + taken == stop:
                 return

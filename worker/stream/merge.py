@@ -21,7 +21,7 @@ import numpy as np
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
-from trilith.ingest.record_sizes import CHUNK_BYTES, memory_bytes
+from trilith.ingest.record_sizes import CHUNK_BYTES, memory_bytes, training_weight
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.ordering.passes import strip_pass_suffix
 from trilith.ingest.stream.events import KEY_BITS
@@ -112,6 +112,7 @@ def merge_by_event_time(
             if piece is not None:
                 place = piece.end
                 record_bytes = memory_bytes(piece.columns) / (piece.end - piece.begin)
+                record_bytes *= int(training_weight(record_bytes))
                 yield replace(piece, record_bytes=record_bytes)
             elif limit == _END and wait is not None:  # all partitions are idle, or none is left
                 yield None

@@ -18,7 +18,7 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import concat_batches, filter_rows
 from trilith.ingest.joiner.delayed import OFFSET, delay_column
-from trilith.ingest.record_sizes import may_exceed, record_sizes
+from trilith.ingest.record_sizes import VERY_LONG_WEIGHT, may_exceed, training_sizes
 from trilith.ingest.stream.events import RejectedRecord, row_text
 from trilith.ps.stream import FILE_RECORD, Span
 
@@ -58,7 +58,7 @@ class MicroBatch:
     items: Each row's index in its record's item lists. It is None while every record still has all its rows.
     is_grown: Whether the batch is large because the stream is dense (batching.DensityLimit). Any other large
         micro-batch holds several training batches, and is split later.
-    record_bytes: The average memory per record of the merged piece that the batch comes from, or 0 if it is unknown.
+    record_bytes: The average memory per record, times its training_weight(), of the merged piece that the batch comes from, or 0 if it is unknown.
     """
 
     begin: int
@@ -352,14 +352,14 @@ class MicroBatch:
 
 
 def cumulative_bytes(piece: MicroBatch, limit: int) -> I64 | None:
-    """Return the size of the records before each of the piece's n offsets, followed by the total, as [n + 1].
+    """Return the training size of the records before each of the piece's n offsets, followed by the total, as [n + 1].
 
     The result is None if the total is clearly at most `limit`, which spares ordinary records the measuring.
     """
-    if not may_exceed(piece.columns, limit):
+    if not may_exceed(piece.columns, limit / VERY_LONG_WEIGHT):
         return None
     sizes = np.zeros(piece.end - piece.begin + 1, np.int64)
-    sizes[piece.places - piece.begin + 1] = record_sizes(piece.columns)
+    sizes[piece.places - piece.begin + 1] = training_sizes(piece.columns)
     return np.cumsum(sizes, out=sizes)
 
 

@@ -105,7 +105,7 @@ def test_ordinary_parquet_keeps_its_full_chunks_and_types(tmp_path, monkeypatch)
     table = pa.table({"name": names, "tags": [[name] if name else [] for name in names]})
     pq.write_table(table, tmp_path / "a.parquet")
     with (tmp_path / "a.parquet").open("rb") as raw:
-        plan = row_groups.RowGroupDecoder(raw, pq.ParquetFile(raw), None).plan(0)
+        plan = row_groups.RowGroupDecoder(raw, pq.ParquetFile(raw), None, raw.name).plan(0)
     assert plan == (65_536, 65_536, (), False)
 
 

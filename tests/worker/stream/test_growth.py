@@ -158,3 +158,13 @@ def test_a_shared_stream_leads_by_at_most_its_bytes():
 
     stream.remove_follower(1)
     assert list(leader) == list(range(1, 50))
+
+
+@pytest.mark.parametrize(
+    ("size", "ends"), [(65_536, [16, 20]), (65_537, [3, 6, 9, 12, 15, 18, 20])]
+)
+def test_very_long_records_count_four_times_in_a_batch(monkeypatch, size, ends):
+    monkeypatch.setattr(batching, "CHUNK_BYTES", 1 << 20)
+    chunk = EventChunk.from_rows("p", 0, pa.record_batch({"text": ["x" * size] * 20}))
+    pieces = iter([MicroBatch.from_chunk(chunk, np.zeros(20, np.int64), 0)])
+    assert [batch.end for batch in batching.iter_batches(pieces, 0, lambda _: 99)] == ends

@@ -151,7 +151,7 @@ def _decode_groups(
     """Decode the requested row groups. Runs in a Ray task on any node."""
     row_groups: Any = wanted.column("groups")[0].as_py()
     with file.open() as raw:
-        decoder = RowGroupDecoder(cast("IOBase", raw), pq.ParquetFile(raw), select)
+        decoder = RowGroupDecoder(cast("IOBase", raw), pq.ParquetFile(raw), select, file.path)
         for number in row_groups:
             # Ray Data joins the tables, so all of them must have the file's own types.
             for batch in decoder.decode(number, decoder.plan(number, keeps_dictionaries=False)):

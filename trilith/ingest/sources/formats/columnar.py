@@ -267,6 +267,7 @@ class ParquetTable:
         if self._decoding is not None:
             self._version = file.partition, file.filesystem.ukey(file.path)
         self._raw = raw
+        self._path = file.path
         self._file = pq.ParquetFile(cast("IO[bytes]", raw))
         self.schema = self._file.schema_arrow
         self.n_rows = self._file.metadata.num_rows
@@ -284,7 +285,7 @@ class ParquetTable:
         self, paths: Sequence[ColumnPath] | None, begin: int
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         columns = parquet_columns(self.schema, paths)
-        decoder = RowGroupDecoder(self._raw, self._file, columns)
+        decoder = RowGroupDecoder(self._raw, self._file, columns, self._path)
         for number, first, group in self.row_groups(begin):
             plan = decoder.plan(number)
             shared = None

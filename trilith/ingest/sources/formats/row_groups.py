@@ -7,7 +7,7 @@ one stored column of a row group, such as a member of a struct or the elements o
 
 from __future__ import annotations
 
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -108,10 +108,14 @@ class _Leaf:
 class RowGroupDecoder:
     """A decoder of some columns of an open Parquet file, or of all if `columns` is None.
 
+    name: Identifies the file, so that its dictionaries are measured only once.
     Its methods raise ExpansionError, and the errors of reading a damaged file.
     """
 
-    def __init__(self, raw: IOBase, file: pq.ParquetFile, columns: list[str] | None) -> None:
+    def __init__(
+        self, raw: IOBase, file: pq.ParquetFile, columns: list[str] | None, name: str
+    ) -> None:
+        self._name = name
         self._raw = raw
         self._file = file
         self._columns = columns
@@ -210,6 +214,13 @@ class RowGroupDecoder:
         if leaf.shares_prefixes:  # pyarrow cannot read such pages as a dictionary
             return None
 
+        key = (self._name, number, leaf.path, leaf.values, leaf.stored_bytes, leaf.size_bytes)
+        measured = _measured_entries(key)
+        if not measured:
+            measured.append(self._measure_dictionary(number, leaf, row_bytes))
+        return measured[0]
+
+    def _measure_dictionary(self, number: int, leaf: _Leaf, row_bytes: float) -> int | None:
         # The first row that has a value comes with the whole dictionary.
         rows = max(1, min(_PROBED_ROWS, int(_BUFFER_BYTES / max(row_bytes, 1))))
         steps = self._as_dictionaries.iter_batches(rows, [number], [leaf.path], use_threads=False)
@@ -237,6 +248,12 @@ class RowGroupDecoder:
             buffer_size=_BUFFER_BYTES,
             pre_buffer=False,
         )
+
+
+@lru_cache(4_096)
+def _measured_entries(_leaf_key: tuple[object, ...]) -> list[int | None]:
+    """Return the list that holds a leaf's longest entry once it is known. A job opens a file many times as it starts."""
+    return []
 
 
 def rows_per_batch(rows: int, size_bytes: int) -> int:
