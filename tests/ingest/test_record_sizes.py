@@ -1,11 +1,21 @@
 """A record's size depends on its values, and not on their encoding or on slicing."""
 
+from unittest.mock import Mock
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
-from trilith.ingest.record_sizes import copy_decoded, may_exceed, record_sizes, size_bounds
+from trilith.engine.original_ids import OriginalIds
+from trilith.ingest.record_sizes import (
+    CHUNK_BYTES,
+    copy_decoded,
+    may_exceed,
+    record_sizes,
+    size_bounds,
+)
+from trilith.model.features import Categorical, FeatureSpec
 
 TEXTS = ["", "abc", None, "x" * 400, "x" * 400, "é"]
 LISTS = [[], TEXTS, None, ["ab"], TEXTS[3:], [None]]
@@ -52,3 +62,13 @@ def test_a_map_counts_its_keys_and_values():
 def test_ranges_respect_both_limits_but_have_at_least_one_record():
     sizes = np.array([4, 6, 1, 11, 0, 0, 0, 0])
     assert size_bounds(sizes, 10, 3) == [(0, 2), (2, 3), (3, 4), (4, 7), (7, 8)]
+
+
+def test_a_model_buffers_the_records_of_its_original_ids_only_up_to_a_size():
+    ids = OriginalIds(FeatureSpec((Categorical("user", "user", 1),)), Mock())
+    records = pa.record_batch({"user": ["a", "a"]})
+    buffered = []
+    for _ in range(4):
+        ids.add(records, CHUNK_BYTES / 2)
+        buffered.append(len(ids._buffered))
+    assert buffered == [1, 0, 1, 0]

@@ -128,7 +128,7 @@ class Engine:
             Assignment(generation=0, partitions=(), skips={}, state=state, continues=True),
             settings,
             Quarantine(settings.quarantine),
-            on_batch=lambda records, *_: self.ids.add(records.columns),
+            on_batch=lambda records, *_: self.ids.add(records.columns, records.size_bytes),
             frozen=frozen,
         )
 

@@ -17,6 +17,7 @@ import pyarrow.types as pt
 
 from trilith.engine.saved_ids import without_identities
 from trilith.ingest.arrow import arrow_array
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.model.columns.arrow import is_list, to_simplest_type
 from trilith.model.columns.canonical import as_string
 from trilith.model.columns.values import unify_types
@@ -62,15 +63,17 @@ class OriginalIds:
         ]
         self._buffered: list[pa.RecordBatch] = []
         self._rows = 0
+        self._size_bytes = 0.0
         # The sorted identities of each feature's deleted IDs, whose values are never kept.
         self._deleted: Mapping[str, U64] = {}
         self._new: dict[str, list[Any]] = {feature.name: [] for feature in self._value_features}
 
-    def add(self, records: pa.RecordBatch) -> None:
-        """Remember the IDs of records that were trained on."""
+    def add(self, records: pa.RecordBatch, size_bytes: float = 0) -> None:
+        """Remember the IDs of records that were trained on. `size_bytes` estimates their memory."""
         self._buffered.append(records)
         self._rows += records.num_rows
-        if self._rows >= _BUFFERED_ROWS:
+        self._size_bytes += size_bytes
+        if self._rows >= _BUFFERED_ROWS or self._size_bytes >= CHUNK_BYTES:
             self._flush_buffer()
 
     def add_values(self, name: str, parts: list[Any]) -> None:
@@ -179,6 +182,7 @@ class OriginalIds:
         buffered = self._buffered
         self._buffered = []
         self._rows = 0
+        self._size_bytes = 0.0
         if not buffered:
             return
         if self._features.computed:
