@@ -142,6 +142,7 @@ class JobStatus(google.protobuf.message.Message):
     ACTIVE_WORKERS_FIELD_NUMBER: builtins.int
     IDLE_WORKERS_REASON_FIELD_NUMBER: builtins.int
     CODE_HASH_FIELD_NUMBER: builtins.int
+    BALANCES_FIELD_NUMBER: builtins.int
     job: builtins.str
     model: builtins.str
     version: builtins.str
@@ -197,6 +198,10 @@ class JobStatus(google.protobuf.message.Message):
     def problems(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Problem]:
         """Ordered by severity, with each cause before its consequences."""
 
+    @property
+    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Balance]:
+        """The records that the joiners have accepted, by kind. Empty if the job has no joiner."""
+
     def __init__(
         self,
         *,
@@ -227,11 +232,53 @@ class JobStatus(google.protobuf.message.Message):
         active_workers: builtins.int = ...,
         idle_workers_reason: builtins.str = ...,
         code_hash: builtins.str = ...,
+        balances: collections.abc.Iterable[Global___Balance] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["guard", b"guard", "store", b"store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["active_workers", b"active_workers", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["active_workers", b"active_workers", "balances", b"balances", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]) -> None: ...
 
 Global___JobStatus: typing_extensions.TypeAlias = JobStatus
+
+@typing.final
+class Balance(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class OutcomesEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    KIND_FIELD_NUMBER: builtins.int
+    ACCEPTED_FIELD_NUMBER: builtins.int
+    OUTCOMES_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    """impressions, actions, examples or candidates."""
+    accepted: builtins.int
+    @property
+    def outcomes(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+        """The number of records with each outcome, such as "waiting". They add up to `accepted`."""
+
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        accepted: builtins.int = ...,
+        outcomes: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "kind", b"kind", "outcomes", b"outcomes"]) -> None: ...
+
+Global___Balance: typing_extensions.TypeAlias = Balance
 
 @typing.final
 class Problem(google.protobuf.message.Message):

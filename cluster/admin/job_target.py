@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
@@ -39,7 +38,6 @@ if TYPE_CHECKING:
         JobStatus,
         Operation,
         Pausable,
-        Problem,
         PruneReport,
         ReshardReport,
         RollbackReport,
@@ -70,8 +68,8 @@ class JobTarget:
         self._journal = OperationLog(self._job.notify, self._job.clock)
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
-        # Finds the problems that a status indicates. RunningJob sets this after it has created the target.
-        self.diagnose: Callable[[JobStatus], Sequence[Problem]] = lambda _: ()
+        # Adds the problems and the balances to a status. RunningJob sets this after it has created the target.
+        self.diagnose: Callable[[JobStatus], JobStatus] = lambda status: status
 
     @property
     def _paused_activities(self) -> tuple[Pausable, ...]:
@@ -91,7 +89,7 @@ class JobTarget:
             guard=None if self._guard is None else self._guard.status(),
             models=self._served_models() if self._job.fleet.replicas else (),
         )
-        return replace(status, problems=tuple(self.diagnose(status)))
+        return self.diagnose(status)
 
     def state(self) -> str:
         return self._operations.state or training_state(self._coordinator, self._paused_activities)

@@ -33,6 +33,7 @@ from trilith.cluster.coordinator.reports import (
     ServedModel,
     Trainer,
 )
+from trilith.ingest.joiner.balance import Balance
 from trilith.ps.status import (
     InspectedRow,
     InspectedSlot,
@@ -198,6 +199,7 @@ for _kind in (
     ServedModel,
     Operation,
     Problem,
+    Balance,
     JobStatus,
 ):
     PAIRS[_kind.__name__] = ReportCodec(_kind, getattr(pb, _kind.__name__))

@@ -10,6 +10,7 @@ from trilith.base.metrics import counter, gauge, status_record
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.ingest.joiner.balance import Balance
     from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus
     from trilith.ps.store.catalog import CheckpointInfo
     from trilith.ps.store.manifest import Skips
@@ -112,6 +113,7 @@ class JobStatus:
     paused: The activities that an operator has paused. operations: The operator commands in flight.
     metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
     code_hash: The hash of the job's own Python files, or "" if it has none.
+    balances: The records that the joiners have accepted, by kind, with their outcomes.
     `models` lists the live model first. `problems` lists the worst first, and causes before their effects.
     """
 
@@ -149,6 +151,7 @@ class JobStatus:
     active_workers: int = gauge("workers_active", "Workers that own partitions.", default=0)
     idle_workers_reason: str = ""
     code_hash: str = ""
+    balances: Sequence[Balance] = ()
 
     @property
     def phase(self) -> str:

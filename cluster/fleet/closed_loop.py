@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.ingest.errors import OffsetsReusedError, WorkerError
+from trilith.ingest.joiner.published_counts import read_published_counts
 from trilith.ingest.joiner.status import JoinStallDetector
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ class ClosedLoop:
         """Set up the services without starting them. Any thread may call `notify` with a user message."""
         self._plan = plan
         self._coordinator = coordinator
-        self._open_join = None if plan.has_separate_joiners else plan.open_join
+        self._open_join = None if plan.separate_joiners else plan.open_join
         self._clock = clock
         self._notify = notify
         self._stack = ExitStack()
@@ -74,8 +75,14 @@ class ClosedLoop:
 
     @property
     def join_status(self) -> JoinStatus | None:
-        """The joiner's status, or None if this process runs no joiner."""
-        return None if self._open_join is None else self._watch.state
+        """The status of this process's joiner, or the summed counts of separate ones. None if neither is known."""
+        if not self._plan.separate_joiners:
+            return None if self._open_join is None else self._watch.state
+        counts = read_published_counts(self._plan.separate_joiners)
+        if counts is None:
+            return None
+        self._watch.record_counts(counts)
+        return self._watch.state
 
     @property
     def address(self) -> str | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
+from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
@@ -29,6 +30,7 @@ from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
 from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.engine.checkpoint_store import without_deleted_groups
+from trilith.ingest.joiner.balance import join_balances
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import diagnose, training_setup
 from trilith.ps.status import GAP_ADVICE, TableStats
@@ -45,7 +47,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
-    from trilith.cluster.coordinator.reports import JobStatus, Problem
+    from trilith.cluster.coordinator.reports import JobStatus
     from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.server import StatusPage
     from trilith.ingest.joiner.status import JoinStatus
@@ -100,7 +102,7 @@ class RunningJob:
         self._incidents = incidents
         self._joining = joining
         self._is_replaced = is_replaced
-        self.target.diagnose = self._problems
+        self.target.diagnose = self._diagnose
         self._admin: AdminServer | None = None
         self._page: StatusPage | None = None
 
@@ -231,8 +233,10 @@ class RunningJob:
         tables = chain.from_iterable(self._tables.get(shard, ()) for shard in shards)
         return [table for table in tables if table.name in self._state_tables]
 
-    def _problems(self, status: JobStatus) -> Sequence[Problem]:
-        return find_problems(self._take_snapshot(status))
+    def _diagnose(self, status: JobStatus) -> JobStatus:
+        snapshot = self._take_snapshot(status)
+        problems = tuple(find_problems(snapshot))
+        return replace(status, problems=problems, balances=join_balances(snapshot.joined))
 
     def _take_snapshot(self, status: JobStatus) -> JobSnapshot:
         job = self.coordinator.job

@@ -40,6 +40,9 @@ _LOST_SHARE = 0.001
 # Every site has some actions from old tabs and bots, so only this fraction and number are a problem.
 _UNMATCHED_SHARE = 0.1
 _FEW_ACTIONS = 10
+# Clients retry a few percent of their requests at most.
+_RETRIED_SHARE = 0.1
+_FEW_REPEATS = 10
 # A shorter backlog is normal after a burst of events.
 _BACKLOG_S = 60.0
 _TRANSACTION_ADVICE = "no data is lost; reading resumes when that transaction ends or times out"
@@ -51,6 +54,7 @@ _REMEDIES = {
     "rejected": "check the Kafka topic's validation and max.message.bytes",
     "invalid": "check the replicas' logs",
     "too late": "check the clock and the delay of their sender, or raise join.remember",
+    "lost": "they were deleted or corrupted before the joiner read them; check the retention and the disk",
     "unusable": "give each a request_id, and an event_ts_us that is not in the future",
 }
 
@@ -59,6 +63,7 @@ def learning_problems(job: JobSnapshot) -> Iterator[Problem]:
     yield from stall_problems(job.status.phase, job.workers, job.joining)
     yield from _quarantine_problems(job.workers)
     yield from _impression_problems(job)
+    yield from _request_id_problems(job)
     yield from _action_problems(job)
     backlog_s = max((worker.backlog_s for worker in job.workers), default=0.0)
     if job.status.phase == "training" and backlog_s >= _BACKLOG_S:
@@ -80,6 +85,23 @@ def _quarantine_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem
     whose = "" if len(shares) == len(workers) else f" of {names}"
     text = f"{worst.share:.0%} of the recent records{whose} are quarantined: {worst.reason}"
     yield Problem("bad", text, advice_for_rejection(worst.reason), "quarantine")
+
+
+def _request_id_problems(job: JobSnapshot) -> Iterator[Problem]:
+    """Warn if more impressions repeat a request ID within seconds than retries can explain."""
+    if job.joining is None or job.joining.counts is None or job.joining.earlier is None:
+        return
+    now = job.joining.counts
+    earlier = job.joining.earlier
+
+    repeated = now.retries - earlier.retries + now.candidates_repeated - earlier.candidates_repeated
+    total = now.impressions - earlier.impressions + now.candidates - earlier.candidates
+    if repeated >= max(_FEW_REPEATS, _RETRIED_SHARE * total):
+        text = (
+            f"In the last {RECENT_MINUTES} minutes, {repeated:,} of {total:,} impressions repeated the request "
+            "ID and item of a recent one, and count as its retries"
+        )
+        yield Problem("warning", text, "give each request a unique request_id", "loop")
 
 
 def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
@@ -122,7 +144,8 @@ def _action_problems(job: JobSnapshot) -> Iterator[Problem]:
         advice = (
             "send the response's request_id and item unchanged, within the label's window"
             if unmatched >= late
-            else "send feedback sooner, or lengthen the window in join.labels"
+            else "send feedback sooner, lengthen the window in join.labels, or check that the impressions' "
+            "clock (event_ts_us) is not behind"
         )
         yield Problem("warning", text, advice, "loop")
 
@@ -154,6 +177,7 @@ def _impression_problems(job: JobSnapshot) -> Iterator[Problem]:
             "too late": max(now.too_late - earlier.too_late, 0),
             "rejected": max(now.rejected - earlier.rejected, 0),
             "unusable": max(now.unusable_impressions - earlier.unusable_impressions, 0),
+            "lost": max(now.lost_impressions - earlier.lost_impressions, 0),
         }
         total = max(now.impressions - earlier.impressions, sum(counts.values()))
         subject = f"In the last {RECENT_MINUTES} minutes, the joiner has"

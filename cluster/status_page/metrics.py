@@ -21,6 +21,7 @@ from trilith.cluster.coordinator.reports import (
 )
 from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.rising_counters import MonotonicCounters
+from trilith.ingest.joiner.balance import join_balances
 from trilith.ingest.joiner.records import JoinCounts
 from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus, TableStats
 from trilith.serving.heartbeat import ReplicaCounts
@@ -265,6 +266,17 @@ def _joiner_metrics(joined: JoinCounts | None) -> Iterator[Metric]:
         yield from _declared_metrics(JoinCounts, [({}, joined)])
         text = "Impressions that are waiting for their labels."
         yield _gauge("join_waiting", text, [({}, joined.waiting_count)])
+
+        balances = join_balances(joined)
+        accepted = [({"kind": balance.kind}, balance.accepted) for balance in balances]
+        yield _gauge("join_accepted", "Records that the joiner has accepted, by kind.", accepted)
+        outcomes = [
+            ({"kind": balance.kind, "outcome": outcome}, count)
+            for balance in balances
+            for outcome, count in balance.outcomes.items()
+        ]
+        text = "The joiner's records by outcome. Those of a kind add up to trilith_join_accepted."
+        yield _gauge("join_outcomes", text, outcomes)
 
 
 def _serving_metrics(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
@@ -77,13 +78,27 @@ def filter_rows(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:
 
 
 def without_view_types(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Convert string and binary views, from which Arrow cannot take rows, to ordinary columns."""
+    """Convert string and binary views, from which Arrow cannot take rows, to ordinary columns, also nested ones.
+
+    A column that Arrow cannot convert, such as a union of views, becomes null.
+    """
     for index, kind in enumerate(batch.schema.types):
-        if pa.types.is_string_view(kind) or pa.types.is_binary_view(kind):
-            batch = batch.set_column(
-                index, batch.schema.names[index], to_simplest_type(batch.column(index))
-            )
+        if _has_views(kind):
+            column: Any = batch.column(index)
+            try:
+                column = column.cast(_plain_type(kind))
+            except pa.ArrowException:
+                column = pa.nulls(len(column))
+            if _has_views(column.type):
+                column = pa.nulls(len(column))
+            batch = batch.set_column(index, batch.schema.names[index], column)
     return batch
+
+
+def _has_views(kind: Any) -> bool:
+    if pa.types.is_string_view(kind) or pa.types.is_binary_view(kind):
+        return True
+    return any(_has_views(kind.field(index).type) for index in range(kind.num_fields))
 
 
 def decode_columns(batch: pa.RecordBatch) -> pa.RecordBatch:
@@ -105,6 +120,10 @@ def _plain_type(kind: Any) -> Any:
     if pa.types.is_list(kind) or pa.types.is_large_list(kind):
         values = _plain_type(kind.value_type)
         return kind if values == kind.value_type else pa.list_(values)
+    if pa.types.is_fixed_size_list(kind):
+        return pa.list_(_plain_type(kind.value_type), kind.list_size) if _has_views(kind) else kind
+    if pa.types.is_map(kind) and _has_views(kind):
+        return pa.map_(_plain_type(kind.key_type), _plain_type(kind.item_type))
     if pa.types.is_struct(kind):
         return pa.struct([field.with_type(_plain_type(field.type)) for field in kind])
     if pa.types.is_string_view(kind):
@@ -124,24 +143,25 @@ def concat_batches(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     """Concatenate one or more batches, unifying column types and filling missing columns with nulls."""
     if len(batches) == 1:
         return batches[0]
-    if any(batch.schema != batches[0].schema for batch in batches):
-        batches = _with_common_schema(batches)
-    return table_to_batch(pa.Table.from_batches(list(batches)))
+    if all(batch.schema == batches[0].schema for batch in batches):
+        return table_to_batch(pa.Table.from_batches(list(batches)))
 
+    # Each column gets one piece of nulls for a whole run of batches that lack it. With one for each batch, the time
+    # would be quadratic if every batch had columns of its own.
+    pieces: dict[str, list[Any]] = defaultdict(list)
+    filled_rows: dict[str, int] = defaultdict(int)
+    rows = 0
+    for batch in batches:
+        for name, column in zip(batch.schema.names, batch.columns, strict=True):
+            if filled_rows[name] < rows:
+                pieces[name].append(pa.nulls(rows - filled_rows[name]))
+            pieces[name].append(column)
+            filled_rows[name] = rows + batch.num_rows
+        rows += batch.num_rows
 
-def _with_common_schema(batches: Sequence[pa.RecordBatch]) -> list[pa.RecordBatch]:
-    # Index the columns once, because a schema lookup by name slows down as columns are added.
-    indexed = [dict(zip(batch.schema.names, batch.columns, strict=True)) for batch in batches]
-    names = list(dict.fromkeys(name for columns in indexed for name in columns))
-
-    unified = []  # for each name, one array per batch
-    for name in names:
-        pieces = [
-            columns[name] if name in columns else pa.nulls(batch.num_rows)
-            for columns, batch in zip(indexed, batches, strict=True)
-        ]
-        unified.append(unify_types(pieces))
-    return [
-        pa.RecordBatch.from_arrays(list(arrays), names=names)
-        for arrays in zip(*unified, strict=True)
-    ]
+    columns = []
+    for name, arrays in pieces.items():
+        if filled_rows[name] < rows:
+            arrays.append(pa.nulls(rows - filled_rows[name]))
+        columns.append(pa.concat_arrays(unify_types(arrays)))
+    return pa.RecordBatch.from_arrays(columns, names=list(pieces))

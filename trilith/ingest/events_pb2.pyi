@@ -66,7 +66,8 @@ class AppendRequest(google.protobuf.message.Message):
     """A unique name for the sender, at most 200 characters. If it is empty, retries are appended again."""
     sequence: builtins.int
     """The request's number, starting at 1 and increasing for each producer and stream. Wait for the response before
-    sending the next request, because a request whose number is not above the last one has no effect.
+    sending the next request, because a request whose number is not above the last one is never stored. It succeeds if
+    it has the same bytes as a recent request with that number, and is otherwise rejected.
     """
     json_lines: builtins.bytes
     """One JSON object per line, in UTF-8."""

@@ -20,7 +20,7 @@ class EventSink(Protocol):
 
         sequence: At least 1, and increasing. An append whose sequence is not above `last_sequence` is a
             duplicate and has no effect. A failed append may be partial, so repeat it with the same records.
-        A sink that skips the records that its broker rejects returns their number.
+        A sink that skips the records that its stream can never hold returns their number.
         """
         ...
 

@@ -39,7 +39,7 @@ class Deployment:
     The defaults describe a run in one process without a store. A section is None if the job does not use it.
     streams: The folder of the event logs that the events service and the joiner use.
     actions: The stream that receives feedback.
-    has_separate_joiners: Whether the user starts the joiners, so that the job runs none.
+    separate_joiners: The state folders of the joiners, if the user starts them, so that the job runs none.
     code_hash: The hash of the user's code that the run has pinned, or "" if it has none (base.job_code).
     replaced_stores: The stores of the earlier runs whose replicas this run replaces, if it has another store.
     """
@@ -54,7 +54,7 @@ class Deployment:
     events: EventsServiceSection | None = None
     streams: Path | None = None
     actions: str = "actions"
-    has_separate_joiners: bool = False
+    separate_joiners: tuple[Path, ...] = ()
     cluster: ClusterSection = field(default_factory=ClusterSection)
     code_hash: str = ""
     replaced_stores: tuple[str, ...] = ()

@@ -13,7 +13,7 @@ from trilith.job.opening.access import resolve_admin_section, resolve_status_pag
 from trilith.job.opening.events import resolve_events_section
 from trilith.job.opening.feedback import check_feedback_path
 from trilith.job.opening.guard import resolve_guard
-from trilith.job.opening.join import open_join, streams_folder
+from trilith.job.opening.join import open_join, separate_joiner_folders, streams_folder
 from trilith.job.opening.runtime import (
     ProcessCounts,
     check_cluster,
@@ -212,7 +212,7 @@ def _build_job_config(
         events=resolve_events_section(job),
         streams=streams_folder(job) if settings.events or settings.join else None,
         actions="actions" if settings.join is None else settings.join.actions,
-        has_separate_joiners=settings.join is not None and settings.join.joiners is not None,
+        separate_joiners=separate_joiner_folders(job),
         cluster=cluster,
         open_join=join_opener,
         open_topic=impressions_producer_factory(job),

@@ -326,9 +326,9 @@
       const value = `${shown(own, "metric")}${margin === null ? "" : ` ± ${shown(margin, "metric")}`}`;
       if (own !== null) fact(`${title}@${cutoff(job)}`, value, `${shown(popular, "metric")} recently popular`);
     }
-    if (job.joined) {
-      fact("Impressions", whole(job.joined.impressions), `${short(job.joined.waiting)} waiting`);
-      fact("Actions", whole(job.joined.actions), `${short(job.joined.actions_alone)} unmatched, ${short(job.joined.actions_late)} late`);
+    for (const {kind, accepted, outcomes} of job.balances) {
+      const listed = Object.entries(outcomes).filter(([name, count]) => count || name === "waiting");
+      fact(kind === "examples" ? "Joiner's output" : kind[0].toUpperCase() + kind.slice(1), whole(accepted), listed.map(([name, count]) => `${short(count)} ${name}`).join(", "));
     }
     const unused = job.replicas.reduce((total, one) => total + one.unused_impressions, job.joined ? job.joined.discarded : 0);
     if (unused) fact("Discarded", whole(unused), "impressions of unused responses");

@@ -49,5 +49,5 @@ def test_reward_of_0_is_not_a_click_and_is_reported_once(policy, tmp_path, caplo
 
 
 def test_a_reward_of_0_is_not_saved_for_a_restart():
-    saved = Joiner(JoinSpec((CLICK,))).step(None, records(ACTED), 0).acted
+    saved = Joiner(JoinSpec((CLICK,))).step(None, records(ACTED), 0).waiting[0]
     assert saved.values.tolist() == [1.0, 0.25]

@@ -13,6 +13,7 @@ from tests.ingest.joiner.test_parking import shrink
 from tests.ingest.joiner.test_reports import candidates, output_rows, record, report, step
 from tests.more import extra_cases
 from trilith.ingest.joiner import reloading, segments, store
+from trilith.ingest.joiner.balance import UNACCOUNTED, join_balances
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import restore_joiner, with_label_settings
 from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL
@@ -116,6 +117,11 @@ class Dictionary:
         }
 
 
+def assert_balanced(counts):
+    # Only JoinerProcess counts the examples' outcomes, and these are all 0 here.
+    assert not [str(one) for one in join_balances(counts) if UNACCOUNTED in one.outcomes]
+
+
 def outcomes(joined):
     rows = output_rows(joined, "request_id", "item", "corrects", "click", "buy")
     return [
@@ -173,7 +179,8 @@ def test_each_step_matches_a_dictionary_reference_model(tmp_path, rng, seed):
             for name in ("examples", "duplicates", "too_late", "discarded"):
                 assert getattr(joiner.counts, name) == model.counts[name], name
             assert joiner.waiting == joiner.counts.waiting_count
-    assert joiner.waiting == 0
+            assert_balanced(joiner.counts)
+    assert joiner.waiting == joiner.counts.actions_waiting == 0
     assert model.counts["too_late"] > 0 < model.counts["duplicates"]
 
 
@@ -188,9 +195,10 @@ def test_new_settings_and_reused_keys_lose_and_duplicate_no_impression(tmp_path,
             joined = durable.step(*(steps.pop(0) if steps else ([], AFTER_ALL)))
             found += output_rows(joined, "corrects", "request_id", "item", "event_ts_us")
             assert durable.joiner.waiting == durable.joiner.counts.waiting_count
+            assert_balanced(durable.joiner.counts)
     first = [row[1:] for row in found if not row[0]]
     assert len(first) == len({*first}) == durable.joiner.counts.examples
-    assert durable.joiner.waiting == 0
+    assert durable.joiner.waiting == durable.joiner.counts.actions_waiting == 0
 
 
 @pytest.mark.parametrize("seed", SEEDS[3:4] + SEEDS[8:24])

@@ -230,16 +230,15 @@ def test_settings_era_covers_only_segments_and_times_before_its_end():
     assert [era.covers_segment(segment) for segment in (4, 5, 6)] == [True, False, False]
 
 
-def test_state_versions_2_to_4_are_read_and_only_item_reports_require_version_4():
+def test_state_versions_2_to_5_are_read():
     plain, reporting = JoinState(sequence=3), JoinState(counts=JoinCounts(reports=1))
-    assert [msgpack.unpackb(state.encode())["version"] for state in (plain, reporting)] == [3, 4]
     assert JoinState.decode(reporting.encode()) == reporting
     fields = msgpack.unpackb(plain.encode())
     for name in ("partitions", "partitioned_by", "partitioner"):
         del fields[name]
     assert JoinState.decode(msgpack.packb(fields | {"version": 2})) == plain
     assert plain.partitions == 1
-    for version in (1, 5):
+    for version in (1, 6):
         with pytest.raises(JoinStoreError, match="another version"):
             JoinState.decode(msgpack.packb(fields | {"version": version}))
 

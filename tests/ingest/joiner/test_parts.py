@@ -139,10 +139,10 @@ def keys_of_numbers(numbers):
 def test_table_grows_by_half_and_keeps_a_third_of_rows_and_index_free(monkeypatch, limit):
     monkeypatch.setattr("trilith.ingest.joiner.entries._LOWEST_LIMIT", 1)
     parked = Mock(take=lambda _: (), taken_us=0)
-    table, sizes = JoinEntries() if limit is None else JoinEntries(parked, 100 * limit), []
+    table, sizes = JoinEntries() if limit is None else JoinEntries(parked, 110 * limit), []
     for begin, end in ((0, 16_384), (16_384, 16_385), (16_385, 36_864), (36_864, 36_865)):
         table.find_or_create(keys_of_numbers(range(begin, end)))
-        sizes.append(table.size_bytes // 100)
+        sizes.append(table.size_bytes // 110)
         assert 1.5 * sizes[-1] <= len(table._slots) <= 3 * sizes[-1]
     assert sizes == [16_384, 36_864, 36_864, 45_000 if limit == 45_000 else 82_944]
     assert table.used == (11_250 + 1 if limit == 45_000 else 36_865)

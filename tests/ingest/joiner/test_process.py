@@ -16,6 +16,7 @@ from tests.ingest.joiner.streams import ListSink, ListSource, streams
 from tests.more import extra_cases
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import JoinStoreError
+from trilith.ingest.joiner.balance import UNACCOUNTED, join_balances
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 from trilith.ingest.joiner.store import JoinStore
@@ -89,6 +90,10 @@ def test_crash_between_any_two_steps_loses_and_duplicates_nothing(
     # whether two labels are corrected at once.
     whole = run_to_end(tmp_path / "whole", seed, spec).counts
     varying = {"actions_late": 0, "corrections": 0, "actions_alone": 0}
+    varying |= {"actions_matched": 0, "produced": 0, "appended": 0}
+    assert process.counts.appended == sum(map(len, sink.batches))
+    assert process.counts.actions_waiting == 0
+    assert all(UNACCOUNTED not in balance.outcomes for balance in join_balances(process.counts))
     assert replace(process.counts, **varying) == replace(whole, **varying)
     # After a restart an impression that has ended may not be known any more: what comes later for it is alone.
     shown, acted = streams(seed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -11,10 +12,12 @@ import pytest
 
 from tests.ingest.log.logs import numbered, read, writer
 from trilith.ingest.errors import CorruptSegmentError, NewerSegmentError
+from trilith.ingest.log.frame import MAGIC
 from trilith.ingest.log.reader import LogCursor, LogReader
 from trilith.ingest.log.segment import list_segments
 from trilith.ingest.log.watermark import NAME
 from trilith.ingest.log.writer import LogSettings
+from trilith.ingest.sources.log_source import LogSource
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -103,14 +106,39 @@ def test_unrelated_file_is_not_treated_as_a_segment(tmp_path: Path) -> None:
             writer(tmp_path)
 
 
-def test_newer_format_is_distinguished_from_corruption(tmp_path: Path) -> None:
-    data = bytearray(write_intact_log(tmp_path))
+def test_newer_format_is_distinguished_from_corruption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = bytearray(write_intact_log(tmp_path / "corrupt"))
     data[4] = 9
-    path = list_segments(tmp_path)[0].path
-    path.write_bytes(data)
+    list_segments(tmp_path / "corrupt")[0].path.write_bytes(data)
+    with pytest.raises(CorruptSegmentError, match="the checksum is wrong"):
+        writer(tmp_path / "corrupt")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("trilith.ingest.log.frame._UNCOMPRESSED", 9)
+        written = write_intact_log(tmp_path / "newer")
     with pytest.raises(NewerSegmentError, match="format 9 is newer than format 2"):
-        writer(tmp_path)
-    assert path.read_bytes() == data
+        writer(tmp_path / "newer")
+    assert list_segments(tmp_path / "newer")[0].path.read_bytes() == written
+
+
+@pytest.mark.parametrize("damaged_record", [0, 10, 19])
+@pytest.mark.parametrize("byte_in_frame", [4, 70])
+def test_skipping_loses_only_the_corrupt_frame(
+    tmp_path: Path, damaged_record: int, byte_in_frame: int
+) -> None:
+    data = bytearray(write_intact_log(tmp_path))
+    # The frames of records follow the header and the schema.
+    starts = [match.start() for match in re.finditer(MAGIC, data)][2:]
+    data[starts[damaged_record] + byte_in_frame] ^= 0x10
+    list_segments(tmp_path)[0].path.write_bytes(data)
+
+    source = LogSource(tmp_path, ["n"], follow=False, skip_lost=True)
+    assert "n" in source.known_columns()
+    chunks = source.read(*source.partitions(), 0)
+    found = [n for chunk in chunks for n in chunk.columns["n"].to_pylist()]
+    assert found == [n for n in range(20) if n != damaged_record]
 
 
 def test_invalid_index_is_ignored(tmp_path: Path) -> None:

@@ -19,6 +19,7 @@ from trilith.ingest import events_pb2 as pb
 from trilith.ingest.errors import RecordsError, SinkError
 from trilith.ingest.events_service.item_records import MAX_SKEW_US, ItemRecords
 from trilith.ingest.events_service.payload import read_json_lines
+from trilith.ingest.events_service.record_limits import find_oversized_records
 from trilith.ingest.events_service.unsaved_changes import UnsavedChanges
 from trilith.ingest.log.writer import SINGLE_USE
 from trilith.model.assembly.catalog_updates import MARK
@@ -95,6 +96,9 @@ class JobCatalog:
                 "the job cannot tell these updates from examples; it needs a feature that does not describe "
                 "the item, no explode, and with negatives.draw, a feature that is an attribute of the item"
             )
+
+        if oversized := find_oversized_records(self._stream, rows, None):
+            raise RecordsError(f"{oversized[0]}; no item was changed")
 
         stamped = self._items.with_time(rows, time_us)
         changes = self._items.withdrawal_changes(stamped, time_us)

@@ -27,6 +27,7 @@ from trilith.base.rpc.json_bodies import check_container_count, parse_json
 from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenChecker
 from trilith.ingest import events_pb2 as pb
+from trilith.ingest.events_service.redaction import without_paths
 from trilith.ingest.events_service.relay import EventsRelay, RelayError
 from trilith.ingest.events_service.server import EventsLimits
 from trilith.ingest.events_service.settings import EventsServiceSection
@@ -46,7 +47,7 @@ _CLICK = "click"
 _APPEND_PARAMETERS = {
     "producer": "A unique name for the sender. Together with sequence, it makes retries safe.",
     "sequence": "The request's number, starting at 1 and increasing for each producer and stream. A request "
-    "whose number is not above the last one has no effect.",
+    "whose number is not above the last one has no effect if it is a retry, and is otherwise rejected.",
 }
 _ITEM_PARAMETERS = {
     "event_ts_us": "The call's time. Retries with the same time take effect only once."
@@ -202,13 +203,18 @@ def build_events_http_service(
         except RelayError as error:
             raise HttpError(error.code, str(error), error.retry_after_s) from error
         except SpecError as error:
-            raise HttpError("UNAVAILABLE", f"cannot call the events service: {error}") from error
+            why = f"cannot call the events service: {without_paths(str(error))}"
+            raise HttpError("UNAVAILABLE", why) from error
 
     def append(call: HttpCall, stream: str, lines_of: Callable[[bytes], bytes]) -> Appended:
         response = forward(
             call, "Append", lambda: _build_append_request(call, stream, lines_of(call.body))
         )
         return Appended(response.records, response.is_repeated, response.warning)
+
+    def default_time_us(call: HttpCall) -> int | None:
+        """Return the time for feedback without one. A numbered request gets none, so that its retries are equal."""
+        return None if "producer" in call.parameters else clock.now_us()
 
     def change_items(method: str, call: HttpCall) -> ItemsChanged:
         time = call.parameters.get("event_ts_us", "0")
@@ -232,7 +238,7 @@ def build_events_http_service(
             method="Feedback",
             summary="Report users' actions on the items that they were shown.",
             work=lambda call: append(
-                call, actions, partial(_feedback_to_jsonl, now_us=clock.now_us())
+                call, actions, partial(_feedback_to_jsonl, now_us=default_time_us(call))
             ),
             response=Appended,
             request=_Feedbacks,
@@ -244,7 +250,7 @@ def build_events_http_service(
             method="Shown",
             summary="Report which candidates of a request were shown, and in which order.",
             work=lambda call: append(
-                call, actions, partial(_shown_items_to_jsonl, now_us=clock.now_us())
+                call, actions, partial(_shown_items_to_jsonl, now_us=default_time_us(call))
             ),
             response=Appended,
             request=_Reports,
@@ -338,7 +344,7 @@ def _build_items_request(method: str, body: bytes, **more: Any) -> object:
     return pb.WithdrawItemsRequest(items=items, until_updated=parsed.until_updated, **more)
 
 
-def _feedback_to_jsonl(body: bytes, now_us: int) -> bytes:
+def _feedback_to_jsonl(body: bytes, now_us: int | None) -> bytes:
     """Convert a feedback request body to JSON lines. A missing event time is set to `now_us`."""
     parsed = decode_json_body(_FEEDBACKS, body)
     several = parsed if isinstance(parsed, list) else [parsed]
@@ -363,7 +369,7 @@ def _feedback_to_jsonl(body: bytes, now_us: int) -> bytes:
     return msgspec.json.Encoder().encode_lines(several)
 
 
-def _shown_items_to_jsonl(body: bytes, now_us: int) -> bytes:
+def _shown_items_to_jsonl(body: bytes, now_us: int | None) -> bytes:
     """Convert reports of shown items to JSON lines of actions. A missing event time is set to `now_us`."""
     parsed = decode_json_body(_REPORTS, body)
     several = parsed if isinstance(parsed, list) else [parsed]

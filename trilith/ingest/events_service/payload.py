@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import pyarrow as pa
 import pyarrow.types as pt
+from xxhash import xxh3_64_intdigest
 
 from trilith.base.rpc.json_bodies import check_container_count
 from trilith.ingest.arrow import table_to_batch
 from trilith.ingest.errors import RecordsError
 from trilith.ingest.events_service.arrival import fill_missing_times
 from trilith.ingest.events_service.arrow_sizes import MOST_CELLS, check_batch, check_buffers
+from trilith.ingest.log.producers import NO_FINGERPRINT
 from trilith.ingest.log.records import MOST_COLUMNS
 from trilith.ingest.sources.formats.json_records import parse_object_leniently
 from trilith.ingest.sources.nested.json_columns import (
@@ -64,13 +66,21 @@ def read_records(request: pb.AppendRequest, now_us: int) -> pa.RecordBatch:
     return fill_missing_times(records, now_us) if records.num_columns else records
 
 
+def request_fingerprint(request: pb.AppendRequest) -> int:
+    """Return a hash that only a retry of this request shares, or NO_FINGERPRINT if it names no producer."""
+    encoding = request.WhichOneof("records")
+    if not request.producer or encoding is None:
+        return NO_FINGERPRINT
+    seed = xxh3_64_intdigest(request.producer.encode(), seed=request.sequence)
+    return xxh3_64_intdigest(getattr(request, encoding), seed=seed)
+
+
 def dicts_to_batch(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
     """Convert dicts to a record batch with one column per distinct key. Raises RecordsError."""
     try:
         members = all_member_names(objects)
         names = dict.fromkeys(members)
-        if len(names) > MOST_COLUMNS:
-            raise RecordsError(f"too many fields ({len(names):,}); the limit is {MOST_COLUMNS:,}")
+        _check_field_count(len(names))
         cells = len(names) * len(objects)
         sent_values = len(members)  # `members` repeats a name for each record that has it
         allowed_cells = min(MOST_CELLS, max(_CELLS, _CELLS_A_VALUE * sent_values))
@@ -90,6 +100,11 @@ def dicts_to_batch(objects: Sequence[dict[str, Any]]) -> pa.RecordBatch:
         raise RecordsError(
             "a record is nested too deeply to decode; flatten its lists and objects"
         ) from error
+
+
+def _check_field_count(fields: int) -> None:
+    if fields > MOST_COLUMNS:
+        raise RecordsError(f"too many fields ({fields:,}); the limit is {MOST_COLUMNS:,}")
 
 
 def _check_record_count(objects: int) -> None:
@@ -156,6 +171,7 @@ def _decode_arrow(data: bytes) -> pa.RecordBatch:
     try:
         check_buffers(data)
         with pa.ipc.open_stream(data) as stream:
+            _check_field_count(len(stream.schema))
             batches = []
             cells = 0
             for batch in stream:

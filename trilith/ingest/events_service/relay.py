@@ -1,6 +1,6 @@
 """A relay that forwards appends to whichever process currently runs the events service.
 
-A log ignores an append whose sequence number is not above the last one of its producer. That makes retries safe, but
+A log stores no append whose sequence number is not above the last one of its producer. That makes retries safe, but
 allows a producer only one append in flight. Each append therefore borrows an idle producer or creates one. The list
 of producers needs no lock, because list.pop() and list.append() are atomic.
 """

@@ -32,7 +32,10 @@ from trilith.ingest.errors import (
     StreamNameError,
 )
 from trilith.ingest.events_service.ignored_fields import ignored_field_warning
-from trilith.ingest.events_service.payload import read_records
+from trilith.ingest.events_service.live_time import LiveTime
+from trilith.ingest.events_service.payload import read_records, request_fingerprint
+from trilith.ingest.events_service.record_limits import find_oversized_records
+from trilith.ingest.events_service.redaction import without_paths
 from trilith.ingest.events_service.screening import (
     are_only_actions,
     find_unusable_records,
@@ -93,6 +96,7 @@ class EventsService(pb_grpc.EventsServicer):
         self.tokens: TokenChecker | None = None  # the server sets its own
         self._rules = rules
         self._catalog = catalog
+        self._live_time = None if rules is None or rules.join is None else LiveTime(rules.join)
         self._warnings: set[str] = set()
         self._streams = streams
         self._served = ServedStreams(streams.folder)
@@ -208,19 +212,29 @@ class EventsService(pb_grpc.EventsServicer):
             abort_call(context, grpc.StatusCode.INVALID_ARGUMENT, str(error))
         except LogWriteError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                abort_call(context, grpc.StatusCode.RESOURCE_EXHAUSTED, str(error), _FULL_S)
-            abort_call(context, grpc.StatusCode.UNAVAILABLE, str(error))
+                abort_call(
+                    context, grpc.StatusCode.RESOURCE_EXHAUSTED, self._redact(error), _FULL_S
+                )
+            abort_call(context, grpc.StatusCode.UNAVAILABLE, self._redact(error))
         except SinkError as error:
-            abort_call(context, grpc.StatusCode.UNAVAILABLE, str(error))
+            abort_call(context, grpc.StatusCode.UNAVAILABLE, self._redact(error))
         except SourceError as error:
-            abort_call(context, grpc.StatusCode.FAILED_PRECONDITION, error.reason)
+            abort_call(context, grpc.StatusCode.FAILED_PRECONDITION, self._redact(error.reason))
         except CorruptSegmentError as error:
-            abort_call(context, grpc.StatusCode.DATA_LOSS, str(error))
+            abort_call(context, grpc.StatusCode.DATA_LOSS, self._redact(error))
         except Exception:
             incident = uuid.uuid4().hex
             logger.exception("a call failed, incident %s", incident)
             reason = f"internal server error; search the server's log for incident {incident}"
             abort_call(context, grpc.StatusCode.INTERNAL, reason)
+
+    def _redact(self, error: Exception | str) -> str:
+        """Return a message for the caller that reveals no path of this machine. The log gets the whole message."""
+        message = str(error)
+        redacted = without_paths(message, self._streams.folder)
+        if redacted != message:
+            self._warn_once(message)
+        return redacted
 
     def _require_catalog(self) -> JobCatalog:
         if self._catalog is None:
@@ -257,8 +271,12 @@ class EventsService(pb_grpc.EventsServicer):
             records = self._catalog.prepare_append(request.stream, records, now_us)
 
         log = self._streams.stream(request.stream)
-        is_new = log.append(records, request.producer, request.sequence)
+        is_new = log.append(
+            records, request.producer, request.sequence, request_fingerprint(request)
+        )
         response.is_repeated = not is_new
+        if self._live_time is not None:
+            self._live_time.observe_append(request.stream, records, now_us)
         if self._catalog is not None and records.num_rows and is_new:
             warning = self._catalog.observe_append(request.stream, records, now_us)
             response.warning = "; ".join(filter(None, [response.warning, warning]))
@@ -282,7 +300,10 @@ class EventsService(pb_grpc.EventsServicer):
         if response.warning:
             self._warn_once(response.warning)
 
-        problems = find_unusable_records(stream, records, self._rules, self._clock.now_us())
+        problems = find_oversized_records(stream, records, self._rules)
+        problems += find_unusable_records(stream, records, self._rules, self._clock.now_us())
+        if self._live_time is not None:
+            problems += self._live_time.find_stale_impressions(stream, records)
         if not problems:
             return records
 

@@ -42,6 +42,8 @@ class JoinRules:
     other_actions: Further actions, which are stored unchecked.
     item: How the job's servers identify items. None if other programs write the impressions.
     max_ahead_us: How far an event time may be ahead of the clock. events: As in SourceRules.
+    max_behind_us: How far an impression may be behind the feedback before the joiner drops it.
+    read_fields: The fields that the job reads, or that it lists for other readers.
     """
 
     impressions: str
@@ -51,6 +53,8 @@ class JoinRules:
     other_actions: frozenset[str]
     item: Literal["id", "position"] | None
     max_ahead_us: int
+    max_behind_us: int
+    read_fields: frozenset[str]
     events: EventWeights | None = None
 
 

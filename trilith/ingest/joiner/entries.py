@@ -15,7 +15,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
+from trilith.ingest.joiner.keys import time_offsets
 from trilith.ingest.joiner.parked import ROW
+from trilith.ingest.joiner.records import TicketedActions
 from trilith.ingest.kernels.joining import (
     BLOCK_BITS,
     NEVER,
@@ -23,6 +25,7 @@ from trilith.ingest.kernels.joining import (
     count_actions,
     ensure_entries,
     link_actions,
+    list_actions,
     set_due,
     take_due,
 )
@@ -33,7 +36,7 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-    from trilith.base.arrays import F64, I32, I64, U8, U32, U64, Int
+    from trilith.base.arrays import F64, I32, I64, U8, U32, U64, Bool, Int
     from trilith.ingest.joiner.parked import ParkedRows
 
 # The `shown_us` of a key whose impression has not arrived.
@@ -43,14 +46,14 @@ WAITING = 0
 WRITTEN = 1
 ENDED = 2
 # The phase of a parked row that holds an action of the entry with its key. Such a row has the action's label in
-# `places`, its event time in `shown_us`, and the bits of its value in `serial`.
+# `places`, its event time in `shown_us`, the bits of its value in `serial`, and its ticket in `previous_us`.
 _ACTION = 3
 # A parked row has one field for each public array of JoinEntries, with the same name.
 _FIELDS = ROW.names or ()
 # The initial size of the arrays, and the approximate number of due entries to recall or yield at a time.
 _FEWEST = 1 << 14
 # The memory per entry, with its share of the index and of the temporary arrays for renumbering.
-_ENTRY_BYTES = 100
+_ENTRY_BYTES = 110
 # The range of the limit on entries in memory, whose numbers are int32.
 _LOWEST_LIMIT = 1 << 18
 _HIGHEST_LIMIT = 1 << 30
@@ -76,10 +79,11 @@ class JoinEntries:
 
     shown_us: The impression's event time, or NOT_SHOWN. `segments` and `places` locate its stored columns.
     phase: WAITING until the example is written, WRITTEN while late actions still count, then ENDED.
-        Without an impression, WRITTEN means that the entry's actions were counted as unmatched, but still wait.
     reported: A bit mask of the labels for which a corrected example or a deferred label's record was written.
     tallied: A bit mask of the labels that were already counted for statistics.
     serial: The entry's rank in the order of arrival, which parking does not change.
+    previous_us: The event time of the previous impression with the same request and item, or NOT_SHOWN (chains.py).
+    is_superseded: Whether the entry has given up its key to a later one. Its `low` then includes its event time.
     """
 
     def __init__(self, parked: ParkedRows | None = None, memory_bytes: int = 0) -> None:
@@ -102,6 +106,8 @@ class JoinEntries:
         self.reported: U32 = np.empty(_FEWEST, np.uint32)
         self.tallied: U32 = np.empty(_FEWEST, np.uint32)
         self.phase: U8 = np.empty(_FEWEST, np.uint8)
+        self.previous_us: I64 = np.empty(_FEWEST, np.int64)
+        self.is_superseded: Bool = np.empty(_FEWEST, np.bool_)
 
         # The index in `_actions` of the head of each entry's list of actions, or -1 if it has none.
         self._heads: I32 = np.empty(_FEWEST, np.int32)
@@ -128,10 +134,46 @@ class JoinEntries:
     def find_or_create(self, keys: U64) -> I32:
         """Return the entry index of each key (uint64[n, 2]), and create entries for new keys."""
         self.reserve(len(keys))
+        return self.look_up(keys)
+
+    def look_up(self, keys: U64) -> I32:
+        """Like find_or_create(), but never renumber the entries. The arrays may still be replaced."""
         if self._parked is not None:
             for rows in self._parked.take(keys):
                 self._load_spilled_rows(rows)
+        self._grow_without_renumbering(len(keys))
         return self._find_in_memory(keys)
+
+    def _grow_without_renumbering(self, n: int) -> None:
+        if self.used + n > len(self.low):
+            self._rebuild(np.arange(self.used, dtype=np.int32), self.used + n)
+
+    def item_hashes(self, entries: I32) -> U64:
+        """Return the first half of each entry's join key, as its records have it."""
+        hashes = self.low[entries]
+        is_superseded = self.is_superseded[entries]
+        hashes[is_superseded] -= time_offsets(self.shown_us[entries[is_superseded]])
+        return hashes
+
+    def join_keys(self, entries: I32) -> U64:
+        """Return the join keys that the records of these entries have, as uint64[n, 2]."""
+        return np.stack([self.item_hashes(entries), self.high[entries]], axis=1)
+
+    def swap_keys(self, entries: I32, others: I32) -> None:
+        """Exchange the keys of pairs of entries of one request. All entries must be distinct."""
+        slots = self._find_slots(entries)
+        other_slots = self._find_slots(others)
+        self._slots[slots] = others
+        self._slots[other_slots] = entries
+        self.low[entries], self.low[others] = self.low[others], self.low[entries]
+
+    def _find_slots(self, entries: I32) -> I64:
+        """Return the entries' places in the hash index, by probing as ensure_entries() does."""
+        mask = len(self._slots) - 1
+        slots = (self.low[entries] & np.uint64(mask)).astype(np.int64)
+        while (is_other := self._slots[slots] != entries).any():
+            slots[is_other] = (slots[is_other] + 1) & mask
+        return slots
 
     def _find_in_memory(self, keys: U64) -> I32:
         """Like find_or_create(), but ignore parked entries. The arrays must have space for the new keys."""
@@ -141,7 +183,8 @@ class JoinEntries:
         self.used = int(ensure_entries(self._slots, self.low, self.high, begin, keys, entries))
 
         new = slice(begin, self.used)
-        self.shown_us[new] = NOT_SHOWN
+        self.shown_us[new] = self.previous_us[new] = NOT_SHOWN
+        self.is_superseded[new] = False
         self.due_us[new] = NEVER
         self.reported[new] = self.tallied[new] = 0
         self.phase[new] = WAITING
@@ -167,23 +210,11 @@ class JoinEntries:
         first: I64 = indices[first_index[new_entries] == indices]
         return first
 
-    def restore(self, rows: np.ndarray) -> I32:
-        """Add saved impressions, an array of ROW, to the entries of their actions. Return the entries."""
-        # A key that was reused after its impression had ended belongs to the unfinished impression. So sort
-        # the ended ones last, because only the first row of each key is kept.
-        rows = rows.take(np.argsort(rows["phase"] == ENDED, kind="stable"))
-        entries = self.find_or_create(np.stack([rows["low"], rows["high"]], axis=1))
-        first = self.new_impression_indices(entries)
-        entries = entries[first]
-        rows = rows.take(first)
-        for name in _FIELDS:
-            getattr(self, name)[entries] = rows[name]
-        self.set_due(entries, np.where(rows["phase"] == ENDED, NEVER, rows["due_us"]))
-        return entries
-
-    def add_actions(self, entries: I32, labels: U8, values: F64, times_us: I64) -> None:
+    def add_actions(
+        self, entries: I32, labels: U8, values: F64, times_us: I64, tickets: I64
+    ) -> None:
         """Store user actions, each with the index of its (request, item) entry and of its label."""
-        begin = self._actions.add(entries, labels, values, times_us)
+        begin = self._actions.add(entries, labels, values, times_us, tickets)
         link_actions(
             self._heads, self._actions.following, self._actions.owners, begin, self.actions
         )
@@ -246,6 +277,39 @@ class JoinEntries:
         count_actions(entries, self._heads, actions.following, actions.times_us, counts, latest_us)
         return counts, latest_us
 
+    def list_actions(self, entries: I32) -> tuple[I64, TicketedActions, I64]:
+        """Return the actions of distinct entries in the order of arrival.
+
+        The result is (their numbers in the table, the actions, the index of each one's entry in `entries`).
+        """
+        counts, _ = self.count_actions(entries)
+        numbers = np.empty(counts.sum(), np.int64)
+        actions = self._actions
+        list_actions(entries, self._heads, actions.following, numbers)
+
+        order = np.argsort(numbers)
+        numbers = numbers[order]
+        owners = np.repeat(np.arange(len(entries)), counts)[order]
+        listed = TicketedActions(
+            self.join_keys(entries[owners]),
+            actions.labels[numbers],
+            actions.values[numbers],
+            actions.times_us[numbers],
+            actions.tickets[numbers],
+        )
+        return numbers, listed, owners
+
+    def remove_actions(self, entries: I32) -> TicketedActions:
+        """Remove the actions of distinct entries, and return them in the order of arrival."""
+        numbers, listed, _ = self.list_actions(entries)
+        self._actions.owners[numbers] = -1
+        self._heads[entries] = -1
+        return listed
+
+    def set_tickets(self, numbers: I64, ticket: int) -> None:
+        """Replace the tickets of the actions with these numbers, which list_actions() has just returned."""
+        self._actions.tickets[numbers] = ticket
+
     def select_actions(
         self, entries: I32, windows_us: I64, early_us: Int, keeps: U8
     ) -> ChosenActions:
@@ -285,8 +349,7 @@ class JoinEntries:
         is_action = rows["phase"] == _ACTION
         entry_rows = rows.compress(~is_action)
         action_rows = rows.compress(is_action)
-        if self.used + len(entry_rows) > len(self.low):
-            self._rebuild(np.arange(self.used, dtype=np.int32), self.used + len(entry_rows))
+        self._grow_without_renumbering(len(entry_rows))
 
         entries = self._find_in_memory(np.stack([rows["low"], rows["high"]], axis=1))
         # Each entry precedes its actions, so the new entries are in the order of their rows.
@@ -299,6 +362,7 @@ class JoinEntries:
             labels=action_rows["places"],
             values=action_rows["serial"].view(np.float64),
             times_us=action_rows["shown_us"],
+            tickets=action_rows["previous_us"],
         )
 
     def _spill_to_disk(self, parked: ParkedRows, entries: I32) -> None:
@@ -323,6 +387,7 @@ class JoinEntries:
         action_rows["places"] = actions.labels[their_actions]
         action_rows["shown_us"] = actions.times_us[their_actions]
         action_rows["serial"] = actions.values[their_actions].view(np.int64)
+        action_rows["previous_us"] = actions.tickets[their_actions]
         parked.add(rows)
         self.phase[entries] = ENDED
 
@@ -380,14 +445,15 @@ class _Actions:
 
     def __init__(self) -> None:
         self.used = 0
-        # For each action, the number of its entry and the index of the next action in that entry's list.
+        # For each action, the number of its entry, or -1 once it is removed, and the next action in that entry's list.
         self.owners: I32 = np.empty(_FEWEST, np.int32)
         self.following: I32 = np.empty(_FEWEST, np.int32)
         self.labels: U8 = np.empty(_FEWEST, np.uint8)
         self.values: F64 = np.empty(_FEWEST, np.float64)
         self.times_us: I64 = np.empty(_FEWEST, np.int64)
+        self.tickets: I64 = np.empty(_FEWEST, np.int64)
 
-    def add(self, owners: I32, labels: U8, values: F64, times_us: I64) -> int:
+    def add(self, owners: I32, labels: U8, values: F64, times_us: I64, tickets: I64) -> int:
         """Append actions, and return the index of the first. The caller must link them into their lists."""
         begin = self.used
         self.used = self.used + len(owners)
@@ -398,18 +464,19 @@ class _Actions:
         self.labels[new] = labels
         self.values[new] = values
         self.times_us[new] = times_us
+        self.tickets[new] = tickets
         return begin
 
     def renumber(self, number: I32) -> None:
         """Update each action's entry index to `number[index]`, and drop the actions whose new index is -1."""
-        owners = number[self.owners[: self.used]]
+        owners = np.append(number, -1)[self.owners[: self.used]]  # a removed action selects the -1
         kept = np.flatnonzero(owners >= 0)
         self.owners[: self.used] = owners
         self._resize(kept, max(_FEWEST, len(kept) + len(kept) // 2))
         self.used = len(kept)
 
     def _resize(self, kept: slice | I64, size: int) -> None:
-        for name in ("owners", "following", "labels", "values", "times_us"):
+        for name in ("owners", "following", "labels", "values", "times_us", "tickets"):
             setattr(self, name, _compact_array(getattr(self, name), kept, size))
 
 

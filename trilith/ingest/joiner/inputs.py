@@ -14,19 +14,32 @@ import threading
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
+
+from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.recent_times import RecentTimes
-from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL, event_times, null_future_times
+from trilith.ingest.joiner.records import (
+    AFTER_ALL,
+    BEFORE_ALL,
+    event_times,
+    null_future_times,
+    replace_times,
+)
+from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.stream.clock_errors import LEAST_NEIGHBOURS
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
+    from trilith.base.arrays import I64, Bool
     from trilith.base.clock import Clock
     from trilith.ingest.stream.events import EventChunk
     from trilith.ingest.stream.source import Source
     from trilith.ps.stream import Positions
 
+IMPRESSIONS = "impressions"
+ACTIONS = "actions"
 # The number of chunks to prefetch per partition.
 _DEPTH = 2
 # After an empty poll, wait up to _WAIT_S for records. After _IDLE_POLLS empty polls in a row, wait up to _IDLE_WAIT_S.
@@ -88,6 +101,8 @@ class _Partition:
     vouched_us: The latest event time read from any partition before this partition's last empty poll. While this
         partition is idle, it counts as read up to that time.
     vouched_from_s: The value of `listened_s` at which `vouched_us` last grew.
+    proven_us: A time that the stream has reached, although its records have wrong times. This partition counts as
+        read up to that time or `vouched_us`, whichever is earlier.
     next: The chunk that was polled but not returned yet, if any.
     listened_s: The total seconds spent polling this partition, excluding pauses.
     quiet_from_s: The value of `listened_s` at which the partition became idle, or None if it is not idle.
@@ -104,6 +119,7 @@ class _Partition:
     quiet_from_s: float | None = None
     vouched_us: int = BEFORE_ALL
     vouched_from_s: float = 0.0
+    proven_us: int = BEFORE_ALL
     has_ended: bool = False
     recent: RecentTimes = field(default_factory=RecentTimes)
 
@@ -115,7 +131,8 @@ class _Partition:
     def watermark_us(self, idle_s: float) -> int:
         """Return the event time up to which the partition has been read, apart from late records."""
         is_idle = self.idle_time_s >= idle_s
-        reached_us = max(self.newest_us, self.vouched_us) if is_idle else self.newest_us
+        vouched_us = self.vouched_us if is_idle else min(self.vouched_us, self.proven_us)
+        reached_us = max(self.newest_us, vouched_us)
         return reached_us - sum(pause.length_us for pause in self.pauses)
 
     def record_response(self, response: _Poll) -> None:
@@ -210,6 +227,8 @@ class JoinInputs:
         for stream, source in sources.items():
             source.match_partitions(self._positions[stream])
         self.newest_us = newest_us
+        # How far the latest impressions were ahead of their arrival. Their actions may be as far ahead.
+        self._impressions_lead_us = 0
         # Whether enough records have been read to judge new event times by `newest_us`.
         self._is_established = newest_us > BEFORE_ALL
         self._polled_at_s = clock.monotonic_s()
@@ -297,6 +316,12 @@ class JoinInputs:
         passed_us = int(min(quiet_s, vouched_s + _MOMENT_S) * 1e6) if quiet_s >= self._idle_s else 0
         return reached_us + passed_us - self._lateness_us
 
+    def record_actions_reached(self, time_us: int) -> None:
+        """Record that the actions have reached an event time, so that their wrong clock does not hold the watermark."""
+        for partition in self._partitions.values():
+            if partition.stream == ACTIONS:
+                partition.proven_us = max(partition.proven_us, time_us)
+
     def _discover_partitions(self) -> None:
         self._polled_at_s = self._clock.monotonic_s()
         for stream, source in self._sources.items():
@@ -329,6 +354,7 @@ class JoinInputs:
     def _consume_chunk(self, partition: _Partition, chunk: EventChunk) -> StreamChunk:
         """Advance a partition's offset and event time past its chunk. Return the records that this joiner owns."""
         partition.next = None
+        chunk, is_retimed = self._retime_future_actions(partition.stream, chunk)
         if chunk.written_us is not None:
             # Check event times against the time of the append, so that validity does not depend on when they are read.
             latest_us = chunk.written_us + self._max_ahead_us
@@ -336,6 +362,14 @@ class JoinInputs:
         self._positions[partition.stream][partition.name] = chunk.span.end
 
         times_us, usable = event_times(chunk.columns, self.max_time_us)
+        if is_retimed.any():
+            # An arrival time says nothing about the unread records of a backlog, so it closes no window by itself.
+            usable &= ~is_retimed
+            self.record_actions_reached(min(int(times_us[is_retimed].max()), self.newest_us))
+        if partition.stream == IMPRESSIONS and usable.any():
+            leads_us = times_us - self._arrival_times_us(chunk)
+            self._impressions_lead_us = int(leads_us[usable].max(initial=0))
+
         reached_us = self.newest_us if self._is_established else None
         newest_us = partition.recent.add_times(times_us[usable], reached_us, self._clock.now_us())
         self._is_established |= partition.recent.records >= LEAST_NEIGHBOURS
@@ -344,6 +378,27 @@ class JoinInputs:
 
         owned = self._sources[partition.stream].filter_owned_records(chunk)
         return StreamChunk(partition.stream, owned)
+
+    def _retime_future_actions(self, stream: str, chunk: EventChunk) -> tuple[EventChunk, Bool]:
+        """Give the actions whose clock is ahead of the impressions' their arrival time. Also return their mask."""
+        records = chunk.columns
+        if stream != ACTIONS:
+            return chunk, np.zeros(records.num_rows, np.bool_)
+
+        times_us, has_time = event_times(records, AFTER_ALL)
+        latest_us = self._arrival_times_us(chunk) + self._impressions_lead_us
+        is_ahead = has_time & (times_us > latest_us + self._lateness_us)
+        if is_ahead.any():
+            # A record without a request is not joined, and keeps its time.
+            is_ahead &= hash_column(records, REQUEST)[1]
+            chunk = replace(chunk, columns=replace_times(records, is_ahead, latest_us))
+        return chunk, is_ahead
+
+    def _arrival_times_us(self, chunk: EventChunk) -> I64:
+        """Return when each record was appended, or the current time if its source does not know."""
+        if chunk.written_us is not None:
+            return chunk.written_us
+        return np.full(chunk.columns.num_rows, self._clock.now_us())
 
     def _poll_partition(self, stream: str, partition: str, begin: int) -> Iterator[_Poll]:
         """Yield a partition's poll results from the offset `begin`. This runs in the partition's own thread.

@@ -23,9 +23,8 @@ in ascending order:
 - WRITTEN: The example is written, but actions may still give corrections, deferred labels or counts.
 - ENDED: The entry takes no more actions, and only its key is remembered.
 
-An orphan is an entry with actions but no impression, so its `shown_us` is NOT_SHOWN. It is WAITING for
-JoinSpec.remember_us. Its actions are then counted as unmatched, and it is WRITTEN until its impression would be too
-late.
+An orphan is an entry with actions but no impression, so its `shown_us` is NOT_SHOWN. It is kept until its
+impression would be too late (matching.py). Impressions that share a key get an entry each (chains.py).
 
 JoinSpec gives these times after an impression, in ascending order:
 
@@ -39,15 +38,19 @@ JoinSpec gives these times after an impression, in ascending order:
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import reduce
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.ingest.arrow import arrow_array, filter_rows, without_view_types
+from trilith.ingest.joiner.chains import NO_ENTRY, ImpressionChains
 from trilith.ingest.joiner.entries import ENDED, NOT_SHOWN, WAITING, WRITTEN, JoinEntries
 from trilith.ingest.joiner.examples import merge_by_due_time
+from trilith.ingest.joiner.instants import CrowdedInstants
 from trilith.ingest.joiner.keys import compute_join_keys, joiner_key_mask, request_key_mask
 from trilith.ingest.joiner.labeler import Labeler
+from trilith.ingest.joiner.matching import COUNTED, REMOVED_LABEL, UNSAVED, ActionMatcher
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
@@ -57,9 +60,11 @@ from trilith.ingest.joiner.records import (
     JoinCounts,
     NewActions,
     NewImpressions,
+    TicketedActions,
     event_times,
     extract_actions,
     not_shown_reports,
+    other_action_mask,
     shown_reports,
 )
 from trilith.ingest.joiner.reports import HeldCandidates
@@ -87,7 +92,10 @@ MOST_EXAMPLES = 1 << 14
 # restart, each example is assumed to have _ASSUMED_ROW_BYTES until the joiner has read some impressions.
 _MOST_EXAMPLE_BYTES = 32 << 20
 _ASSUMED_ROW_BYTES = 32 << 10
-_NO_ENTRIES: I32 = np.empty(0, np.int32)
+# Impressions of one key count as duplicates, and not as retries, if they are this many times closer than a retry may be.
+_TICKS_PER_RETRY = 1_024
+# The fields of a saved impression's entry that ImpressionChains.insert() does not set.
+_RESTORED_FIELDS = ("serial", "segments", "places", "reported", "tallied", "phase")
 # Warnings about actions that have a value although their label is binary. Format them with the label.
 _NOT_POSITIVE_WARNING = (
     "{0.action} actions with a value of 0 or less do not count as positive; if they should, omit the "
@@ -110,13 +118,16 @@ class JoinStepResult:
 
     examples: Labeled impressions and label corrections, interleaved in time order to avoid biasing training.
     shown: The new impressions, with their columns. The caller must save them.
-    acted: The new actions. The caller must save them too.
+    acted: The new reports, and the actions that were counted and are still needed. The caller must save them too.
+    waiting, settled: The actions that have begun to wait for their outcome, and the tickets of those that no longer do.
     gone: The numbers of the segments (stored groups of impressions) that are no longer needed.
     """
 
     examples: pa.RecordBatch | None
     shown: list[tuple[NewImpressions, pa.RecordBatch]]
     acted: NewActions | None
+    waiting: list[TicketedActions]
+    settled: list[I64]
     gone: list[int]
 
 
@@ -132,43 +143,42 @@ class Joiner:
         parts: int = 1,
         spill: Spill | None = None,
         new_table: Callable[[], JoinEntries] = JoinEntries,
+        counts: JoinCounts | None = None,
     ) -> None:
         """Create joiner number `part`. The requests are divided among `parts` joiners.
 
         segments: Stores the waiting impressions. spill: Opens files for the keys of finished impressions.
-        new_table: Creates the table of impressions, and that of candidates.
+        new_table: Creates the table of impressions, and that of candidates. counts: The counts to continue.
         """
         self.spec = spec
-        self.counts = JoinCounts()
+        self.counts = JoinCounts() if counts is None else counts
         self.warnings: set[str] = set()  # warning messages, which the caller logs
         self.watermark_us = BEFORE_ALL
+        # The latest event time in any stream, if the caller knows it. A wrong clock can hold the watermark far behind.
+        self.newest_us = BEFORE_ALL
         self.segments = Segments() if segments is None else segments
         self._part = part
         self._parts = parts
 
         self._entries = new_table()
         self._candidates = new_table()
-        self._written_keys = WrittenKeys(spec.remember_us, spill)
+        self._tick_us = max(1, spec.retry_us // _TICKS_PER_RETRY)
+        self._written_keys = WrittenKeys(spec.remember_us, spill, self._tick_us)
+        self._chains = ImpressionChains(self._entries)
+        self._matcher = ActionMatcher(
+            spec, self._entries, self._chains, self._written_keys, self.counts
+        )
+        self._instants = CrowdedInstants()
         # The items and requests that clients reported as not shown. A join key has two hashes. An item is stored
         # under the first, which covers the request and the item, and a whole request under the second.
         self._unused_keys = WrittenKeys(spec.keep_delay_us + spec.remember_us)
         self._accepts_unused = all(label.action != UNUSED for label in spec.labels)
         self._accepts_reports = all(label.action != REPORT for label in spec.labels)
-        self._held_rows = HeldCandidates(spec, self.segments, self._candidates, spill)
+        self._held_rows = HeldCandidates(spec, self.segments, self._candidates, spill, self.counts)
         self._labeler = Labeler(spec, self._entries, self.segments, self._unused_keys)
         # The impressions that the current step has stored.
         self._stored_impressions: list[tuple[NewImpressions, pa.RecordBatch]] = []
 
-        # For each label, whether a correction can include an action that arrived too late for the original example.
-        # _apply_actions() gives such an action a later time, so the label must not depend on the exact time.
-        self._is_timeless = np.array(
-            [
-                label.keep == "occurred"
-                and not label.delay
-                and label.window_us > (spec.write_delay_us or 0)
-                for label in spec.labels
-            ]
-        )
         self._is_deferred = np.array([label.is_deferred for label in spec.labels])
 
         # The latest usable event time in the current step.
@@ -181,8 +191,16 @@ class Joiner:
         # Impressions up to this event time cannot be checked for duplicates, because an earlier run with a shorter
         # JoinSpec.remember_us may have deleted their keys.
         self._forgotten_us = BEFORE_ALL
-        # The number of impressions whose example is neither written nor discarded.
-        self.waiting = 0
+
+    @property
+    def waiting(self) -> int:
+        """The number of impressions whose example is neither written nor discarded."""
+        return self.counts.impressions_waiting
+
+    @property
+    def actions_reached_us(self) -> int:
+        """An event time that the stream of actions has reached, even if its own times are earlier."""
+        return self._matcher.reached_us
 
     def step(
         self,
@@ -219,21 +237,26 @@ class Joiner:
         watermark_us = self._reload_impressions(keys, max(self.watermark_us, watermark_us))
         self._entries.reserve(sum(map(len, keys)))
 
-        # Join the impressions and the actions.
-        added = [self._add_impressions(*batch) for batch in arrived]
+        # Join the impressions and the actions. `touched` has the entries that get actions.
+        touched = [np.empty(0, np.int32)]
+        added = [self._add_impressions(*batch, touched) for batch in arrived]
         shown = [batch for batch in added if batch is not None]
-        acted, touched = self._apply_actions(label_actions)
-        if actions is not None and self._accepts_unused:
-            acted = self._apply_not_shown_reports(actions, acted)
-        if reports is not None:
-            acted = reports if acted is None else acted.concat(reports)
+        if label_actions is not None:
+            unsaved = TicketedActions.of(label_actions, UNSAVED)
+            touched.append(self._matcher.attach(unsaved, self.watermark_us))
+        unused = None if actions is None else self._apply_not_shown_reports(actions)
 
-        examples = self._advance_watermark(watermark_us, shown, touched)
+        examples = self._advance_watermark(watermark_us, shown, np.concatenate(touched))
         self._expire_old_state()
+
+        changes = self._matcher.take_changes()
+        acted = [part for part in (*changes.counted, unused, reports) if part is not None]
         return JoinStepResult(
             merge_by_due_time(examples),
             self._stored_impressions,
-            acted,
+            reduce(NewActions.concat, acted) if acted else None,
+            changes.waiting,
+            changes.settled,
             self.segments.take_released_segments(),
         )
 
@@ -278,7 +301,9 @@ class Joiner:
         ended = phases == ENDED
         if shown.is_held.any():
             self._held_rows.restore(shown, ended)
-        self.waiting += int(np.count_nonzero(~shown.is_held & (phases == WAITING)))
+        self.counts.impressions_waiting += int(
+            np.count_nonzero(~shown.is_held & (phases == WAITING))
+        )
         done = np.flatnonzero(ended & ~shown.is_held)
         self._written_keys.add(shown.keys[done, 0], shown.shown_us[done])
         self.segments.restore(shown.segment, int(np.count_nonzero(~ended)))
@@ -292,12 +317,15 @@ class Joiner:
         if len(reports.keys):
             self._held_rows.restore_reports(reports)
 
-        acted = acted.filter(acted.labels < REPORTED)
-        entries = self._entries.find_or_create(acted.keys)
-        # Until its impression is loaded, each entry is an orphan. Actions this old must not count as unmatched again.
-        is_counted = acted.times_us + self.spec.remember_us <= self.watermark_us
-        self._entries.phase[entries[is_counted]] = WRITTEN
-        self._attach_actions(entries, acted)
+        # Until its impression is loaded, each entry is an orphan.
+        acted = acted.filter(acted.labels < REMOVED_LABEL)
+        self._entries.reserve(len(acted.keys))
+        self._matcher.attach(TicketedActions.of(acted, COUNTED), self.watermark_us)
+
+    def restore_waiting_actions(self, actions: TicketedActions) -> None:
+        """Restore saved actions that have no outcome yet. Call this after restore_actions() for all segments."""
+        self._entries.reserve(len(actions.keys))
+        self._matcher.restore_waiting(actions, self.watermark_us)
 
     def resume(self, saved: SavedImpressions, ended_us: int, forgotten_us: int | None) -> None:
         """Finish restoring. Later steps load the impressions from `saved`.
@@ -325,12 +353,34 @@ class Joiner:
             return watermark_us
         if keys:
             request_hashes = np.concatenate(keys)[:, 1]
-            self._labeler.restore(self._entries.restore(saved.take(request_hashes)))
+            self._restore_entries(saved.take(request_hashes))
         for rows in saved.take_next_due(self.watermark_us, watermark_us):
-            self._labeler.restore(self._entries.restore(rows))
+            self._restore_entries(rows)
         if saved.first_due_us == NEVER:
             self._saved_impressions = None
         return min(watermark_us, saved.first_due_us - 1)
+
+    def _restore_entries(self, rows: np.ndarray) -> None:
+        """Add saved impressions, an array of ROW with all those of their requests, and give them their actions."""
+        if not len(rows):
+            return
+        table = self._entries
+        # Of two copies with the same time, only the first is kept, and that must be the unfinished one.
+        rows = rows.take(np.lexsort((rows["phase"] == ENDED, rows["shown_us"])))
+        keys = np.stack([rows["low"], rows["high"]], axis=1)
+        table.reserve(len(keys))
+        insertion = self._chains.insert(keys, rows["shown_us"], retry_us=0)
+
+        is_inserted = insertion.entries != NO_ENTRY
+        entries = insertion.entries[is_inserted]
+        rows = rows.compress(is_inserted)
+        for name in _RESTORED_FIELDS:
+            getattr(table, name)[entries] = rows[name]
+        table.set_due(entries, np.where(rows["phase"] == ENDED, NEVER, rows["due_us"]))
+        self._remember_superseded(entries)
+
+        self._matcher.reassign(np.append(entries, insertion.neighbors), self.watermark_us)
+        self._labeler.restore(entries)
 
     def _expire_held_candidates(self) -> int:
         """Drop the candidates that no client reported as shown in time. Return how many reports matched no candidate."""
@@ -392,6 +442,7 @@ class Joiner:
             unseen = self._held_rows.non_duplicate_indices(
                 keys[rows], shown_us[rows], self._closed_windows_until_us
             )
+            self.counts.candidates_repeated += len(rows) - len(unseen)
             rows = np.sort(rows[unseen])
             if len(rows):
                 held, _, places = self._store_segment(records, keys, shown_us, rows, is_held=True)
@@ -415,37 +466,72 @@ class Joiner:
         self.counts.reports += int(
             np.count_nonzero(is_owned & usable & request_key_mask(reports.keys))
         )
-        self.counts.unusable_actions += int(np.count_nonzero(is_owned & ~usable))
-        return self._held_rows.assign_positions(reports.filter(is_owned & usable))
+        unusable = int(np.count_nonzero(is_owned & ~usable))
+        self.counts.actions += unusable
+        self.counts.unusable_actions += unusable
+        reports = self._with_recent_times(reports.filter(is_owned & usable))
+        return self._held_rows.assign_positions(reports)
+
+    def _with_recent_times(self, reports: NewActions) -> NewActions:
+        """Move the reports that would be forgotten at once to the watermark, because their clock may be wrong."""
+        is_ancient = reports.times_us + self.spec.remember_us <= self.watermark_us
+        now_us = min(self.watermark_us, self._latest_us)
+        return reports._replace(times_us=np.where(is_ancient, now_us, reports.times_us))
 
     def _add_impressions(
-        self, records: pa.RecordBatch, keys: U64, shown_us: I64
+        self, records: pa.RecordBatch, keys: U64, shown_us: I64, touched: list[I32]
     ) -> tuple[pa.RecordBatch, I32] | None:
-        """Add impressions to the join table. Return the new ones with their entries, if there are any."""
-        usable = np.ones(len(keys), np.bool_)
-        self.counts.impressions += len(keys)
-        # The table may have dropped impressions whose windows have closed, so check those against the written keys.
-        ended = np.flatnonzero(shown_us <= self._closed_windows_until_us)
-        if len(ended):
-            too_late = self._is_too_late(shown_us[ended])
-            known = ~too_late & self._written_keys.contains(keys[ended, 0], shown_us[ended])
-            self.counts.too_late += int(np.count_nonzero(too_late))
-            self.counts.duplicates += int(np.count_nonzero(known))
-            usable[ended[too_late | known]] = False
+        """Add impressions to the join table. Return the new ones with their entries, if there are any.
 
-        rows = np.flatnonzero(usable)
-        entries = self._entries.find_or_create(keys[rows])
-        first = self._entries.new_impression_indices(entries)
-        self.counts.duplicates += len(rows) - len(first)
-        if not len(first):
+        touched: Receives the entries that get actions which had arrived before.
+        """
+        self.counts.impressions += len(keys)
+        shown_us = self._instants.spread(shown_us, records.get_total_buffer_size())
+        rows = np.flatnonzero(~self._count_late_impressions(keys[:, 0], shown_us))
+
+        insertion = self._chains.insert(keys[rows], shown_us[rows], self.spec.retry_us)
+        is_new = insertion.entries != NO_ENTRY
+        self._count_repeats(insertion.distances_us[~is_new] < self._tick_us)
+        if not is_new.any():
             return None
 
+        entries = insertion.entries[is_new]
         shown, new, places = self._store_segment(
-            records, keys, shown_us, rows[first], is_held=False
+            records, keys, shown_us, rows[is_new], is_held=False
         )
-        entries = entries[first]
         self._schedule_impressions(entries, shown, places)
+        self._remember_superseded(entries)
+        affected = np.append(entries, insertion.neighbors)
+        touched.append(self._matcher.reassign(affected, self.watermark_us))
         return new, entries
+
+    def _count_late_impressions(self, item_hashes: U64, shown_us: I64) -> Bool:
+        """Count the impressions that are too late, or that repeat one which has ended. Return their mask."""
+        retry_us = self.spec.retry_us
+        is_dropped = self._is_too_late(shown_us)
+        self.counts.too_late += int(np.count_nonzero(is_dropped))
+
+        # The table may have dropped impressions whose windows have closed, so check against the written keys.
+        rows = np.flatnonzero(~is_dropped & (shown_us <= self._closed_windows_until_us + retry_us))
+        if len(rows):
+            first_us = shown_us[rows] - retry_us
+            last_us = shown_us[rows] + retry_us
+            rows = rows[self._written_keys.contains_between(item_hashes[rows], first_us, last_us)]
+            self._count_repeats(self._written_keys.contains(item_hashes[rows], shown_us[rows]))
+            is_dropped[rows] = True
+        return is_dropped
+
+    def _count_repeats(self, has_same_time: Bool) -> None:
+        duplicates = int(np.count_nonzero(has_same_time))
+        self.counts.duplicates += duplicates
+        self.counts.retries += len(has_same_time) - duplicates
+
+    def _remember_superseded(self, entries: I32) -> None:
+        """Add the keys of superseded entries to the written keys now, because new settings can end a head first."""
+        table = self._entries
+        entries = entries[table.is_superseded[entries]]
+        if len(entries):
+            self._written_keys.add(table.item_hashes(entries), table.shown_us[entries])
 
     def _store_segment(
         self, records: pa.RecordBatch, keys: U64, shown_us: I64, rows: I64, *, is_held: bool
@@ -464,100 +550,27 @@ class Joiner:
     def _schedule_impressions(self, entries: I32, shown: NewImpressions, places: I64) -> None:
         """Record where new impressions are stored, and schedule the writing of their examples."""
         table = self._entries
-        table.shown_us[entries] = shown.shown_us
-        table.phase[entries] = WAITING
         table.segments[entries] = shown.segment
         table.places[entries] = places
         wait_us = self.spec.write_delay_us
         at_once = np.full(len(entries), BEFORE_ALL)
         table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
-        self.waiting += len(entries)
+        self.counts.impressions_waiting += len(entries)
 
-    def _apply_actions(self, actions: NewActions | None) -> tuple[NewActions | None, I32]:
-        """Attach the actions that are not too late. Return them, if there are any, and their entries."""
-        if actions is None:
-            return None, _NO_ENTRIES
-
-        table = self._entries
-        spec = self.spec
-        entries = table.find_or_create(actions.keys)
-        phases = table.phase[entries]
-        shown_us = table.shown_us[entries]
-        is_shown = shown_us != NOT_SHOWN
-
-        # If an entry's earlier actions were counted as unmatched, a further one is counted at once.
-        counted = entries[~is_shown & (phases != WAITING)]
-        table.phase[counted] = WRITTEN
-        self.counts.actions_alone += len(counted)
-
-        # An action is late once no record can carry its label. That is when the example is written, unless a
-        # correction can follow, or the label is deferred and its bit in `reported` is not set yet.
-        final_phase = ENDED if spec.emits_corrections else WRITTEN
-        late = is_shown & (phases >= final_phase)
-        if self._is_deferred.any():
-            is_label_unwritten = ((table.reported[entries] >> actions.labels) & 1) == 0
-            is_open = (phases == WRITTEN) & is_label_unwritten
-            late &= ~(is_open & self._is_deferred[actions.labels])
-
-        if spec.emits_corrections and spec.first_us is not None:
-            # An action may occur within the first window (`first_us`), but arrive after the example was written. Move
-            # the action's time to just after that window, so that the correcting example includes the action.
-            missed = is_shown & (phases == WRITTEN) & (actions.times_us <= shown_us + spec.first_us)
-            # An action that precedes its impression by more than `remember_us` never counts, so it is not moved.
-            missed &= actions.times_us >= shown_us - spec.remember_us
-            # If moving the action would change its label, it is late instead.
-            late |= missed & ~self._is_timeless[actions.labels]
-            times_us = np.where(missed, shown_us + spec.first_us + 1, actions.times_us)
-            actions = actions._replace(times_us=times_us)
-        self.counts.actions_late += int(np.count_nonzero(late))
-
-        if spec.late_us:
-            # A late action sets no label, but updates statistics. Drop it only if `late_us` has passed too (ENDED).
-            late &= phases == ENDED
-        if late.any():
-            actions = actions.filter(~late)
-            entries = entries[~late]
-        self._attach_actions(entries, actions)
-        return (actions if len(entries) else None), entries
-
-    def _attach_actions(self, entries: I32, actions: NewActions) -> None:
-        """Attach user actions to their impressions, or keep them until the impression arrives."""
-        table = self._entries
-        table.add_actions(entries, actions.labels, actions.values, actions.times_us)
-        orphans = np.flatnonzero(table.shown_us[entries] == NOT_SHOWN)
-        if len(orphans):
-            # An entry's earliest action must set its due time. Sort that action last, because the last write wins.
-            orphans = orphans[np.argsort(-actions.times_us[orphans], kind="stable")]
-            entries = entries[orphans]
-            due_us = actions.times_us[orphans] + self.spec.remember_us
-            # An orphan that was already counted as unmatched is next due when its impression would be too late.
-            is_counted = table.phase[entries] == WRITTEN
-            due_us += is_counted * self.spec.close_delay_us
-            table.set_due(entries, np.minimum(table.due_us[entries], due_us))
-
-    def _expire_orphan_actions(self, entries: I32) -> None:
-        """Count these entries' actions as unmatched, but keep them until it is too late for their impression."""
-        table = self._entries
-        spec = self.spec
-        is_new = table.phase[entries] == WAITING
-        counts, latest_us = table.count_actions(entries)
-        # By then, even an impression with the time of the latest action would be too late.
-        due_us = latest_us + spec.close_delay_us + spec.remember_us
-        phases = np.where(due_us <= self.watermark_us, ENDED, WRITTEN)
-
+    def _expire_orphans(self, entries: I32) -> None:
         if self.is_reloading:  # wait longer, because the impression may be saved but not loaded yet
-            due_us[is_new] = self.watermark_us + spec.remember_us
-            phases[is_new] = WAITING
-        else:
-            self.counts.actions_alone += int(counts[is_new].sum())
-        table.phase[entries] = phases
-        table.set_due(entries, np.where(phases == ENDED, NEVER, due_us))
+            later_us = np.full(len(entries), self.watermark_us + self.spec.retry_us)
+            self._entries.set_due(entries, later_us)
+        elif len(entries):
+            self._matcher.expire_orphans(entries, self.watermark_us, self.newest_us)
 
     def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
         """Return the actions that set a label. For a binary label, a value of 0 or less means no action."""
         actions = self._filter_owned_actions(
             *extract_actions(records, self.spec.labels, self._latest_us)
         )
+        self._count_other_actions(records)
+        usable = len(actions.keys)
         for number in np.unique(actions.labels[actions.values != 1]).tolist():
             label = self.spec.labels[number]
             is_of_label = actions.labels == number
@@ -568,23 +581,28 @@ class Joiner:
                     warning = _AMOUNT_WARNING if is_positive else _NOT_POSITIVE_WARNING
                     self.warnings.add(warning.format(label))
                 actions = actions.filter(~is_of_label | (actions.values > 0))
+        self.counts.actions_zero += usable - len(actions.keys)
         return actions
 
-    def _apply_not_shown_reports(
-        self, records: pa.RecordBatch, acted: NewActions | None
-    ) -> NewActions | None:
-        """Process clients' reports that a response was not shown.
+    def _count_other_actions(self, records: pa.RecordBatch) -> None:
+        """Count this joiner's actions that neither set a label nor are reports."""
+        known = {UNUSED, REPORT, *(label.action for label in self.spec.labels)}
+        is_other = other_action_mask(records, known)
+        if self._parts > 1 and is_other.any():
+            is_other &= joiner_key_mask(compute_join_keys(records)[0], self._part, self._parts)
+        self.counts.other_actions += int(np.count_nonzero(is_other))
 
-        Return `acted` with these reports appended, so that both are saved together.
-        """
-        parsed = not_shown_reports(records, self._latest_us)
+    def _apply_not_shown_reports(self, records: pa.RecordBatch) -> NewActions | None:
+        """Process clients' reports that a response was not shown, and return them, if there are any."""
+        parsed = not_shown_reports(records, self._latest_us) if self._accepts_unused else None
         if parsed is None:
-            return acted
-        reports = self._filter_owned_actions(*parsed)
+            return None
+        reports = self._with_recent_times(self._filter_owned_actions(*parsed))
+        self.counts.actions_unused += len(reports.keys)
         self._record_not_shown(reports)
         if len(reports.keys) and self.spec.policy == "fake_negatives":
             self.warnings.add(_UNUSED_TOO_LATE)
-        return reports if acted is None else acted.concat(reports)
+        return reports
 
     def _record_not_shown(self, reports: NewActions) -> None:
         """Remember the items, or the whole requests, that these reports mark as not shown."""
@@ -609,7 +627,7 @@ class Joiner:
         # Loop, because an entry whose example was just written may be due again, for a correction or for removal.
         while len(due := table.take_due(self.watermark_us)):
             is_shown = table.shown_us[due] != NOT_SHOWN
-            self._expire_orphan_actions(due[~is_shown])
+            self._expire_orphans(due[~is_shown])
             due = due[is_shown]
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN
@@ -619,7 +637,7 @@ class Joiner:
             used = self._discard_not_shown(unwritten)
             if len(used):
                 self.counts.examples += len(used)
-                self.waiting -= len(used)
+                self.counts.impressions_waiting -= len(used)
                 examples += self._labeler.initial_examples(used)
                 written.append(used)
 
@@ -652,7 +670,7 @@ class Joiner:
         is_unused = self._labeler.not_shown_mask(entries)
         discarded = int(np.count_nonzero(is_unused))
         self.counts.discarded += discarded
-        self.waiting -= discarded
+        self.counts.impressions_waiting -= discarded
         return entries[~is_unused]
 
     def _build_corrections(self, entries: I32) -> list[DueExamples]:
@@ -664,5 +682,6 @@ class Joiner:
         """End these entries, remember their keys to detect duplicates, and release their stored columns."""
         table = self._entries
         table.phase[entries] = ENDED
-        self._written_keys.add(table.low[entries], table.shown_us[entries])
+        self._matcher.finish(entries)
+        self._written_keys.add(table.item_hashes(entries), table.shown_us[entries])
         self.segments.release(table.segments[entries])

@@ -18,7 +18,7 @@ from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.fids import column_fids
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import U64, Bool
+    from trilith.base.arrays import I64, U64, Bool
 
 # An odd multiplier keeps the keys of a request's items distinct.
 _SPREAD = np.uint64(0x9E3779B97F4A7C15)
@@ -35,6 +35,13 @@ def compute_join_keys(records: pa.RecordBatch) -> tuple[U64, Bool]:
         items = column_fids(np.uint64(0), to_identifiers(records[ITEM])[0])
         keys[:, 0] += items * _SPREAD
     return keys, has_request
+
+
+def time_offsets(times_us: I64) -> U64:
+    """Return what to add to the first half of a key, so that it also depends on an event time. None is 0."""
+    mixed = (2 * times_us + 1).view(np.uint64) * _SPREAD
+    offsets: U64 = (mixed ^ (mixed >> np.uint64(32))) * _SPREAD
+    return offsets
 
 
 def request_keys(keys: U64) -> U64:

@@ -176,7 +176,7 @@ class Labeler:
     def not_shown_mask(self, entries: I32) -> Bool:
         """Return a mask of the impressions that the client reported as not shown."""
         table = self._entries
-        is_item_unused = self._unused_keys.contains_at_any_time(table.low[entries])
+        is_item_unused = self._unused_keys.contains_at_any_time(table.item_hashes(entries))
         is_request_unused = self._unused_keys.contains_at_any_time(table.high[entries])
         return is_item_unused | is_request_unused
 

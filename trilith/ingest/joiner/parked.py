@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 ROW = np.dtype(
     [("low", "u8"), ("high", "u8"), ("shown_us", "i8"), ("due_us", "i8"), ("serial", "i8")]  # noqa: RUF005
     + [("segments", "i4"), ("places", "i4"), ("reported", "u4"), ("tallied", "u4"), ("phase", "u1")]
+    + [("previous_us", "i8"), ("is_superseded", "?")]
 )
 _TICK_BITS = 20
 _HASH_BITS = 44

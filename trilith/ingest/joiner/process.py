@@ -26,13 +26,16 @@ import numpy as np
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import CloseOnExit
 from trilith.base.crash_points import crash_point
-from trilith.ingest.arrow import concat_batches, filter_rows
+from trilith.ingest.arrow import concat_batches, filter_rows, without_view_types
 from trilith.ingest.errors import JoinStoreError
 from trilith.ingest.joiner.entries import ENDED, WAITING, WRITTEN, JoinEntries
-from trilith.ingest.joiner.inputs import JoinInputs
+from trilith.ingest.joiner.fields import MOST_UNREAD_FIELDS, FieldLimit
+from trilith.ingest.joiner.inputs import ACTIONS, IMPRESSIONS, JoinInputs
 from trilith.ingest.joiner.joiner import Joiner
+from trilith.ingest.joiner.matching import REMOVED_LABEL
 from trilith.ingest.joiner.outputs import OutputWriter
 from trilith.ingest.joiner.parked import ParkedRows
+from trilith.ingest.joiner.published_counts import publish_counts
 from trilith.ingest.joiner.records import (
     AFTER_ALL,
     BEFORE_ALL,
@@ -42,7 +45,7 @@ from trilith.ingest.joiner.records import (
 )
 from trilith.ingest.joiner.reloading import SavedImpressions
 from trilith.ingest.joiner.segments import Segments
-from trilith.ingest.joiner.spec import REQUEST
+from trilith.ingest.joiner.spec import JOIN_FIELDS, REQUEST
 from trilith.ingest.joiner.store import JoinState, JoinStore, PendingChanges, SettingsEra
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.ps.deletions import NO_DELETIONS
@@ -58,7 +61,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import U8, U32
     from trilith.base.clock import Clock
     from trilith.ingest.joiner.inputs import StreamChunk
-    from trilith.ingest.joiner.records import JoinCounts, NewActions, NewImpressions
+    from trilith.ingest.joiner.records import JoinCounts, NewImpressions
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.sink import EventSink
     from trilith.ingest.stream.source import Source
@@ -69,8 +72,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-IMPRESSIONS = "impressions"
-ACTIONS = "actions"
 # Commit early once this many records, or bytes of examples, are pending.
 _MOST_UNSAVED = 1 << 17
 _MOST_UNWRITTEN_BYTES = 32 << 20
@@ -84,15 +85,20 @@ _IDLE_TAKES = 10
 # A join step costs milliseconds, however few records it has. Live records are therefore gathered until the
 # next commit, but no longer than this (docs/design/joiner.md#throughput).
 _LONGEST_GATHER_S = 0.1
-# Warn if one step yields more bytes of examples than this. The joiner limits a step to about 32 MiB, but cannot
-# split examples that are due at the same instant.
+# How often the counts are published for a server that does not run this joiner.
+_PUBLISH_EVERY_S = 1.0
+# Warn if one step yields more bytes of examples than this. The joiner limits a step to about 32 MiB, but a change of
+# the policy to fake_negatives makes all waiting examples due at once.
 _LARGE_STEP_BYTES = 64 << 20
 _SIMULTANEOUS = (
     "over 64 MiB of examples were due at the same instant, so the joiner built them together, regardless of "
-    "join.memory; if many impressions share one event_ts_us, send more precise times"
+    "join.memory"
 )
 # A warning is logged when its count first grows, and again whenever the count has doubled.
 _WARNINGS = {
+    "dropped_values": "%d values were left out of the examples, because the records have over "
+    f"{MOST_UNREAD_FIELDS:,} different fields that the job does not read; send fewer, or list those that "
+    "another program needs in events.other_fields",
     "too_late": "%d impressions arrived more than join.remember after their label windows, so they are not "
     "trained on; check the clock and the delay of their sender, or raise join.remember",
     "reports_missing": "%d requests set will_report, but no report of their shown items arrived within the "
@@ -117,6 +123,7 @@ class JoinPlan:
     updates: Selects the records of the action stream that are copied to the output without a join. These are
         catalog updates and, in a feed, user events that belong to no impression.
     event_time: The job's event time column, if it is a separate timestamp column. It is added to the copied records.
+    read_fields: The fields that always reach the examples. The number of other fields is limited.
     is_feed: Whether the job is a feed. The copied records are then marked as belonging to no impression.
     before_append: Receives the state of each commit before its examples are appended, and may raise.
     store: Returns the job's checkpoint store. No examples are written for the IDs that it lists as deleted.
@@ -143,11 +150,17 @@ class JoinPlan:
     before_append: Callable[[JoinState], None] | None = None
     store: Callable[[], Location] | None = None
     await_s: float = 0.0
+    read_fields: frozenset[str] = frozenset()
 
     @property
     def consumer_name(self) -> str:
         """The joiner's name as a consumer of its sources and a producer to its sinks."""
         return joiner_consumer_name(self.part, self.parts)
+
+    @property
+    def handles_keyless_records(self) -> bool:
+        """Whether this joiner handles the records without a request that it reads. If all read them, the first does."""
+        return self.part == 0 or self.partitioner is not None
 
 
 def joiner_consumer_name(part: int, parts: int) -> str:
@@ -190,6 +203,7 @@ class JoinerProcess(CloseOnExit):
             raise
 
         self._changes = PendingChanges()
+        self._field_limit = FieldLimit(plan.read_fields | JOIN_FIELDS)
         self._warn_at = {name: getattr(self.counts, name) + 1 for name in _WARNINGS}
         # The number of offsets read, and the size of the examples built, since the last commit.
         self._unsaved = self._unwritten_bytes = 0
@@ -201,6 +215,7 @@ class JoinerProcess(CloseOnExit):
         # The segment that was being filled at the last commit. The next commit looks for full ones from there on.
         self._first_open_segment = self._joiner.segments.newest
         self._committed_s = self._clock.monotonic_s()
+        self._publish_counts()
 
     @property
     def counts(self) -> JoinCounts:
@@ -249,6 +264,7 @@ class JoinerProcess(CloseOnExit):
                     tell()
         self.commit()
         self._store.clear_pending_examples()
+        self._publish_counts()
         self._commit_source_offsets()
         return self.counts
 
@@ -270,11 +286,18 @@ class JoinerProcess(CloseOnExit):
             if self._is_commit_due(now_s):
                 self.commit()
             self._join_at_s = self._next_join_time_s(watermark_us, streams)
+        if now_s >= self._published_s + _PUBLISH_EVERY_S and self.counts != self._published_counts:
+            self._publish_counts()
         return not self._inputs.all_ended or self._joiner.watermark_us < AFTER_ALL
 
     @property
     def _has_uncommitted_work(self) -> bool:
-        return self._unsaved > 0 or self._unwritten_bytes > 0
+        return self._unsaved > 0 or self._unwritten_bytes > 0 or bool(self._changes.settled)
+
+    def _publish_counts(self) -> None:
+        self._published_s = self._clock.monotonic_s()
+        self._published_counts = replace(self.counts)
+        publish_counts(self._plan.folder, self._published_counts)
 
     def _input_timeout_s(self) -> float:
         """Return how long to wait for the next chunk of input."""
@@ -314,8 +337,10 @@ class JoinerProcess(CloseOnExit):
         return min(now_s + self._gather_s, commit_s)
 
     def _buffer_chunk(self, taken: StreamChunk) -> None:
-        records = taken.chunk.columns
+        records = without_view_types(taken.chunk.columns)
         span = taken.chunk.span
+        if self._plan.handles_keyless_records:
+            self._count_unreadable_records(taken)
         buffered = self._pending.get(taken.stream)
         if buffered and not buffered[0].schema.equals(records.schema):
             # Join the buffered records first, because concatenating two schemas could change the types of keys and
@@ -330,22 +355,52 @@ class JoinerProcess(CloseOnExit):
             # The awaited impressions have arrived, so join them by the next commit.
             self._join_at_s = min(self._join_at_s, self._committed_s + self._plan.commit_every_s)
 
+    def _count_unreadable_records(self, taken: StreamChunk) -> None:
+        """Count the records of a chunk that its source could not decode, or that it no longer has."""
+        counts = self.counts
+        unusable = len(taken.chunk.rejected)
+        lost = taken.chunk.skipped if taken.chunk.is_lost else 0
+        if taken.stream == IMPRESSIONS:
+            counts.impressions += unusable + lost
+            counts.unusable_impressions += unusable
+            counts.lost_impressions += lost
+        else:
+            counts.actions += unusable + lost
+            counts.unusable_actions += unusable
+            counts.lost_actions += lost
+
+    def _limit_fields(self, records: pa.RecordBatch) -> pa.RecordBatch:
+        until_us = self._inputs.newest_us + self._plan.spec.keep_delay_us
+        records, dropped = self._field_limit.apply(records, self.watermark_us, until_us)
+        if self._plan.handles_keyless_records:
+            self.counts.dropped_values += dropped
+        return records
+
+    def _count_produced(self, records: pa.RecordBatch) -> None:
+        self.counts.produced += records.num_rows
+        self.counts.produced_waiting += records.num_rows
+
     def _join_buffered(self, watermark_us: int) -> None:
         """Join the gathered records, and queue the results for the next commit."""
         records = {stream: concat_batches(batches) for stream, batches in self._pending.items()}
         self._pending = {}
         self._pending_rows = 0
         self._pending_bytes = 0
+        if IMPRESSIONS in records:
+            records[IMPRESSIONS] = self._limit_fields(records[IMPRESSIONS])
         if ACTIONS in records:
             records[ACTIONS] = self._forward_catalog_updates(records[ACTIONS])
 
         earlier_warnings = {*self._joiner.warnings}
+        self._joiner.newest_us = self._inputs.newest_us
         crash_point("joiner.join")
         joined = self._joiner.step(
             records.get(IMPRESSIONS), records.get(ACTIONS), watermark_us, self._inputs.max_time_us
         )
         self._changes.add(joined)
+        self._inputs.record_actions_reached(self._joiner.actions_reached_us)
         if joined.examples is not None:
+            self._count_produced(joined.examples)
             size = joined.examples.nbytes
             self._unwritten_bytes += size
             if size > _LARGE_STEP_BYTES:
@@ -368,9 +423,10 @@ class JoinerProcess(CloseOnExit):
         if not is_update.any():
             return actions
 
-        # If every joiner reads the whole stream, only joiner 0 forwards these records.
-        if plan.part == 0 or plan.partitioner is not None:
-            updates = filter_rows(actions, is_update)
+        if plan.handles_keyless_records:
+            updates = self._limit_fields(filter_rows(actions, is_update))
+            self.counts.forwarded += updates.num_rows
+            self._count_produced(updates)
             if plan.event_time is not None:
                 updates = with_timestamps(updates, plan.event_time)
             self._changes.examples.append(mark_as_external(updates) if plan.is_feed else updates)
@@ -392,7 +448,11 @@ class JoinerProcess(CloseOnExit):
             from trilith.model.deleted_ids import deleted_record_mask
 
             is_kept = ~deleted_record_mask(examples, self._deletions.ids)
+            joiner.counts.deleted += int(np.count_nonzero(~is_kept))
             examples = filter_rows(examples, is_kept) if is_kept.any() else None
+        # From this commit on, a restart appends the examples too.
+        joiner.counts.appended += 0 if examples is None else examples.num_rows
+        joiner.counts.produced_waiting = 0
 
         # The last era holds the current label settings. Only a commit with examples takes a new sequence number.
         era = replace(self._state.eras[-1], watermark_us=joiner.watermark_us)
@@ -417,9 +477,10 @@ class JoinerProcess(CloseOnExit):
         )
         if examples is not None:
             crash_point("joiner.append")
-            self._append_examples(examples, state)
+            state = self._append_examples(examples, state)
 
-        joiner.counts.rejected = self._outputs.rejected
+        joiner.counts.appended = state.counts.appended
+        joiner.counts.rejected = state.counts.rejected
         self._state = state
         self._changes = PendingChanges()
         self._unsaved = self._unwritten_bytes = 0
@@ -429,11 +490,23 @@ class JoinerProcess(CloseOnExit):
         if self._committed_s >= self._retention_updated_s + _KEEP_EVERY_S:
             self._commit_source_offsets()
 
-    def _append_examples(self, examples: pa.RecordBatch, state: JoinState) -> None:
+    def _append_examples(self, examples: pa.RecordBatch, state: JoinState) -> JoinState:
+        """Append a commit's examples. Return its state, whose counts now include the examples that a sink rejected."""
+        rejected_before = self._outputs.rejected
         if self._plan.before_append is not None:
             self._plan.before_append(state)
         self._outputs.append(examples, state.sequence, state.partitions, state.partitioned_by)
         self._store.record_append(state.sequence)
+
+        rejected = self._outputs.rejected - rejected_before
+        if rejected:
+            appended = state.counts.appended - rejected
+            counts = replace(
+                state.counts, appended=appended, rejected=state.counts.rejected + rejected
+            )
+            state = replace(state, counts=counts)
+            self._store.save_state(state)
+        return state
 
     def _commit_source_offsets(self) -> None:
         self._retention_updated_s = self._clock.monotonic_s()
@@ -482,7 +555,7 @@ class JoinerProcess(CloseOnExit):
             )
 
         if examples is not None:
-            self._append_examples(examples, state)
+            state = self._append_examples(examples, state)
         state = replace(state, partitions=len(outputs), partitioned_by=plan.partitioned_by)
         # With a partitioner, the sources already drop other joiners' records, so this joiner keeps all that it reads.
         part, parts = (plan.part, plan.parts) if plan.partitioner is None else (0, 1)
@@ -501,10 +574,17 @@ def restore_joiner(
 
     segments = Segments(read=store.load_columns)
     spill = store.scratch_file
+    # The waiting records are counted again as they are restored.
+    counts = replace(state.counts, impressions_waiting=0, actions_waiting=0, candidates_waiting=0)
     joiner = Joiner(
-        spec, segments, part=part, parts=parts, spill=spill, new_table=make_entries_table
+        spec,
+        segments,
+        part=part,
+        parts=parts,
+        spill=spill,
+        new_table=make_entries_table,
+        counts=counts,
     )
-    joiner.counts = replace(state.counts)
     joiner.watermark_us = state.watermark_us
 
     def with_join_phases(shown: NewImpressions) -> tuple[NewImpressions, U8, U32]:
@@ -528,6 +608,9 @@ def restore_joiner(
         joiner.restore_impressions(shown, phases)
         saved.add(shown, phases, reported)
     saved.seal()
+    # An earlier release did not count its waiting candidates, so they were taken for unitemized ones.
+    uncounted = counts.candidates_waiting - state.counts.candidates_waiting
+    counts.candidates_unitemized -= min(max(uncounted, 0), counts.candidates_unitemized)
 
     # Each era, a period with the same label settings, covers a range of segment numbers. Number new segments after
     # the ranges of past eras, so that old settings never apply to new impressions.
@@ -535,7 +618,11 @@ def restore_joiner(
     for number, actions in store.actions():
         # Saved actions refer to labels by their index in the era in which the segment was created.
         first_era = next(era for era in state.eras if era.covers_segment(number))
-        joiner.restore_actions(_renumber_labels(actions, first_era.labels, spec))
+        labels = _renumber_labels(actions.labels, first_era.labels, spec)
+        joiner.restore_actions(actions._replace(labels=labels))
+    for era_index, waiting in store.waiting_actions():
+        labels = _renumber_labels(waiting.labels, state.eras[era_index].labels, spec)
+        joiner.restore_waiting_actions(waiting._replace(labels=labels))
 
     # Each era closed the label windows of the impressions up to its time in this list.
     ends_us = [era.watermark_us - era.close_us for era in state.eras]
@@ -544,19 +631,16 @@ def restore_joiner(
     return joiner
 
 
-def _renumber_labels(actions: NewActions, labels: Sequence[str], spec: JoinSpec) -> NewActions:
-    """Update the label indices of saved actions to match `spec`, and drop the actions of removed labels."""
+def _renumber_labels(numbers: U8, labels: Sequence[str], spec: JoinSpec) -> U8:
+    """Convert indices into `labels` to the indices of the same labels in `spec`, or to REMOVED_LABEL."""
     names = [label.name for label in spec.labels]
-    if names == [*labels]:
-        return actions
-
     # A lookup table over all uint8 labels. Those from REPORTED on mark clients' reports, and stay the same.
-    # The other labels map to their new index, or to -1 if they were removed.
-    new_numbers = np.arange(256)
-    new_numbers[:REPORTED] = -1
-    new_numbers[: len(labels)] = [names.index(name) if name in names else -1 for name in labels]
-    numbers = new_numbers[actions.labels]
-    return actions._replace(labels=numbers.astype(np.uint8)).filter(numbers >= 0)
+    new_numbers = np.arange(256).astype(np.uint8)
+    new_numbers[:REPORTED] = REMOVED_LABEL
+    new_numbers[: len(labels)] = [
+        names.index(name) if name in names else REMOVED_LABEL for name in labels
+    ]
+    return new_numbers[numbers]
 
 
 def with_label_settings(state: JoinState, spec: JoinSpec, segment: int) -> JoinState:

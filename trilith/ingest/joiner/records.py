@@ -33,7 +33,7 @@ from trilith.model.errors import FeatureError
 from trilith.model.features.rows import InputRows
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Collection, Sequence
 
     from trilith.base.arrays import F64, I64, U8, U64, Bool
     from trilith.ingest.joiner.spec import LabelSpec
@@ -56,14 +56,24 @@ _unused = partial(
 class JoinCounts:
     """One joiner's counts of impressions and user actions, by what happened to them.
 
-    impressions = examples + duplicates + too_late + unusable_impressions + discarded + waiting. `discarded`
-    counts impressions that the client reported as not shown. `actions` counts an action once per matching
-    label. `actions_late` arrived after their impression's label windows had closed. `actions_alone` had no
-    known impression after JoinSpec.remember_us, because it had not arrived or had ended long before.
+    Every record ends in one outcome, and balance.py lists them. The fields `*_waiting` are measured in the joiner's
+    state, so they are a check on the other fields.
+
+    `duplicates` have the event time of an earlier impression of their request and item, and `retries` are at most
+    JoinSpec.retry_us from one. `discarded` counts impressions that the client reported as not shown.
+
+    `actions` counts an action once per matching label, and includes the reports of unused responses (`actions_unused`).
+    `actions_matched` met their impression within the label's window, and `actions_late` did not. `actions_alone` had no
+    known impression after JoinSpec.remember_us, because it had not arrived or had ended long before. `actions_zero` had
+    a value of 0 or less. The stream's other records are `reports`, `forwarded` records and `other_actions`.
 
     `candidates` were logged to wait for one of the `reports` of shown items, and count as impressions only once
     reported. `reports_missing` counts the requests whose report did not arrive in time. `reports_unmatched`
     counts the reports whose request, or one of whose items, was not waiting.
+
+    `produced` counts all records for the stream of examples, which also holds corrections, count-only and forwarded
+    records. `lost_*` were deleted or corrupted before the joiner read them. `*_unitemized` were read by a release that
+    did not count their outcome.
     """
 
     impressions: int = counter("join_impressions", "Impressions that the joiner has read.")
@@ -83,13 +93,39 @@ class JoinCounts:
     reports: int = 0
     reports_missing: int = _unused(reason="report missing")
     reports_unmatched: int = _unused(reason="report unmatched")
-    rejected: int = _unused(reason="rejected by broker")  # examples, since the joiner started
+    rejected: int = _unused(reason="rejected by broker")
+    retries: int = _unused(reason="request ID repeated")
+    lost_impressions: int = _unused(reason="impression lost")
+    impressions_waiting: int = 0
+
+    actions_matched: int = 0
+    actions_zero: int = 0
+    actions_unused: int = 0
+    other_actions: int = 0
+    forwarded: int = 0
+    lost_actions: int = _unused(reason="action lost")
+    actions_unitemized: int = 0
+    actions_waiting: int = 0
+
+    candidates_shown: int = 0
+    candidates_not_shown: int = 0
+    candidates_repeated: int = 0
+    candidates_unitemized: int = 0
+    candidates_waiting: int = 0
+
+    produced: int = 0
+    appended: int = 0
+    deleted: int = 0
+    produced_waiting: int = 0
+    dropped_values: int = counter(
+        "join_dropped_values", "Values of unread fields that the joiner left out of the examples."
+    )
 
     @property
     def waiting_count(self) -> int:
         """The number of impressions that have been neither written as examples nor dropped yet."""
         ended = self.examples + self.duplicates + self.too_late + self.unusable_impressions
-        return self.impressions - ended - self.discarded
+        return self.impressions - ended - self.discarded - self.retries - self.lost_impressions
 
 
 class NewImpressions(NamedTuple):
@@ -131,6 +167,27 @@ class NewActions(NamedTuple):
             np.concatenate([self.values, more.values]),
             np.concatenate([self.times_us, more.times_us]),
         )
+
+
+class TicketedActions(NamedTuple):
+    """Actions as in NewActions, each with its ticket (int64[n]). See matching.py."""
+
+    keys: U64
+    labels: U8
+    values: F64
+    times_us: I64
+    tickets: I64
+
+    @classmethod
+    def of(cls, actions: NewActions, ticket: int) -> TicketedActions:
+        return cls(*actions, np.full(len(actions.keys), ticket))
+
+    def filter(self, mask: Bool) -> TicketedActions:
+        """Return the actions selected by a mask."""
+        return TicketedActions(*self.without_tickets().filter(mask), self.tickets[mask])
+
+    def without_tickets(self) -> NewActions:
+        return NewActions(self.keys, self.labels, self.values, self.times_us)
 
 
 def extract_actions(
@@ -224,6 +281,16 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
     return actions, usable[reports]
 
 
+def other_action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
+    """Return a mask of the records whose action is none of `actions`. Without that column, it selects nothing."""
+    if ACTION not in records.schema.names:
+        return np.zeros(records.num_rows, np.bool_)
+    names: Any = as_strings(records[ACTION])[0]
+    is_listed: Any = pc.is_in(names, pa.array([*actions], names.type))
+    is_other: Bool = ~is_listed.to_numpy(zero_copy_only=False)
+    return is_other
+
+
 def _rows_with_action(records: pa.RecordBatch, action: str) -> I64:
     if ACTION not in records.schema.names:
         return np.empty(0, np.int64)
@@ -240,6 +307,13 @@ def null_future_times(records: pa.RecordBatch, latest_us: I64) -> pa.RecordBatch
     column: Any = records.column(index)
     nothing = pa.scalar(None, column.type)
     return records.set_column(index, TIME, pc.if_else(arrow_array(is_future), nothing, column))
+
+
+def replace_times(records: pa.RecordBatch, rows: Bool, new_times_us: I64) -> pa.RecordBatch:
+    """Return the records, with `new_times_us` (int64[n]) as the event times of those in the mask `rows`."""
+    times_us, has_time = event_times(records, AFTER_ALL)
+    column = pa.array(np.where(rows, new_times_us, times_us), mask=~(has_time | rows))
+    return records.set_column(records.schema.get_field_index(TIME), TIME, column)
 
 
 def mark_as_external(records: pa.RecordBatch) -> pa.RecordBatch:

@@ -27,7 +27,7 @@ from trilith.model.columns.numbers import parse_numbers
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64, I32, I64, U64, Bool
-    from trilith.ingest.joiner.records import NewActions, NewImpressions
+    from trilith.ingest.joiner.records import JoinCounts, NewActions, NewImpressions
     from trilith.ingest.joiner.segments import Segments
     from trilith.ingest.joiner.spec import JoinSpec
     from trilith.ingest.joiner.written_keys import Spill
@@ -51,13 +51,19 @@ class HeldCandidates:
     """
 
     def __init__(
-        self, spec: JoinSpec, segments: Segments, table: JoinEntries, spill: Spill | None
+        self,
+        spec: JoinSpec,
+        segments: Segments,
+        table: JoinEntries,
+        spill: Spill | None,
+        counts: JoinCounts,
     ) -> None:
+        self._counts = counts
         self._spec = spec
         self._segments = segments
         self._table = table
         # The keys of the expired candidates and of their requests, which the table may have dropped.
-        self._expired = WrittenKeys(spec.remember_us, spill)
+        self._expired = WrittenKeys(spec.remember_us, spill, tick_us=spec.retry_us)
 
     def restore(self, shown: NewImpressions, is_ended: Bool) -> None:
         """Restore the candidates among the impressions of a saved segment."""
@@ -72,7 +78,11 @@ class HeldCandidates:
 
     def restore_reports(self, reports: NewActions) -> None:
         """Restore saved reports, except those of expired candidates, which must not count as unmatched."""
-        self.record_reports(reports.filter(~self._expired.contains_at_any_time(reports.keys[:, 0])))
+        # A report after the window of an expired candidate may belong to a later request with the same ID.
+        first_us = reports.times_us - self._spec.close_delay_us
+        last_us = reports.times_us + self._spec.remember_us
+        has_expired = self._expired.contains_between(reports.keys[:, 0], first_us, last_us)
+        self.record_reports(reports.filter(~has_expired))
 
     def non_duplicate_indices(self, keys: U64, shown_us: I64, ended_us: int) -> I64:
         """Return the indices of the candidates that are not duplicates. Those up to `ended_us` may have expired."""
@@ -99,6 +109,7 @@ class HeldCandidates:
         table.segments[entries] = candidates.segment
         table.places[entries] = places[rows]
         table.set_due(entries, candidates.shown_us[rows] + self._spec.close_delay_us)
+        self._counts.candidates_waiting += len(places)
         is_reported = table.reported[entries] > 0
         return keys[new[is_reported]]
 
@@ -226,4 +237,13 @@ class HeldCandidates:
         # More candidates of a request can arrive after it has expired.
         is_counted = self._expired.contains(table.low[unreported], table.shown_us[unreported])
         self._expired.add(table.low[held], table.shown_us[held])
+
+        items = held[is_item]
+        shown = int(np.count_nonzero(table.reported[items]))
+        self._counts.candidates_shown += shown
+        self._counts.candidates_not_shown += len(items) - shown
+        self._counts.candidates_waiting -= len(items)
+        # Free the keys for a later request with the same ID.
+        table.shown_us[held] = NOT_SHOWN
+        table.reported[held] = 0
         return table.high[unreported[~is_counted]], table.high[unmatched]

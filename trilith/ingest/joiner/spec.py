@@ -32,11 +32,16 @@ PLANNED = "position_before_report"
 # The columns that a report changes.
 POSITION = "position"
 PROPENSITY = "propensity"
+# The columns of an impression that the joiner itself reads.
+JOIN_FIELDS = frozenset({REQUEST, ITEM, TIME, WEIGHT, SCORE, PLANNED, POSITION, PROPENSITY})
 # The cap on a correction's weight, however confident the model was.
 MOST_WEIGHT = 100.0
 
 Policy = Literal["wait", "drop", "fake_negatives", "two_windows"]
 Keep = Literal["occurred", "first", "last", "largest"]
+
+# A client retries or hedges a request within seconds, because a user is waiting for the response.
+LONGEST_RETRY_US = 10_000_000
 
 # An entry's bit masks have one bit per label.
 _MOST_LABELS = 32
@@ -91,6 +96,7 @@ class JoinSpec:
         when an impression arrives, and one per action: on arrival for "occurred" labels, and otherwise with
         the example. Each has the event time of its impression or action.
     late_us: How long after the windows an action for an "occurred" label still gets such a record.
+    longest_retry_us: An upper limit on retry_us.
     """
 
     labels: tuple[LabelSpec, ...]
@@ -99,6 +105,7 @@ class JoinSpec:
     remember_us: int = 3_600_000_000
     tallied: frozenset[str] | None = None
     late_us: int = 0
+    longest_retry_us: int = LONGEST_RETRY_US
 
     def __post_init__(self) -> None:
         if not 1 <= len(self.labels) <= _MOST_LABELS:
@@ -142,6 +149,15 @@ class JoinSpec:
     @property
     def longest_window_us(self) -> int:
         return max(label.window_us for label in self.labels)
+
+    @property
+    def retry_us(self) -> int:
+        """The time within which impressions with the same request ID and item are attempts of one request.
+
+        It is also the tolerance for the clocks of their senders, and for the order in which records arrive.
+        """
+        shortest_window_us = min(label.window_us for label in self.labels)
+        return max(1, min(self.longest_retry_us, shortest_window_us, self.close_delay_us))
 
     @property
     def close_delay_us(self) -> int:

@@ -64,14 +64,21 @@ class JoinStallDetector:
     def record(self, counts: JoinCounts, watermark_us: int, held_back_s: float = 0.0) -> None:
         """Record a completed join step. `held_back_s` extends the stall timeout by an expected delay."""
         self._held_back_s = held_back_s
-        self._counts = counts
+        self.record_counts(counts)
         self._last_step_s = self._clock.monotonic_s()
-        if self._last_step_s >= self._sampled_s + _SAMPLE_S:
-            self._samples.append(replace(counts))
-            self._sampled_s = self._last_step_s
         if watermark_us != self._watermark_us or not counts.waiting_count:
             self._watermark_us = watermark_us
             self._watermark_moved_s = self._last_step_s
+
+    def record_counts(self, counts: JoinCounts) -> None:
+        """Record the counts alone, as for joiners in other processes."""
+        self._counts = replace(
+            counts
+        )  # in the middle of the next step, the original does not balance
+        now_s = self._clock.monotonic_s()
+        if now_s >= self._sampled_s + _SAMPLE_S:
+            self._samples.append(self._counts)
+            self._sampled_s = now_s
 
     def record_failure(self, fault: str) -> None:
         """Record that joining has stopped with an error. The next mark_started() clears the error."""

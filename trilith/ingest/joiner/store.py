@@ -4,7 +4,7 @@ Events are stored in groups (segments) under three key prefixes: impression colu
 keys and times ("k"), and actions ("a"). Each commit adds a piece to the open segment, and many pieces are
 merged when it is full. A piece of columns is cut into slices, whose keys end with their range of rows, so that
 a late action reads little. Other keys hold the JoinState ("s"), the latest examples ("x"), and the latest event
-time of a deleted key or action ("f").
+time of a deleted key or action ("f"). The actions that have no outcome yet are saved apart (waiting_actions.py).
 
 The key of a piece is its prefix, its segment number and its `part`, which is the number of the commit since the store
 was opened, or 0 for a merged piece. A slice's key adds its first row within the piece and its row count. All these
@@ -19,7 +19,7 @@ import struct
 import tempfile
 from bisect import bisect_left
 from contextlib import closing, suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import IO, TYPE_CHECKING, Any, Self
 
 import msgpack
@@ -37,8 +37,10 @@ from trilith.ingest.joiner.records import (
     JoinCounts,
     NewActions,
     NewImpressions,
+    TicketedActions,
 )
 from trilith.ingest.joiner.spec import REQUEST
+from trilith.ingest.joiner.waiting_actions import read_waiting_actions, save_waiting_actions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -48,12 +50,9 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.joiner import JoinStepResult
     from trilith.ps.stream import Positions
 
-# Only a joiner that has met reports of shown items writes version 4, so that others can be downgraded.
-_VERSION = 3
-_WITH_REPORTS = 4
-_REPORT_COUNTS = ("candidates", "reports", "reports_missing", "reports_unmatched")
-# Version 2 lacks some fields, whose defaults describe it.
-_READABLE = (2, _VERSION, _WITH_REPORTS)
+_VERSION = 5
+# The earlier versions lack some fields, whose defaults describe them, and some outcomes (_with_unitemized_outcomes).
+_READABLE = (2, 3, 4, _VERSION)
 # Added to the saved time of a candidate that waits for a report, which moves it past all valid times.
 _HELD_US = AFTER_ALL - BEFORE_ALL
 _PAYLOAD = b"p"
@@ -61,7 +60,6 @@ _KEYS = b"k"
 _ACTIONS = b"a"
 _STATE = b"s"
 _EXAMPLES = b"x"
-# This time is not a field of JoinState, because earlier releases reject unknown fields.
 _FORGOTTEN = b"f"
 _DATA = "data.mdb"
 # A file with the last sequence number that reached all sinks. It is not synced, because sinks ignore a repeat.
@@ -153,47 +151,58 @@ class JoinState:
         return xxh3_64_digest(msgpack.packb([read, self.watermark_us]))
 
     def encode(self) -> bytes:
-        fields = {"version": _WITH_REPORTS, **asdict(self)}
-        del fields["counts"]["rejected"]
-        has_met_reports = any(fields["counts"][name] for name in _REPORT_COUNTS)
-        if not has_met_reports:
-            fields["version"] = _VERSION
-            for name in _REPORT_COUNTS:
-                del fields["counts"][name]
-        for era in fields["eras"]:
-            for name in ("late_us", "deferred_us"):
-                if not era[name]:
-                    del era[name]  # earlier releases reject unknown fields
-        packed: bytes = msgpack.packb(fields)
+        packed: bytes = msgpack.packb({"version": _VERSION, **asdict(self)})
         return packed
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Deserialize a state. Raises JoinStoreError for an unsupported format version."""
         fields = msgpack.unpackb(data)
-        if fields.pop("version") not in _READABLE:
+        version = fields.pop("version")
+        if version not in _READABLE:
             raise JoinStoreError(
                 "the joiner's state was written by another version of Trilith; run that version until "
                 "its streams have ended, or start with an empty folder"
             )
 
         fields["counts"] = JoinCounts(**fields["counts"])
+        if version < _VERSION:
+            fields["counts"] = _with_unitemized_outcomes(fields["counts"])
         for era in fields["eras"]:
             era["labels"] = tuple(era["labels"])
         fields["eras"] = tuple(SettingsEra(**era) for era in fields["eras"])
         return cls(**fields)
 
 
+def _with_unitemized_outcomes(counts: JoinCounts) -> JoinCounts:
+    """Complete the counts of an earlier release, which did not count every outcome, so that they balance."""
+    # Such a release counted an unusable report only as unusable, and not as an action.
+    itemized_actions = counts.actions_late + counts.actions_alone + counts.unusable_actions
+    actions = max(counts.actions, itemized_actions)
+    produced = counts.examples + counts.corrections
+    return replace(
+        counts,
+        actions=actions,
+        actions_unitemized=actions - itemized_actions,
+        candidates_unitemized=counts.candidates,
+        produced=produced,
+        appended=produced,
+    )
+
+
 class PendingChanges:
     """The joiner's state changes and new examples since the last commit.
 
     shown, acted: The new impressions, each group with its columns, and the new actions.
+    waiting, settled: The actions that got a ticket, and the tickets of those that no longer wait.
     gone: The numbers of the segments whose columns are no longer needed.
     """
 
     def __init__(self) -> None:
         self.shown: list[tuple[NewImpressions, pa.RecordBatch]] = []
         self.acted: list[NewActions] = []
+        self.waiting: list[TicketedActions] = []
+        self.settled: list[I64] = []
         self.gone: list[int] = []
         self.examples: list[pa.RecordBatch] = []
 
@@ -203,6 +212,8 @@ class PendingChanges:
             self.acted.append(joined.acted)
         if joined.examples is not None:
             self.examples.append(joined.examples)
+        self.waiting += joined.waiting
+        self.settled += joined.settled
         self.gone += joined.gone
 
 
@@ -291,6 +302,10 @@ class JoinStore:
         ):
             file.write(_SEQUENCE.pack(sequence))
 
+    def save_state(self, state: JoinState) -> None:
+        """Replace the state of the last commit with one that has other counts."""
+        self._database.write(lambda transaction: transaction.put(_STATE, state.encode()))
+
     def clear_pending_examples(self) -> None:
         """Delete the saved copy of the last commit's examples, so that a restart does not append them again."""
         self._database.write(lambda transaction: transaction.delete(_EXAMPLES))
@@ -315,10 +330,9 @@ class JoinStore:
                 first = end
                 end = bisect_left(wanted, begin + count)
                 if first < end:
-                    if whole_piece is None:
-                        rows = _decode_rows(transaction.get(key))
-                    else:
-                        rows = without_view_types(whole_piece)
+                    rows = without_view_types(
+                        _decode_rows(transaction.get(key)) if whole_piece is None else whole_piece
+                    )
                     in_slice = wanted[first:end] - begin
                     is_all = len(in_slice) == count and np.array_equal(in_slice, np.arange(count))
                     parts.append(rows if is_all else rows.take(arrow_array(in_slice)))
@@ -352,6 +366,11 @@ class JoinStore:
             self._track_newest_time(_ACTIONS, number, acted["time_us"])
             keys = np.stack([acted["low"], acted["high"]], axis=1)
             yield number, NewActions(keys, acted["label"], acted["value"], acted["time_us"])
+
+    def waiting_actions(self) -> Iterator[tuple[int, TicketedActions]]:
+        """Yield the saved actions that have no outcome yet, in batches, each with the index of its era."""
+        with self._database.read_transaction() as transaction:
+            yield from read_waiting_actions(transaction)
 
     def _segment_numbers(self) -> list[int]:
         with self._database.read_transaction() as transaction:
@@ -409,6 +428,8 @@ class JoinStore:
                 self._append_segment_data(transaction, _ACTIONS, newest, actions.tobytes())
                 self._track_newest_time(_ACTIONS, newest, acted.times_us)
 
+            era = len(state.eras) - 1
+            save_waiting_actions(transaction, changes.waiting, changes.settled, era)
             self._save_payload(transaction, changes, dict(full))
             for number in changes.gone:
                 _delete_segment_data(transaction, _PAYLOAD, number)

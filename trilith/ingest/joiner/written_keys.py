@@ -1,6 +1,7 @@
 """The keys of finished impressions, kept to detect duplicates.
 
-A duplicate has the same event time as the original, so a lookup searches only the bucket for that time.
+A duplicate has about the same event time as the original, so a lookup searches only the buckets for that time. The
+stored value is the key plus its time in ticks, so the values of one key within a period form a range.
 Only impressions that arrive after their window are looked up, so most keys can wait in temporary files.
 """
 
@@ -12,6 +13,8 @@ from itertools import pairwise
 from typing import IO, TYPE_CHECKING
 
 import numpy as np
+
+from trilith.ingest.joiner.records import AFTER_ALL, BEFORE_ALL
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -30,14 +33,22 @@ SPILLED_KEYS = 1 << 18
 class WrittenKeys:
     """A set of 64-bit impression keys, grouped by event time so that old keys can expire. Not thread-safe."""
 
-    def __init__(self, remember_us: int, spill: Spill | None = None) -> None:
-        """Create an empty set. Without `spill`, or if its disk is full, all keys stay in memory."""
+    def __init__(
+        self, remember_us: int, spill: Spill | None = None, tick_us: int | None = None
+    ) -> None:
+        """Create an empty set. Without `spill`, or if its disk is full, all keys stay in memory.
+
+        tick_us: The precision of the times, which by default is that of a bucket. A lookup that spans more ticks is
+            more likely to match another key by chance.
+        """
         self._part_us = max(1, remember_us // _PARTS)
+        self._tick_us = tick_us or self._part_us
         self._spill = spill
         self._buckets: dict[int, _Bucket] = {}
 
     def add(self, keys: U64, shown_us: I64) -> None:
         """Add the keys, uint64[n], of impressions shown at `shown_us`, int64[n]."""
+        keys = keys + self._ticks(shown_us)
         for number, rows in self._group_by_bucket(shown_us):
             if number not in self._buckets:
                 self._buckets[number] = _Bucket(self._spill)
@@ -45,18 +56,29 @@ class WrittenKeys:
 
     def contains(self, keys: U64, shown_us: I64) -> Bool:
         """Return a mask of the keys that were added with these times."""
-        is_known = np.zeros(len(keys), np.bool_)
-        for number, rows in self._group_by_bucket(shown_us):
-            if number in self._buckets:
-                is_known[rows] = self._buckets[number].contains(keys[rows])
-        return is_known
+        return self.contains_between(keys, shown_us, shown_us)
 
     def contains_at_any_time(self, keys: U64) -> Bool:
         """Return a mask of the keys that were added with any time."""
+        first_us = np.full(len(keys), BEFORE_ALL)
+        return self.contains_between(keys, first_us, np.full(len(keys), AFTER_ALL))
+
+    def contains_between(self, keys: U64, first_us: I64, last_us: I64) -> Bool:
+        """Return a mask of the keys that were added with a time from `first_us` to `last_us`, each int64[n]."""
         is_known = np.zeros(len(keys), np.bool_)
-        for bucket in self._buckets.values():
-            is_known |= bucket.contains(keys)
+        for number, bucket in self._buckets.items():
+            begin_us = number * self._part_us
+            end_us = begin_us + self._part_us
+            rows = np.flatnonzero((first_us < end_us) & (last_us >= begin_us))
+            if len(rows):
+                first_ticks = self._ticks(np.maximum(first_us[rows], begin_us))
+                last_ticks = self._ticks(np.minimum(last_us[rows], end_us - 1))
+                spans = last_ticks - first_ticks
+                is_known[rows] |= bucket.contains(keys[rows] + first_ticks, spans)
         return is_known
+
+    def _ticks(self, times_us: I64) -> U64:
+        return (times_us // self._tick_us).astype(np.uint64)
 
     def drop_before(self, shown_before_us: int) -> None:
         """Drop the buckets whose impressions were all shown before the given time."""
@@ -98,7 +120,8 @@ class _Bucket:
         if not is_spilled:
             self._runs.append(run)
 
-    def contains(self, keys: U64) -> Bool:
+    def contains(self, keys: U64, spans: U64) -> Bool:
+        """Return a mask of the ranges [key, key + span] that hold a stored value."""
         runs = self._runs
         if self._file is not None and len(self._bounds) > 1:
             # A mapping that was kept would accumulate resident pages.
@@ -107,8 +130,9 @@ class _Bucket:
         is_known = np.zeros(len(keys), np.bool_)
         for run in runs:
             # Search for each key. One that is above the whole run is compared with the run's last key.
+            # The unsigned difference is then huge.
             places = np.minimum(np.searchsorted(run, keys), len(run) - 1)
-            is_known |= run[places] == keys
+            is_known |= run[places] - keys <= spans
         return is_known
 
     def _append_run(self, run: U64) -> bool:

@@ -99,6 +99,10 @@ class SharedTopic(KafkaTopicSource):
 
     def filter_owned_records(self, chunk: EventChunk) -> EventChunk:
         """Return a chunk reduced to the records that this joiner process owns. Raises SourceError."""
+        number, _ = self._parse_partition_name(chunk.span.partition)
+        if not self._is_own_partition(number):
+            # Unreadable and lost records have no key, so the joiner that owns their partition counts them.
+            chunk = replace(chunk, rejected=(), is_lost=False)
         is_own = self._owning_joiners(chunk) == self._share.part
         return chunk if is_own.all() else replace(chunk, columns=filter_rows(chunk.columns, is_own))
 

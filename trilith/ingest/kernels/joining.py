@@ -109,6 +109,18 @@ def count_actions(
             action = following[action]
 
 
+@kernel
+def list_actions(entries: I32, heads: I32, following: I32, out: I64) -> None:
+    """Write the user actions of the join entries to `out`, entry by entry. count_actions() gives its size."""
+    n = np.int64(0)
+    for i in range(entries.shape[0]):
+        action = heads[entries[i]]
+        while action >= 0:
+            out[n] = action
+            n += 1
+            action = following[action]
+
+
 @inlined
 def _is_repeat(action: Int, following: I32, labels: U8, values: F64, times_us: I64) -> bool:
     """Return whether an earlier action of the same impression has the same time, label and value."""

@@ -6,12 +6,11 @@ import os
 from contextlib import suppress
 from typing import TYPE_CHECKING, Self
 
-import msgpack
-
 from trilith.base.crash_points import crash_point
 from trilith.base.private_files import PRIVATE_FILE
 from trilith.base.system import sync_file, sync_folder
 from trilith.ingest.log.frame import FrameKind, encode_frame
+from trilith.ingest.log.producers import encode_appends
 from trilith.ingest.log.records import encode_records, encode_schema
 from trilith.ingest.log.segment import (
     INDEXED_BYTES,
@@ -27,10 +26,11 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.ingest.log.segment import Producer, Segment
+    from trilith.ingest.log.producers import AppendId, Producer
+    from trilith.ingest.log.segment import Segment
 
-    # The records of one frame, with the producers and sequence numbers of their appends.
-    Merged = tuple[pa.RecordBatch, Sequence[tuple[str, int]]]
+    # The records of one frame, with the identities of their appends.
+    Merged = tuple[pa.RecordBatch, Sequence[AppendId]]
 
 
 class ActiveSegment:
@@ -112,7 +112,7 @@ class ActiveSegment:
         frames: list[bytes] = []
         position = self.position
         index_entry = b""
-        for records, sequences in parts:
+        for records, appends in parts:
             schema_at = self._schema_position(records.schema)
             if schema_at is None:
                 schema_at = position
@@ -130,7 +130,7 @@ class ActiveSegment:
                 FrameKind.RECORDS,
                 offset,
                 now_us,
-                note=msgpack.packb(sequences),
+                note=encode_appends(appends),
                 records=records.num_rows,
                 schema_at=schema_at,
                 body=encode_records(records),

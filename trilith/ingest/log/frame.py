@@ -7,7 +7,8 @@ Fields are little-endian. The note and body are padded to multiples of 8, so Arr
 frame records how many bytes of its segment were durable when it was written. An invalid frame is corrupt if a
 later frame records it as durable, and is otherwise an incomplete write left by a crash.
 
-In version 2, the body is compressed: original bytes u32 | compressed bytes u32 | Zstandard data.
+In version 2, the body is compressed: original bytes u32 | compressed bytes u32 | Zstandard data. A later
+version must keep the header and the checksum, because only a valid checksum tells a new version from a corrupt byte.
 """
 
 from __future__ import annotations
@@ -170,13 +171,9 @@ def next_valid_frame(fd: int, file: str, position: int, limit: int) -> Frame | N
 
 
 def _frame_size(block: memoryview, index: int, file: str, position: int) -> int:
-    magic, version, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, index)
+    magic, _, _, _, _, note_bytes, size, *_ = _HEADER.unpack_from(block, index)
     if magic != MAGIC:
         raise CorruptSegmentError(file, position, f"{magic!r} is not the start of a log frame")
-    if version > VERSION:
-        raise NewerSegmentError(
-            file, position, f"format {version} is newer than format {VERSION}; upgrade Trilith"
-        )
     if not HEADER_BYTES + note_bytes <= size <= MOST_FRAME_BYTES or size % ALIGNMENT:
         raise CorruptSegmentError(
             file, position, f"a log entry declares the impossible size of {size} bytes"
@@ -192,6 +189,11 @@ def _decode_frame(data: memoryview, file: str, position: int) -> Frame:
         raise CorruptSegmentError(file, position, "the checksum is wrong")
 
     _, version, kind, _, records, note_bytes, size, *places = _HEADER.unpack(header)
+    if version > VERSION:
+        raise NewerSegmentError(
+            file, position, f"format {version} is newer than format {VERSION}; upgrade Trilith"
+        )
+
     offset, durable, written_us, schema_at = places
     padding = -note_bytes % ALIGNMENT
     body_at = note_bytes + padding

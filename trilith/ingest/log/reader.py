@@ -15,7 +15,7 @@ import pyarrow as pa
 from trilith.base.contexts import CloseOnExit
 from trilith.base.system import sync_file
 from trilith.ingest.arrow import table_to_batch
-from trilith.ingest.errors import CorruptSegmentError, RecordsGoneError
+from trilith.ingest.errors import CorruptSegmentError, NewerSegmentError, RecordsGoneError
 from trilith.ingest.log.frame import FrameKind, next_valid_frame, read_frames
 from trilith.ingest.log.lease import WriterExclusionLock
 from trilith.ingest.log.records import decode_records, decode_schema
@@ -102,7 +102,10 @@ class LogReader:
         return segments
 
     def schemas(self) -> list[pa.Schema]:
-        """Return the schemas of the newest non-empty segment. Raises CorruptSegmentError or OSError."""
+        """Return the schemas of the newest non-empty segment. Raises CorruptSegmentError or OSError.
+
+        Corrupt frames are passed over. A cursor that reaches one reports it.
+        """
         end = self.durable_end()
         for segment in reversed(self._require_segments()):
             if segment.first > end.segment:
@@ -112,7 +115,7 @@ class LogReader:
                 limit = end.position if segment.first == end.segment else file.size()
                 schemas = [
                     decode_schema(frame.body)
-                    for frame in file.frames(0, limit)
+                    for frame in file.valid_frames(limit)
                     if frame.kind == FrameKind.SCHEMA
                 ]
             if schemas:
@@ -212,10 +215,15 @@ class LogCursor:
         records = file.decode_records(frame)
         return records.slice(skipped) if skipped else records
 
-    def skip_lost(self) -> int:
-        """Skip to the next readable record after an error in batches(). Return the number of lost records."""
+    def skip_lost(self) -> int | None:
+        """Skip to the next readable record after an error in batches(), or to the end of the log.
+
+        Return the number of lost records, which is 0 if the damage holds none, or None if nothing can be skipped.
+        """
         before = self.offset
         first = self._log.first_offset
+        # Read the end before the search, so that records which are appended meanwhile do not count as lost.
+        log_end = self._log.watermark().end
         if self.offset < first:
             # Retention has deleted the records.
             self.offset = first
@@ -234,9 +242,10 @@ class LogCursor:
                 self._position = frame.position
                 self.offset = max(frame.offset, self.offset)
                 return self.offset - before
-            self.offset = max(self.offset, self._next_segment(file.segment) or self.offset)
+            resumed = self._next_segment(file.segment)
+            self.offset = max(self.offset, log_end if resumed is None else resumed)
         self.close()
-        return self.offset - before
+        return self.offset - before or None
 
     def close(self) -> None:
         """Close the current segment. batches() reopens it."""
@@ -280,6 +289,19 @@ class _SegmentFile(CloseOnExit):
 
     def frames(self, position: int, limit: int) -> Iterator[Frame]:
         return read_frames(self.fd, str(self.segment.path), position, limit)
+
+    def valid_frames(self, limit: int) -> Iterator[Frame]:
+        """Yield the frames before byte `limit`, without the corrupt ones."""
+        position = 0
+        while position < limit:
+            try:
+                yield from self.frames(position, limit)
+                position = limit
+            except NewerSegmentError:
+                raise
+            except CorruptSegmentError as error:
+                following = next_valid_frame(self.fd, str(self.segment.path), error.position, limit)
+                position = limit if following is None else following.position
 
     def has_record_at(self, offset: int, position: int) -> bool:
         """Verify an index entry: check that the data at byte `position` starts with record `offset`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 import pyarrow as pa
@@ -13,7 +14,8 @@ from trilith.model.columns.arrow import to_simplest_type
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-# More columns indicate a mistake, and would make every small frame large.
+# The limit for a client's request. More columns indicate a mistake, and would make every small frame large. The log
+# itself has no limit, because the joiner adds columns to records that were already accepted.
 MOST_COLUMNS = 10_000
 
 
@@ -26,10 +28,8 @@ def to_storage_format(records: pa.RecordBatch) -> pa.RecordBatch:
     names = records.schema.names
     if not names:
         raise RecordsError("the records have no columns; do not send empty records")
-    if len(names) > MOST_COLUMNS:
-        raise RecordsError(f"too many columns ({len(names):,}); the limit is {MOST_COLUMNS:,}")
     if len(set(names)) < len(names):
-        twice = next(name for name in names if names.count(name) > 1)
+        [(twice, _)] = Counter(names).most_common(1)
         raise RecordsError(f"two columns are called {twice!r}; rename one")
 
     columns = []

@@ -6,13 +6,11 @@ import logging
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-import msgpack
-
 from trilith.ingest.errors import CorruptSegmentError, NewerSegmentError
 from trilith.ingest.log.frame import FrameKind, next_valid_frame, read_frames
+from trilith.ingest.log.producers import Producer, RecentAppends, decode_appends
 from trilith.ingest.log.segment import (
     INDEXED_BYTES,
-    Producer,
     decode_segment_header,
     encode_index_entry,
 )
@@ -31,7 +29,7 @@ class Tail:
 
     `position` is that end in bytes, and `end` is the log offset after the last record.
     is_damaged: Whether some synced records are corrupt, so that the segment must not be appended to.
-    identity, producers: The log's ID, and each producer's last append.
+    identity, producers, recent: The log's ID, each producer's last append, and the segment's latest appends.
     index, indexed_at: The rebuilt contents of the index file, and the position of the last frame in it.
     """
 
@@ -40,6 +38,7 @@ class Tail:
     is_damaged: bool = False
     identity: str = ""
     producers: dict[str, Producer] = field(default_factory=dict)
+    recent: RecentAppends = field(default_factory=RecentAppends)
     index: bytes = b""
     indexed_at: int = 0
 
@@ -110,14 +109,16 @@ def _was_durable(fd: int, file: str, position: int, size: int) -> bool:
 
 
 def _apply_frame(tail: Tail, frame: Frame) -> None:
-    """Extend `tail` by a valid frame. A frame of records lists the producer and sequence of each append in its note."""
+    """Extend `tail` by a valid frame. A frame of records lists its appends in its note."""
     if frame.kind == FrameKind.START:
         start = decode_segment_header(frame)
         tail.identity = start.identity
         tail.producers.update(start.producers)
     elif frame.kind == FrameKind.RECORDS:
-        for name, sequence in msgpack.unpackb(frame.note):
-            tail.producers[name] = Producer(sequence, frame.written_us)
+        for append in decode_appends(frame.note):
+            last = Producer(append.sequence, frame.written_us, append.fingerprint)
+            tail.producers[append.producer] = last
+            tail.recent.add(append)
         if frame.position - tail.indexed_at >= INDEXED_BYTES:
             tail.index += encode_index_entry(frame.offset, frame.position)
             tail.indexed_at = frame.position

@@ -4,7 +4,7 @@
     00000000000000000000.index   record offset u64, byte position u64 of a frame every 256 KiB
     00000000000000131072.log     …
 
-A segment's first frame holds the log's ID and every producer's last sequence number. The index is only a
+A segment's first frame holds the log's ID and every producer's last append. The index is only a
 hint: a reader verifies the indexed frame, and reads the segment from its start if the check fails.
 """
 
@@ -19,6 +19,7 @@ import numpy as np
 
 from trilith.ingest.errors import CorruptSegmentError
 from trilith.ingest.log.frame import FrameKind, encode_frame, read_frames
+from trilith.ingest.log.producers import Producer, decode_fingerprints, encode_fingerprints
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -45,14 +46,6 @@ class Segment:
     @property
     def index(self) -> Path:
         return self.path.with_suffix(INDEX_SUFFIX)
-
-
-@dataclass(frozen=True, slots=True)
-class Producer:
-    """The sequence number and time of a producer's last append."""
-
-    sequence: int
-    seen_us: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +91,7 @@ def encode_segment_header(
         durable=0,
         written_us=written_us,
         note=msgpack.packb([identity, producer_rows]),
+        body=encode_fingerprints([producer.fingerprint for producer in producers.values()]),
     )
 
 
@@ -115,7 +109,11 @@ def read_header(segment: Segment) -> SegmentHeader:
 
 def decode_segment_header(frame: Frame) -> SegmentHeader:
     identity, producer_rows = msgpack.unpackb(frame.note)
-    producers = {name: Producer(sequence, seen_us) for name, sequence, seen_us in producer_rows}
+    fingerprints = decode_fingerprints(frame.body, len(producer_rows))
+    producers = {
+        name: Producer(sequence, seen_us, fingerprint)
+        for (name, sequence, seen_us), fingerprint in zip(producer_rows, fingerprints, strict=True)
+    }
     return SegmentHeader(identity, producers, frame.written_us, frame.size)
 
 

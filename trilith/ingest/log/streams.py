@@ -47,20 +47,29 @@ class LogSink:
     def last_sequence(self) -> int:
         return self._log.last_sequence(self._producer)
 
-    def append(self, records: pa.RecordBatch, sequence: int) -> None:
-        """Append records exactly once. If they exceed the log's size limit, readers see them in several parts."""
-        # All parts but the last have their own producer, whose sequence number counts the records written so far.
+    def append(self, records: pa.RecordBatch, sequence: int) -> int:
+        """Append records exactly once. If they exceed the log's size limit, readers see them in several parts.
+
+        Return the number of records that were skipped, because each of them alone exceeds that limit.
+        """
+        # All parts but the last have their own producer, whose sequence number counts the records handled so far.
         # A retry after a crash thus skips the parts that are already in the log.
         parts_producer = f"{self._producer}/{sequence}"
-        written = self._log.last_sequence(parts_producer)
-        rest = records.slice(written)
+        handled = self._log.last_sequence(parts_producer)
+        skipped = 0
+        rest = records.slice(handled)
         while rest.nbytes > MOST_APPEND_BYTES and sequence > self.last_sequence:
             # A part can have twice the requested size, so request well under half of the limit.
             part = next(split_batch(rest, MOST_APPEND_BYTES // 8))
-            written += len(part)
-            self._log.append(part, parts_producer, written)
-            rest = records.slice(written)
+            handled += len(part)
+            if part.nbytes > MOST_APPEND_BYTES:
+                logger.error("%s: skipping a record of %d bytes", self._log.folder, part.nbytes)
+                skipped += len(part)
+            else:
+                self._log.append(part, parts_producer, handled)
+            rest = records.slice(handled)
         self._log.append(rest, self._producer, sequence)
+        return skipped
 
 
 class LogStreams(CloseOnExit):

@@ -24,6 +24,7 @@ from trilith.ingest.log.active_segment import ActiveSegment
 from trilith.ingest.log.frame import MOST_FRAME_BYTES
 from trilith.ingest.log.group_commit import GroupCommitQueue
 from trilith.ingest.log.lease import LogLease
+from trilith.ingest.log.producers import NO_FINGERPRINT, AppendId, Producer, RecentAppends
 from trilith.ingest.log.records import cast_null_columns, to_storage_format
 from trilith.ingest.log.recovery import find_valid_tail
 from trilith.ingest.log.retention import (
@@ -32,7 +33,7 @@ from trilith.ingest.log.retention import (
     committed_offsets,
     removable_segments,
 )
-from trilith.ingest.log.segment import DRAFTS, Producer, list_segments, read_header, segment_at
+from trilith.ingest.log.segment import DRAFTS, list_segments, read_header, segment_at
 from trilith.ingest.log.watermark import Watermark, WatermarkFile
 
 if TYPE_CHECKING:
@@ -77,14 +78,17 @@ class LogSettings:
 
 @dataclass(slots=True, eq=False)
 class _Append:
-    """A queued append. The thread that writes its group sets `error`, and `is_new` unless it is a duplicate."""
+    """A queued append. The thread that writes its group sets the last three fields.
+
+    error: Why its group was not written. rejection: Why this append alone was left out.
+    """
 
     records: pa.RecordBatch
     n_bytes: int
-    producer: str
-    sequence: int
+    identity: AppendId
     is_new: bool = False
     error: SinkError | None = None
+    rejection: RecordsError | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -97,16 +101,16 @@ class _ExclusiveTask:
 
 @dataclass(slots=True, eq=False)
 class _MergeGroup:
-    """Appends that form one log entry. `sequences` holds their producers and sequence numbers."""
+    """Appends that form one log entry. `appends` identifies those that have a producer."""
 
     batches: list[pa.RecordBatch]
-    sequences: list[tuple[str, int]]
+    appends: list[AppendId]
     rows: int = 0
 
     def merge(self) -> Merged:
         if len(self.batches) == 1:
-            return self.batches[0], self.sequences
-        return table_to_batch(pa.Table.from_batches(self.batches)), self.sequences
+            return self.batches[0], self.appends
+        return table_to_batch(pa.Table.from_batches(self.batches)), self.appends
 
 
 class LogWriter(CloseOnExit):
@@ -135,6 +139,7 @@ class LogWriter(CloseOnExit):
         )
         self._is_closed = False
         self._producers: dict[str, Producer] = {}
+        self._recent = RecentAppends()
         # The offset after the last written record. `_durable_end`, which _publish() sets, is the part that readers see.
         self._end = 0
         self._heartbeat_count = 0
@@ -195,6 +200,7 @@ class LogWriter(CloseOnExit):
 
             self.identity = tail.identity
             self._producers = tail.producers
+            self._recent = tail.recent
             self._end = tail.end
             if not tail.is_damaged:
                 newest.index.write_bytes(tail.index)
@@ -218,13 +224,22 @@ class LogWriter(CloseOnExit):
         known = self._producers.get(producer)
         return 0 if known is None else known.sequence
 
-    def append(self, records: pa.RecordBatch, producer: str = "", sequence: int = 0) -> bool:
+    def append(
+        self,
+        records: pa.RecordBatch,
+        producer: str = "",
+        sequence: int = 0,
+        fingerprint: int = NO_FINGERPRINT,
+    ) -> bool:
         """Append records atomically, and return once they are durable (or written; see LogSettings).
 
         A producer's sequence numbers start at 1 and increase. Returns False for a duplicate, whose number is
         not above the last. Without a producer, duplicates are not detected. Raises RecordsError for invalid
         records, or LogWriteError. After an error, the call may be retried. Nothing was appended, unless only
         the update of the high watermark failed. A retry is then a duplicate.
+
+        fingerprint: A hash of the request (producers.py). With it, an append whose number is not above the last
+            raises RecordsError, unless the log remembers the same fingerprint.
         """
         if producer and not 0 < sequence < 1 << 63:
             raise RecordsError(
@@ -241,10 +256,11 @@ class LogWriter(CloseOnExit):
                 "send smaller batches"
             )
 
-        request = _Append(records, n_bytes, producer, sequence)
+        request = _Append(records, n_bytes, AppendId(producer, sequence, fingerprint))
         self._commit_queue.submit(request)
-        if request.error is not None:
-            raise request.error
+        failure = request.error or request.rejection
+        if failure is not None:
+            raise failure
         return request.is_new
 
     def _run_commit_group(self, group: Sequence[_Append | _ExclusiveTask]) -> None:
@@ -284,16 +300,10 @@ class LogWriter(CloseOnExit):
             self._roll_segment()
 
         now_us = self._clock.now_us()
-        # Find the duplicates, also within this group. `_producers` changes only after the write has succeeded.
-        updated_producers: dict[str, Producer] = {}
-        for request in group:
-            last_append = updated_producers.get(request.producer) or self._producers.get(
-                request.producer
-            )
-            request.is_new = last_append is None or request.sequence > last_append.sequence
-            if request.is_new and request.producer:
-                updated_producers[request.producer] = Producer(request.sequence, now_us)
-        parts = _merge_appends([request for request in group if request.is_new])
+        # `_producers` changes only after the write has succeeded.
+        updated_producers = self._mark_new_appends(group, now_us)
+        new_requests = [request for request in group if request.is_new]
+        parts = _merge_appends(new_requests)
         if not parts:
             return
 
@@ -309,10 +319,30 @@ class LogWriter(CloseOnExit):
                 raise
 
         self._producers.update(updated_producers)
+        for request in new_requests:
+            self._recent.add(request.identity)
         self._end = end
         if self._settings.sync_every_s is None:
             crash_point("log_append.publish")
             self._publish()
+
+    def _mark_new_appends(self, group: Sequence[_Append], now_us: int) -> dict[str, Producer]:
+        """Tell new appends from duplicates, also within the group. Return the producers of the new ones."""
+        updated_producers: dict[str, Producer] = {}
+        for request in group:
+            name, sequence, fingerprint = request.identity
+            last = updated_producers.get(name) or self._producers.get(name)
+            if last is None or sequence > last.sequence:
+                request.is_new = True
+                if name:
+                    updated_producers[name] = Producer(sequence, now_us, fingerprint)
+            elif not self._recent.is_retry(request.identity, last):
+                request.rejection = RecordsError(
+                    f"producer {name!r} has already reached sequence {last.sequence}, and this request with "
+                    f"sequence {sequence} is no retry of a recent one; nothing was appended. Give the producer "
+                    f"a new name at each start, or continue with sequence {last.sequence + 1}"
+                )
+        return updated_producers
 
     @property
     def _first_offset(self) -> int:
@@ -469,12 +499,12 @@ def _merge_appends(appends: Sequence[_Append]) -> list[Merged]:
         if groups:
             records = cast_null_columns(request.records, groups[-1].batches[0].schema)
         if records is None or groups[-1].rows + count > _MOST_MERGED_RECORDS:
-            groups.append(_MergeGroup(batches=[], sequences=[]))
+            groups.append(_MergeGroup(batches=[], appends=[]))
             records = request.records
 
         group = groups[-1]
         group.rows += count
         group.batches.append(records)
-        if request.producer:
-            group.sequences.append((request.producer, request.sequence))
+        if request.identity.producer:
+            group.appends.append(request.identity)
     return [group.merge() for group in groups]

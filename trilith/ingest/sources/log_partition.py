@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _FAULTS = (CorruptSegmentError, RecordsGoneError, OSError, pa.ArrowException)
+# Appends with different fields are merged only up to this many values, because each record gets all their columns.
+_MOST_MERGED_CELLS = 1 << 21
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,16 +87,22 @@ class LogPartition:
             # The batches of the next chunk. `n_bytes` is their size before the columns were selected.
             held: list[pa.RecordBatch] = []
             rows = n_bytes = 0
+            names: set[str] = set()
             try:
                 for _, records in self._cursor.batches(end, self._view.chunk_rows):
                     columns = records if self._select is None else self._select(records)
                     is_full = rows + columns.num_rows > self._view.chunk_rows
-                    if held and (is_full or n_bytes >= MOST_MERGED_BYTES):
+                    new_names = set(columns.schema.names)
+                    is_too_sparse = bool(new_names ^ names) and (
+                        (rows + columns.num_rows) * len(names | new_names) > _MOST_MERGED_CELLS
+                    )
+                    if held and (is_full or is_too_sparse or n_bytes >= MOST_MERGED_BYTES):
                         yield self._build_chunk(concat_batches(held))
                         held = []
                         rows = 0
                         n_bytes = 0
 
+                    names = names | new_names if held else new_names
                     held.append(columns)
                     rows += columns.num_rows
                     n_bytes += records.get_total_buffer_size()
@@ -137,11 +145,11 @@ class LogPartition:
 
     def _skip_lost_records(self, error: Exception) -> Iterator[EventChunk]:
         """Yield empty chunks that cover the records lost to `error`. Raises SourceError if they cannot be skipped."""
-        lost = 0
+        lost = None
         is_lost = isinstance(error, CorruptSegmentError | RecordsGoneError)
         if self._view.skip_lost and is_lost and not isinstance(error, NewerSegmentError):
             lost = self._cursor.skip_lost()
-        if not lost:
+        if lost is None:
             raise SourceError(
                 self._name, self.next_offset, f"{error}{_error_advice(error)}"
             ) from error

@@ -72,6 +72,7 @@ class EventChunk:
     skipped: The number of records that were dropped on purpose (worker.stream.transformations).
     is_silent: For an empty chunk, whether the partition's server did not respond and may have more records.
     is_blocked: For a silent chunk, whether the server did respond, but an open transaction hides the next records.
+    is_lost: For an empty chunk, whether its records were deleted or corrupted before they were read.
     written_us: Each row's append time by the server's clock, int64[n], if it was requested and is known.
     order: For a sorted partition, order[offset] is the position that the record had before sorting.
     keys: For a shuffled partition, each record's random sort key of KEY_BITS bits, ascending. Workers merge
@@ -88,6 +89,7 @@ class EventChunk:
     order: I64 | None = None
     keys: I64 | None = None
     is_blocked: bool = False
+    is_lost: bool = False
 
     @classmethod
     def from_rows(cls, partition: str, begin: int, rows: pa.RecordBatch) -> EventChunk:
@@ -152,7 +154,8 @@ def chunks_for_lost_range(
     )
     for first in range(begin, end, _LOST_AT_ONCE):
         span = Span(partition, first, min(first + _LOST_AT_ONCE, end))
-        yield EventChunk(span, np.empty(0, np.int64), nothing, skipped=span.end - span.begin)
+        lost = span.end - span.begin
+        yield EventChunk(span, np.empty(0, np.int64), nothing, skipped=lost, is_lost=True)
 
 
 def reject_rows(

@@ -13,7 +13,8 @@ from trilith.ingest.events_service.stream_rules import (
     StreamRules,
     UnjoinedStream,
 )
-from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, POSITION, REQUEST, TIME, VALUE
+from trilith.ingest.joiner.spec import ACTION, ITEM, ITEMS, REQUEST, VALUE
+from trilith.job.opening.fields import joined_fields, known_fields
 from trilith.job.opening.join import JOINER_STATE, streams_folder
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import (
@@ -22,7 +23,6 @@ from trilith.job.recipe.examples import (
     resolve_timestamps,
 )
 from trilith.job.schema.columns import used_columns
-from trilith.job.schema.event_source import deduplication_column
 from trilith.job.schema.live_sources import EmbeddedLogSource
 from trilith.job.tasks import task_of
 
@@ -164,23 +164,7 @@ def _field_rules(job: LoadedJob, stream: str, columns: frozenset[str]) -> FieldR
     task = task_of(job)
     item = task.item
     events = task.events
-
-    names = {*columns, TIME, settings.slate_column, deduplication_column(settings.source)}
-    names.update(settings.train.metrics.group_by)
-    names.update(label.known_at for label in settings.label_sections)
-    if events is not None:
-        names.add(events.event)
-    if task.selection:
-        names.update((REQUEST, POSITION))
-    if settings.guard is not None:
-        names.update(settings.guard.columns)
-    if settings.events is not None:
-        names.update(settings.events.other_fields)
-    if settings.statistics is not None and settings.statistics != "auto":
-        names.update(settings.statistics.mean)
-    # A member such as "user.id" arrives in the field "user".
-    known = frozenset(part for name in names if name for part in (name, name.partition(".")[0]))
-
+    known = known_fields(job, columns)
     features = (section.to_feature() for section in settings.features)
     attributes = frozenset(
         name
@@ -228,6 +212,8 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
         item_key = "position" if impressions.item is None else "id"
 
     actions = frozenset(label.action or name for name, label in join.labels.items())
+    longest_window_s = max(label.window for label in join.labels.values())
+    max_behind_s = longest_window_s + join.remember + join.lateness + join.idle
     return JoinRules(
         impressions=join.impressions,
         actions=join.actions,
@@ -236,6 +222,8 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
         other_actions=frozenset(() if events is None else events.other_actions) - actions,
         item=item_key,
         max_ahead_us=int(join.max_ahead * 1_000_000),
+        max_behind_us=int(max_behind_s * 1_000_000),
+        read_fields=joined_fields(job),
         events=task_of(job).outside_events,
     )
 

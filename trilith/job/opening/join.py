@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from trilith.base.clock import SystemClock
 from trilith.base.errors import FileMissingError
 from trilith.ingest.errors import JoinSpecError, JoinStoreError, SinkError
-from trilith.ingest.joiner.spec import REQUEST, TIME, JoinSpec, LabelSpec
+from trilith.ingest.joiner.spec import LONGEST_RETRY_US, REQUEST, TIME, JoinSpec, LabelSpec
+from trilith.job.opening.fields import joined_fields
 from trilith.job.opening.runtime import impression_settings
 from trilith.job.recipe.examples import join_bypass_rule, resolve_timestamps
 from trilith.job.recipe.state import counter_record_columns
@@ -67,6 +68,7 @@ def resolve_join_spec(job: LoadedJob) -> JoinSpec | None:
             _to_microseconds(section.remember),
             counter_record_columns(job),
             _to_microseconds(section.late_window or 0),
+            min(_to_microseconds(section.lateness), LONGEST_RETRY_US),
         )
 
 
@@ -93,6 +95,18 @@ def streams_folder(job: LoadedJob) -> Path:
     if join is not None and join.path:
         return job.document.resolve_path(str(join.path))
     return job.document.resolve_path("events" if events is None else str(events.folder))
+
+
+def separate_joiner_folders(job: LoadedJob) -> tuple[Path, ...]:
+    """Return the state folders of the joiners that the user starts, or none if the job runs its own."""
+    section = job.settings.join
+    if section is None or section.joiners is None:
+        return ()
+    from trilith.ingest.joiner.process import joiner_consumer_name
+
+    all_states = streams_folder(job) / JOINER_STATE / section.examples
+    parts = section.joiners
+    return tuple(all_states / joiner_consumer_name(part, parts) for part in range(parts))
 
 
 def is_awaiting_first_events(job: LoadedJob) -> bool:
@@ -230,6 +244,7 @@ def open_join(
             partitioner=streams.partitioner,
             updates=join_bypass_rule(job),
             event_time=_logged_event_time(job),
+            read_fields=joined_fields(job),
             is_feed=task_of(job).is_feed,
             before_append=streams.before_append,
             store=LazyStore(partial(open_location, url), consumer) if url else None,

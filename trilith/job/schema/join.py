@@ -169,7 +169,8 @@ class JoinSection(PydanticSection):
     )
     max_ahead: Duration = key(
         "How far an event time may be ahead of this machine's clock when the record is appended (or "
-        "read, with Kafka). Records further ahead are rejected.",
+        "read, with Kafka). The events service rejects records that are further ahead. On Kafka, such "
+        "impressions are skipped, and such actions get the time at which they are read.",
         "1h",
         default=300.0,
     )

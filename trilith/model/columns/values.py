@@ -110,6 +110,8 @@ def unify_types(columns: Sequence[Column]) -> list[Column]:
             return _unify_as_strings(columns)
         kinds = {kind}
     kind = kinds.pop() if kinds else pa.null()
+    # Arrow cannot cast nulls to every type, such as a union.
+    columns = [pa.nulls(len(part), kind) if pt.is_null(part.type) else part for part in columns]
     return [column if column.type == kind else column.cast(kind) for column in columns]
 
 
