@@ -1,7 +1,8 @@
-# Every target works on a fresh checkout with only Python 3.11+ and make. The first target that needs
+# Every target works on a fresh checkout with only Python 3.14+ and make. The first target that needs
 # .venv creates it.
 
-PYTHON ?= python3
+# Development uses the Python of .python-version, because Ray has no build for a newer one.
+PYTHON ?= $(shell command -v python$$(cat .python-version) || echo python3)
 MINUTES ?= 20
 SEED ?= 1
 MUTANTS ?= 60
@@ -25,12 +26,12 @@ EXPERIMENTS := $(VENV)/experiments
 # Installs with uv for speed, and falls back to pip, for example if only pip is configured for the index.
 INSTALL := $(CURDIR)/scripts/install.sh $(BIN)/python
 TORCH_INDEX := https://download.pytorch.org/whl/cpu
-TORCH = $(shell grep -o 'torch==[^"]*' pyproject.toml)
+TORCH = $(shell grep '^torch==' constraints.txt)
 
 # Tests start hundreds of processes. Without cached bytecode, each spends 1.5 s compiling modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo demo-cluster test test-changed changed-tests test-map test-system test-oldest-numba kernels bytecode faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
+.PHONY: help demo demo-cluster test test-changed changed-tests test-map test-system kernels bytecode faults mutation check constraints format stubs reference docs bench peers experiments wheel recipes smoke clean
 
 help:
 	@echo "make demo         Train and serve a model on synthetic traffic for about a minute"
@@ -52,11 +53,11 @@ help:
 	@echo "make reference    Regenerate the job file, compatibility, command and gRPC references, and the Grafana dashboard"
 	@echo "make wheel        Build dist/*.whl with compiled kernels, for other machines and images"
 	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
-	@echo "make smoke        Test the wheel with its oldest dependencies, and with its newest on a second Python"
+	@echo "make smoke        Test the wheel with the pinned libraries, and with the newest ones on Python 3.15"
 	@echo "make clean        Remove .venv, caches and builds"
 
 $(INSTALLED): pyproject.toml constraints.txt
-	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 11) else "Trilith needs Python 3.11 or newer; set PYTHON=")'
+	$(PYTHON) -c 'import sys; sys.exit(0 if sys.version_info >= (3, 14) else "Trilith needs Python 3.14 or newer; set PYTHON=")'
 	test -x $(BIN)/python || $(PYTHON) -m venv --without-pip $(VENV)
 	$(INSTALL) .
 	touch $@
@@ -99,12 +100,12 @@ $(NODE): examples/node/package.json examples/node/package-lock.json | $(INSTALLE
 # Only make mutation needs these. Cosmic Ray's other dependencies serve its own runner, which is not used.
 $(MUTATION): $(INSTALLED_DEV)
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --constraint constraints.txt --target $@ \
-		cosmic-ray==8.9.0 coverage==7.18.1 stevedore==5.10.0 parso
+		cosmic-ray==8.10.0 coverage==7.19.0 stevedore==5.10.0 parso
 	touch $@
 
-# Install PyTorch's CPU build first: from pip's find-links if available, and otherwise from PyTorch's index.
-install_torch = $(1) -m pip install --quiet --no-deps --no-compile --no-index "$(TORCH)" 2>/dev/null || \
-	$(1) -m pip install --quiet --no-deps --no-compile --extra-index-url $(TORCH_INDEX) "$(TORCH)"
+# Install PyTorch's CPU build first. If its index is unreachable, the next step installs the default build, which is 3 GB larger.
+install_torch = $(1) -m pip install --quiet --no-deps --no-compile --retries 0 --extra-index-url $(TORCH_INDEX) "$(TORCH)+cpu" 2>/dev/null || \
+	echo "PyTorch's CPU build is not available; installing its default build"
 
 $(INSTALLED_TORCH): $(INSTALLED)
 	$(call install_torch,$(BIN)/python)
@@ -139,12 +140,6 @@ test-map: $(ALL_TEST_LIBRARIES) kernels
 
 test-system: $(ALL_TEST_LIBRARIES) kernels
 	$(BIN)/python -m tests.run system
-
-# Trilith uses numba's private API, so also compile with the oldest supported version.
-test-oldest-numba: $(INSTALLED_DEV)
-	oldest=$$(mktemp -d) && trap 'rm -r $$oldest' EXIT && \
-	$(BIN)/python -m pip install --quiet --no-deps --no-compile --target $$oldest numba==0.60.0 llvmlite==0.43.0 numpy==2.0.2 && \
-	PYTHONPATH=$$oldest NUMBA_CACHE_DIR=$$oldest/cache $(BIN)/python -m pytest tests/base/jit/test_helpers.py -k "not cannot_raise"
 
 # Precompile the kernels that make test-system uses most.
 kernels: $(INSTALLED_DEV)
@@ -197,7 +192,7 @@ bench: $(BENCH)/.installed
 	$(BENCH)/bin/python -m benchmarks
 
 peers: $(INSTALLED)
-	PYTHON=$(PYTHON) scripts/install_peers.sh $(VENV)/peers
+	scripts/install_peers.sh $(VENV)/peers
 
 # The kernels are kept, and compile again only if their sources or libraries change.
 # A stale build/ folder would add deleted modules to the wheel.

@@ -11,9 +11,7 @@ import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, ParamSpec
-
-P = ParamSpec("P")
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -94,7 +92,7 @@ def finish(options: Options, metrics: Figures) -> None:
         options.json.write_text(json.dumps(metrics, indent=2) + "\n")
 
 
-def seconds(call: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> float:
+def seconds[**P](call: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> float:
     """How long call(*args, **kwargs) takes."""
     begin = time.perf_counter()
     call(*args, **kwargs)

@@ -167,7 +167,9 @@ def measure(items: int, round_s: float) -> Figures:
             histories, began_cpu_s = service.visits(_USERS)[:, 1:], time.thread_time()
             found = [*map(service.recommend, histories)]
             request_ms.append(1e3 * (time.thread_time() - began_cpu_s) / _USERS)
-            shares.append(float(np.mean([*map(np.isin, service.exact(histories), found)])))
+            shares.append(
+                float(np.mean([*map(np.isin, service.exact(histories), found, strict=True)]))
+            )
         notify(f"after {service.examples:,} examples, the search finds {shares[-1]:.1%}")
     service.handlers.close()
     return figures | {

@@ -10,7 +10,7 @@
 # A job carries its own Python files, so only the head needs them. Its data, token and TLS files must be on every machine.
 #
 # Your machine needs ssh, rsync, and the Ray version that the wheel uses (.venv/bin/ray).
-# The cluster's machines need an SSH server, rsync, and the same Python version, 3.11 or newer.
+# The cluster's machines need an SSH server, rsync, and the same Python version, which must be 3.14.
 # They compile no kernels if you build the wheel on their platform and with their Python version.
 
 cluster_name: trilith

@@ -63,10 +63,10 @@ available_node_types:
         labels: {"trilith.role": "head"}
         node_config: &machine
             InstanceType: m7i.xlarge
-            # Ubuntu 24.04, with Python 3.12. Use the same image everywhere, because a job rejects nodes
+            # Ubuntu 26.04, with Python 3.14. Use the same image everywhere, because a job rejects nodes
             # with a different Python or Trilith version. The nodes compile no kernels if you build the wheel
-            # on x86-64 Linux with their Python: make wheel PYTHON=python3.12 VENV=.venv/3.12
-            ImageId: resolve:ssm:/aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id
+            # on x86-64 Linux with their Python: make wheel
+            ImageId: resolve:ssm:/aws/service/canonical/ubuntu/server/26.04/stable/current/amd64/hvm/ebs-gp3/ami-id
             BlockDeviceMappings:
                 - DeviceName: /dev/sda1
                   Ebs: {VolumeSize: 80, VolumeType: gp3}

@@ -8,7 +8,7 @@ import sys
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-T = TypeVar("T")
 Size = Literal["quick", "usual", "full"]
 
 
@@ -40,7 +39,7 @@ class Effort:
     only: tuple[str, ...] = ()
     cache: Path = Path("runs/experiments/cache")
 
-    def of(self, quick: T, usual: T, full: T) -> T:
+    def of[T](self, quick: T, usual: T, full: T) -> T:
         """The one for this size."""
         return {"quick": quick, "usual": usual, "full": full}[self.size]
 
@@ -155,7 +154,7 @@ def with_tables(page: str, name: str, found: Mapping[str, Any]) -> str:
     return changed
 
 
-def each(run: Callable[..., T], *choices: Sequence[Any]) -> npt.NDArray[Any]:
+def each[T](run: Callable[..., T], *choices: Sequence[Any]) -> npt.NDArray[Any]:
     """run(a, b, ...) for every combination, on all processors; an array with an axis for each choice, then those of the result."""
     shape = [len(options) for options in choices]
     tasks = [

@@ -6,7 +6,7 @@ import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate
 
 from trilith.base.clock import SystemClock
 from trilith.base.machine import memory_limit_bytes
@@ -29,10 +29,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.layer_sync import Layers
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
-
 @dataclass(frozen=True, slots=True)
 class ShardActorSpec:
     """The settings that a shard actor is started with.
@@ -53,7 +49,7 @@ class ShardActorSpec:
     memory_bytes: int | None = None
 
 
-def _make_forwarding_method(
+def _make_forwarding_method[**P, R](
     method: Callable[Concatenate[ShardServer, P], R],
 ) -> Callable[Concatenate[ShardActor, P], R]:
     """Return an actor method that calls `method` of the actor's shard server."""

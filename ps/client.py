@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from trilith.ps.messages import DensePull, ExamplePush
     from trilith.ps.shard.handle import PendingCall
     from trilith.ps.stream import Positions
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,7 +369,7 @@ def _origin_for_shard(origin: Origin | None, shard: int) -> Origin | None:
     return Origin(origin.versions[shard : shard + 1], origin.weight, origin.fields)
 
 
-def collect_results(parts: Sequence[PendingCall[T]]) -> list[T]:
+def collect_results[T](parts: Sequence[PendingCall[T]]) -> list[T]:
     """Wait for all shard requests, then return their results in order or raise the first error."""
     results = []
     first_error: PsError | None = None

@@ -3,11 +3,11 @@
 set -euo pipefail
 python=$1
 cd "$(dirname "$0")/.."
-# The Makefile installs PyTorch's CPU build first and by itself. Its GPU packages are left out here, and so is its version.
+# PyTorch's GPU packages are left out, because its CPU build needs none, and its default build pins them itself.
 pins=$(
     printf '%s\n' uv setuptools lightgbm pandas river scikit-learn |
         "$python" -m uv pip compile --quiet --no-header --no-annotate --python "$python" \
-            --extra dev --extra torch --extra gcs --extra azure --no-emit-package torch pyproject.toml - |
+            --extra dev --extra torch --extra gcs --extra azure pyproject.toml - |
         grep -Ev '^(nvidia-|cuda-|triton==)'
 )
 printf '%s\n' "# The versions of the development environment. Do not edit: make constraints writes this file." "$pins" >constraints.txt

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # install_peers.sh FOLDER [PEER...]: creates an environment FOLDER/PEER for each peer of `python -m benchmarks.peers`.
-# PEER: torchrec, tfra or vw; all by default. They need Linux on x86-64, Python 3.11 ($PYTHON) and 3 GB of disk.
+# PEER: torchrec, tfra or vw; all by default. They need Linux on x86-64, 3 GB of disk, and Python 3.11 ($PEER_PYTHON), which TFRA requires.
 set -euo pipefail
 folder=$1
 shift
@@ -8,7 +8,7 @@ shift
 for peer in "$@"; do
     echo "installing $peer in $folder/$peer" >&2
     install() { "$folder/$peer/bin/python" -m pip install --quiet --no-compile "$@"; }
-    "${PYTHON:-python3}" -m venv "$folder/$peer"
+    "${PEER_PYTHON:-python3.11}" -m venv "$folder/$peer"
     case $peer in
     torchrec)
         install --no-deps --no-index torch==2.13.0+cpu 2>/dev/null ||

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# smoke.sh PYTHON [lowest-direct] [highest] [deployed]: tests this checkout's wheel with the oldest allowed libraries on PYTHON, which has uv,
-# with the newest libraries on a second Python, which SMOKE_PYTHON can name, and with constraints.txt on the Python of the image and of AWS.
+# smoke.sh PYTHON [highest] [deployed]: tests this checkout's wheel with the newest libraries on Python 3.15, or on the one that
+# SMOKE_PYTHON names, and with constraints.txt on the Python of the image and of AWS. PYTHON has uv.
 # Each takes about five minutes, mostly to compile.
 set -euo pipefail
 unset PYTHONDONTWRITEBYTECODE
 python=$(realpath --no-symlinks "$1")
 shift
-[ $# -gt 0 ] || set -- lowest-direct highest deployed
+[ $# -gt 0 ] || set -- highest deployed
 cd "$(dirname "$0")/.."
 root=$PWD
 release=cf08d55
@@ -14,21 +14,13 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$python" -m uv --quiet "$@"; }
 
-# Print the path of a Python that has one of the given versions. Prefer conda-forge's build, which lacks some of the usual functions.
+# Print the path of a Python that has the given version.
 find_python() {
-    local version
-    if command -v micromamba >/dev/null; then
-        micromamba create -qy -p "$work/python$1" --override-channels -c conda-forge "python=$1" >&2 &&
-            echo "$work/python$1/bin/python" && return
-    fi
-    for version; do
-        "$python" -m uv python find --system "$version" 2>/dev/null && return
-    done
+    "$python" -m uv python find --system "$1" 2>/dev/null && return
     echo "Python $1 was not found. Run '$python -m uv python install $1'." >&2
     return 1
 }
-others=$(printf '%s\n' 3.14 3.13 3.12 3.11 | grep -vxF "$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')")
-[[ $* != *highest* ]] || second=${SMOKE_PYTHON:-$(find_python $others)}
+[[ $* != *highest* ]] || second=${SMOKE_PYTHON:-$(find_python 3.15)}
 [[ $* != *deployed* ]] || deployed=$(find_python "$(sed -n 's/^ARG BASE=python:\([0-9.]*\).*/\1/p' cluster/deploy/Containerfile)")
 
 # Both commands, a closed loop over HTTP and gRPC with kernels from a folder, hostile clients, a cluster, and the last release's
@@ -42,8 +34,8 @@ tests=(
     tests/base/rpc/test_undecodable.py
     tests/cluster/admin/test_messages.py
     tests/released
-    tests/cluster/fleet/ray/test_closed_loop.py  # grpcio 1.76 fails it
 )
+cluster_test=tests/cluster/fleet/ray/test_closed_loop.py
 
 uv build --wheel --out-dir "$work/new" .
 rm -rf build
@@ -65,7 +57,7 @@ for resolution; do
     case $resolution in
         highest) tried=$second ;;
         deployed) tried=$deployed libraries=(--constraints "$root/constraints.txt") ;;
-        *) tried=$python ;;
+        *) echo "unknown test $resolution; choose highest or deployed" >&2 && exit 2 ;;
     esac
     venv=$work/$resolution
     uv venv --seed --python "$tried" "$venv"
@@ -83,7 +75,8 @@ for resolution; do
         "$venv/bin/trilith" --version | grep -F " $version (commit "
         "$venv/bin/ps-admin" --version | grep -F " $version (commit "
         "$venv/bin/trilith" warm-up --quiet
-        # An older Ray leaves files open.
-        "$venv/bin/python" -m pytest -W default::ResourceWarning "${tests[@]}"
+        # Ray has no build for every Python.
+        ! "$venv/bin/python" -c 'import ray' 2>/dev/null || tests+=("$cluster_test")
+        "$venv/bin/python" -m pytest "${tests[@]}"
     )
 done

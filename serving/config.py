@@ -1,8 +1,7 @@
 """The `serve` section of a job file, which configures inference servers and does not affect training."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Literal, Self
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 from trilith.base.rpc.addresses import is_loopback
 from trilith.base.rpc.service_keys import (
@@ -16,6 +15,9 @@ from trilith.base.rpc.service_keys import (
 from trilith.base.section import Address, Duration, Text, at_most, bounded, key, section
 from trilith.model.selection import SelectionRules
 from trilith.serving.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _PORTS = range(65_536)
 _SYNC_INTERVAL_S = 0.25

@@ -12,388 +12,423 @@ An example request (features are named after the job file's columns):
   }' 127.0.0.1:8500 trilith.serving.v1.Predict/Predict
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class ReportRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReportRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    USED_FIELD_NUMBER: builtins.int
-    UNUSED_FIELD_NUMBER: builtins.int
-    @property
-    def used(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def unused(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    USED_FIELD_NUMBER: _builtins.int
+    UNUSED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def used(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def unused(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        used: collections.abc.Iterable[builtins.str] | None = ...,
-        unused: collections.abc.Iterable[builtins.str] | None = ...,
+        used: _abc.Iterable[_builtins.str] | None = ...,
+        unused: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["unused", b"unused", "used", b"used"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unused", b"unused", "used", b"used"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReportRequest: typing_extensions.TypeAlias = ReportRequest
+Global___ReportRequest: _TypeAlias = ReportRequest  # noqa: Y015
 
-@typing.final
-class ReportResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReportResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WRITES_IMPRESSIONS_FIELD_NUMBER: builtins.int
-    PAUSE_MS_FIELD_NUMBER: builtins.int
-    writes_impressions: builtins.bool
+    WRITES_IMPRESSIONS_FIELD_NUMBER: _builtins.int
+    PAUSE_MS_FIELD_NUMBER: _builtins.int
+    writes_impressions: _builtins.bool
     """If false, this server needs no receipts."""
-    pause_ms: builtins.int
+    pause_ms: _builtins.int
     """How long the client can gather further receipts without delaying their impressions."""
     def __init__(
         self,
         *,
-        writes_impressions: builtins.bool = ...,
-        pause_ms: builtins.int = ...,
+        writes_impressions: _builtins.bool = ...,
+        pause_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["pause_ms", b"pause_ms", "writes_impressions", b"writes_impressions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pause_ms", b"pause_ms", "writes_impressions", b"writes_impressions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReportResponse: typing_extensions.TypeAlias = ReportResponse
+Global___ReportResponse: _TypeAlias = ReportResponse  # noqa: Y015
 
-@typing.final
-class PredictRequest(google.protobuf.message.Message):
+@_typing.final
+class PredictRequest(_message.Message):
     """Send either `context` and `candidates`, or `packed`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class ContextEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class ContextEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Value: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Value | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    MODEL_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    IGNORE_UNKNOWN_FEATURES_FIELD_NUMBER: builtins.int
-    CONTEXT_FIELD_NUMBER: builtins.int
-    CANDIDATES_FIELD_NUMBER: builtins.int
-    PACKED_FIELD_NUMBER: builtins.int
-    LABEL_FIELD_NUMBER: builtins.int
-    EXPLORE_FIELD_NUMBER: builtins.int
-    PLACES_FIELD_NUMBER: builtins.int
-    WILL_REPORT_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    model: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    IGNORE_UNKNOWN_FEATURES_FIELD_NUMBER: _builtins.int
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    CANDIDATES_FIELD_NUMBER: _builtins.int
+    PACKED_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    EXPLORE_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    WILL_REPORT_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
     """The model's name, or the alias live or candidate. If empty, the server's traffic split chooses the model."""
-    request_id: builtins.str
+    request_id: _builtins.str
     """An optional ID that the response echoes. If a server has several models, it splits traffic by a hash of
     this ID, so requests with the same ID reach the same model. serve.split_by takes precedence.
     """
-    event_ts_us: builtins.int
+    event_ts_us: _builtins.int
     """The time of the prediction, in microseconds since the Unix epoch. The default is the current time.
     The hour_of_day and day_of_week features use it.
     """
-    ignore_unknown_features: builtins.bool
+    ignore_unknown_features: _builtins.bool
     """If true, features that the model does not have are ignored. Otherwise the request is rejected."""
-    label: builtins.str
+    label: _builtins.str
     """The label that Explain explains, in a model with several labels. The default is the first label."""
-    places: builtins.int
+    places: _builtins.int
     """The number of candidates that the client will show. If set, the server chooses them (see choices) and logs only them.
     Without explore, a model with uncertainty estimates uses the policy Optimistic, and other models choose the best.
     """
-    will_report: builtins.bool
+    will_report: _builtins.bool
     """Whether the client will report what it showed. The server then logs all candidates, and only the reported ones are
     trained on. The report is a record of the actions stream: {"request_id": ..., "action": "shown_items", "items": [...]}.
     """
-    dry_run: builtins.bool
+    dry_run: _builtins.bool
     """Marks a test request, such as one of a load test. It gets the usual response, but logs no impressions, so the model
     does not train on it. It counts only in the server's request and latency metrics.
     """
-    @property
-    def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]:
+    @_builtins.property
+    def context(self) -> _containers.MessageMap[_builtins.str, Global___Value]:
         """Features that all candidates share (such as the user or the device). A feature is sent either
         here or in the candidates, not in both. It may be left out if the model has a default for it.
         """
 
-    @property
-    def candidates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Candidate]:
+    @_builtins.property
+    def candidates(self) -> _containers.RepeatedCompositeFieldContainer[Global___Candidate]:
         """One entry per candidate."""
 
-    @property
+    @_builtins.property
     def packed(self) -> Global___PackedFeatures:
         """The same features in columns, which programs encode and decode faster."""
 
-    @property
+    @_builtins.property
     def explore(self) -> Global___Explore:
         """If set, the server also chooses which candidates to show, using an exploration policy."""
 
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
-        request_id: builtins.str = ...,
-        event_ts_us: builtins.int | None = ...,
-        ignore_unknown_features: builtins.bool = ...,
-        context: collections.abc.Mapping[builtins.str, Global___Value] | None = ...,
-        candidates: collections.abc.Iterable[Global___Candidate] | None = ...,
+        model: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        event_ts_us: _builtins.int | None = ...,
+        ignore_unknown_features: _builtins.bool = ...,
+        context: _abc.Mapping[_builtins.str, Global___Value] | None = ...,
+        candidates: _abc.Iterable[Global___Candidate] | None = ...,
         packed: Global___PackedFeatures | None = ...,
-        label: builtins.str = ...,
+        label: _builtins.str = ...,
         explore: Global___Explore | None = ...,
-        places: builtins.int = ...,
-        will_report: builtins.bool = ...,
-        dry_run: builtins.bool = ...,
+        places: _builtins.int = ...,
+        will_report: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore", "packed", b"packed"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "dry_run", b"dry_run", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "places", b"places", "request_id", b"request_id", "will_report", b"will_report"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore", "packed", b"packed"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_event_ts_us", b"_event_ts_us", "candidates", b"candidates", "context", b"context", "dry_run", b"dry_run", "event_ts_us", b"event_ts_us", "explore", b"explore", "ignore_unknown_features", b"ignore_unknown_features", "label", b"label", "model", b"model", "packed", b"packed", "places", b"places", "request_id", b"request_id", "will_report", b"will_report"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__event_ts_us: _TypeAlias = _typing.Literal["event_ts_us"]  # noqa: Y015
+    _WhichOneofArgType__event_ts_us: _TypeAlias = _typing.Literal["_event_ts_us", b"_event_ts_us"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__event_ts_us) -> _WhichOneofReturnType__event_ts_us | None: ...
 
-Global___PredictRequest: typing_extensions.TypeAlias = PredictRequest
+Global___PredictRequest: _TypeAlias = PredictRequest  # noqa: Y015
 
-@typing.final
-class RecommendRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RecommendRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class ContextEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class ContextEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Value: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Value | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class MaxPerEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MaxPerEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    MODEL_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    IGNORE_UNKNOWN_FEATURES_FIELD_NUMBER: builtins.int
-    CONTEXT_FIELD_NUMBER: builtins.int
-    K_FIELD_NUMBER: builtins.int
-    WHERE_FIELD_NUMBER: builtins.int
-    EXCLUDE_FIELD_NUMBER: builtins.int
-    INCLUDE_HAD_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    SIMILAR_TO_FIELD_NUMBER: builtins.int
-    GUEST_FIELD_NUMBER: builtins.int
-    EXPLORE_FIELD_NUMBER: builtins.int
-    WILL_REPORT_FIELD_NUMBER: builtins.int
-    MAX_PER_FIELD_NUMBER: builtins.int
-    PAGE_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    model: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    IGNORE_UNKNOWN_FEATURES_FIELD_NUMBER: _builtins.int
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    K_FIELD_NUMBER: _builtins.int
+    WHERE_FIELD_NUMBER: _builtins.int
+    EXCLUDE_FIELD_NUMBER: _builtins.int
+    INCLUDE_HAD_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SIMILAR_TO_FIELD_NUMBER: _builtins.int
+    GUEST_FIELD_NUMBER: _builtins.int
+    EXPLORE_FIELD_NUMBER: _builtins.int
+    WILL_REPORT_FIELD_NUMBER: _builtins.int
+    MAX_PER_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
     """These five fields mean the same as in PredictRequest."""
-    request_id: builtins.str
-    event_ts_us: builtins.int
-    ignore_unknown_features: builtins.bool
-    k: builtins.int
+    request_id: _builtins.str
+    event_ts_us: _builtins.int
+    ignore_unknown_features: _builtins.bool
+    k: _builtins.int
     """The number of items to return. 0 means 10."""
-    include_had: builtins.bool
+    include_had: _builtins.bool
     """If true, items in the user's history can also be returned. By default they are excluded."""
-    guest: builtins.str
+    guest: _builtins.str
     """The ID under which the user's events were logged before login. Its stored history is merged with the user's."""
-    will_report: builtins.bool
+    will_report: _builtins.bool
     """As in PredictRequest. The report can list any of the returned items."""
-    page: builtins.str
+    page: _builtins.str
     """The next_page of the previous response. The items of all earlier pages are then left out. It works on any replica."""
-    dry_run: builtins.bool
+    dry_run: _builtins.bool
     """As in PredictRequest."""
-    @property
-    def context(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
-    @property
-    def where(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Filter]:
+    @_builtins.property
+    def context(self) -> _containers.MessageMap[_builtins.str, Global___Value]: ...
+    @_builtins.property
+    def where(self) -> _containers.RepeatedCompositeFieldContainer[Global___Filter]:
         """Filters that every returned item must pass."""
 
-    @property
-    def exclude(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def exclude(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of items to exclude, as strings."""
 
-    @property
-    def session(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def session(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of the items of the current visit, oldest first. They count as the user's latest items, and need no user."""
 
-    @property
-    def similar_to(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def similar_to(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """If set, the response has items similar to these items, instead of items for a user."""
 
-    @property
+    @_builtins.property
     def explore(self) -> Global___Explore:
         """The policy that chooses the k items from the shortlist. prediction.choices then has the propensity of each item.
         A bandit model explores by default. The model kind recommender and similar_to do not support it.
         """
 
-    @property
-    def max_per(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def max_per(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The most items to return per value of an item attribute, such as {"author": 2}. Each cap is at least 1."""
 
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
-        request_id: builtins.str = ...,
-        event_ts_us: builtins.int | None = ...,
-        ignore_unknown_features: builtins.bool = ...,
-        context: collections.abc.Mapping[builtins.str, Global___Value] | None = ...,
-        k: builtins.int = ...,
-        where: collections.abc.Iterable[Global___Filter] | None = ...,
-        exclude: collections.abc.Iterable[builtins.str] | None = ...,
-        include_had: builtins.bool = ...,
-        session: collections.abc.Iterable[builtins.str] | None = ...,
-        similar_to: collections.abc.Iterable[builtins.str] | None = ...,
-        guest: builtins.str = ...,
+        model: _builtins.str = ...,
+        request_id: _builtins.str = ...,
+        event_ts_us: _builtins.int | None = ...,
+        ignore_unknown_features: _builtins.bool = ...,
+        context: _abc.Mapping[_builtins.str, Global___Value] | None = ...,
+        k: _builtins.int = ...,
+        where: _abc.Iterable[Global___Filter] | None = ...,
+        exclude: _abc.Iterable[_builtins.str] | None = ...,
+        include_had: _builtins.bool = ...,
+        session: _abc.Iterable[_builtins.str] | None = ...,
+        similar_to: _abc.Iterable[_builtins.str] | None = ...,
+        guest: _builtins.str = ...,
         explore: Global___Explore | None = ...,
-        will_report: builtins.bool = ...,
-        max_per: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        page: builtins.str = ...,
-        dry_run: builtins.bool = ...,
+        will_report: _builtins.bool = ...,
+        max_per: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        page: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "dry_run", b"dry_run", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "max_per", b"max_per", "model", b"model", "page", b"page", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where", "will_report", b"will_report"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_event_ts_us", b"_event_ts_us"]) -> typing.Literal["event_ts_us"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_event_ts_us", b"_event_ts_us", "event_ts_us", b"event_ts_us", "explore", b"explore"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_event_ts_us", b"_event_ts_us", "context", b"context", "dry_run", b"dry_run", "event_ts_us", b"event_ts_us", "exclude", b"exclude", "explore", b"explore", "guest", b"guest", "ignore_unknown_features", b"ignore_unknown_features", "include_had", b"include_had", "k", b"k", "max_per", b"max_per", "model", b"model", "page", b"page", "request_id", b"request_id", "session", b"session", "similar_to", b"similar_to", "where", b"where", "will_report", b"will_report"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__event_ts_us: _TypeAlias = _typing.Literal["event_ts_us"]  # noqa: Y015
+    _WhichOneofArgType__event_ts_us: _TypeAlias = _typing.Literal["_event_ts_us", b"_event_ts_us"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__event_ts_us) -> _WhichOneofReturnType__event_ts_us | None: ...
 
-Global___RecommendRequest: typing_extensions.TypeAlias = RecommendRequest
+Global___RecommendRequest: _TypeAlias = RecommendRequest  # noqa: Y015
 
-@typing.final
-class Filter(google.protobuf.message.Message):
+@_typing.final
+class Filter(_message.Message):
     """A condition that an item attribute must meet. Values are strings, and "12" matches the number 12."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FEATURE_FIELD_NUMBER: builtins.int
-    ANY_OF_FIELD_NUMBER: builtins.int
-    NONE_OF_FIELD_NUMBER: builtins.int
-    AT_LEAST_FIELD_NUMBER: builtins.int
-    AT_MOST_FIELD_NUMBER: builtins.int
-    feature: builtins.str
+    FEATURE_FIELD_NUMBER: _builtins.int
+    ANY_OF_FIELD_NUMBER: _builtins.int
+    NONE_OF_FIELD_NUMBER: _builtins.int
+    AT_LEAST_FIELD_NUMBER: _builtins.int
+    AT_MOST_FIELD_NUMBER: _builtins.int
+    feature: _builtins.str
     """A categorical or numeric feature with attribute_of, or its column."""
-    at_least: builtins.float
-    at_most: builtins.float
-    @property
-    def any_of(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def none_of(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    at_least: _builtins.float
+    at_most: _builtins.float
+    @_builtins.property
+    def any_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def none_of(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        feature: builtins.str = ...,
-        any_of: collections.abc.Iterable[builtins.str] | None = ...,
-        none_of: collections.abc.Iterable[builtins.str] | None = ...,
-        at_least: builtins.float | None = ...,
-        at_most: builtins.float | None = ...,
+        feature: _builtins.str = ...,
+        any_of: _abc.Iterable[_builtins.str] | None = ...,
+        none_of: _abc.Iterable[_builtins.str] | None = ...,
+        at_least: _builtins.float | None = ...,
+        at_most: _builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_at_least", b"_at_least", "_at_most", b"_at_most", "at_least", b"at_least", "at_most", b"at_most"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_at_least", b"_at_least", "_at_most", b"_at_most", "any_of", b"any_of", "at_least", b"at_least", "at_most", b"at_most", "feature", b"feature", "none_of", b"none_of"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_at_least", b"_at_least"]) -> typing.Literal["at_least"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_at_most", b"_at_most"]) -> typing.Literal["at_most"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_at_least", b"_at_least", "_at_most", b"_at_most", "at_least", b"at_least", "at_most", b"at_most"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_at_least", b"_at_least", "_at_most", b"_at_most", "any_of", b"any_of", "at_least", b"at_least", "at_most", b"at_most", "feature", b"feature", "none_of", b"none_of"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__at_least: _TypeAlias = _typing.Literal["at_least"]  # noqa: Y015
+    _WhichOneofArgType__at_least: _TypeAlias = _typing.Literal["_at_least", b"_at_least"]  # noqa: Y015
+    _WhichOneofReturnType__at_most: _TypeAlias = _typing.Literal["at_most"]  # noqa: Y015
+    _WhichOneofArgType__at_most: _TypeAlias = _typing.Literal["_at_most", b"_at_most"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__at_least) -> _WhichOneofReturnType__at_least | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__at_most) -> _WhichOneofReturnType__at_most | None: ...
 
-Global___Filter: typing_extensions.TypeAlias = Filter
+Global___Filter: _TypeAlias = Filter  # noqa: Y015
 
-@typing.final
-class RecommendResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RecommendResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    PREDICTION_FIELD_NUMBER: builtins.int
-    AMONG_FIELD_NUMBER: builtins.int
-    REASONS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_FIELD_NUMBER: builtins.int
-    among: builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    PREDICTION_FIELD_NUMBER: _builtins.int
+    AMONG_FIELD_NUMBER: _builtins.int
+    REASONS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_FIELD_NUMBER: _builtins.int
+    among: _builtins.int
     """The number of items in the server's catalog."""
-    next_page: builtins.str
+    next_page: _builtins.str
     """An opaque token. Send it as `page` to get the items that follow these. It is empty if there are no items."""
-    @property
-    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The item IDs, best first. There are fewer than k if too few items pass the filters."""
 
-    @property
+    @_builtins.property
     def prediction(self) -> Global___PredictResponse:
         """The predictions for these items, in the same order."""
 
-    @property
-    def reasons(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The reason for each item, for display, such as "after X", "popular", "seen before" or "similar to X"."""
 
     def __init__(
         self,
         *,
-        items: collections.abc.Iterable[builtins.str] | None = ...,
+        items: _abc.Iterable[_builtins.str] | None = ...,
         prediction: Global___PredictResponse | None = ...,
-        among: builtins.int = ...,
-        reasons: collections.abc.Iterable[builtins.str] | None = ...,
-        next_page: builtins.str = ...,
+        among: _builtins.int = ...,
+        reasons: _abc.Iterable[_builtins.str] | None = ...,
+        next_page: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["prediction", b"prediction"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["among", b"among", "items", b"items", "next_page", b"next_page", "prediction", b"prediction", "reasons", b"reasons"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["prediction", b"prediction"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["among", b"among", "items", b"items", "next_page", b"next_page", "prediction", b"prediction", "reasons", b"reasons"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RecommendResponse: typing_extensions.TypeAlias = RecommendResponse
+Global___RecommendResponse: _TypeAlias = RecommendResponse  # noqa: Y015
 
-@typing.final
-class Explore(google.protobuf.message.Message):
+@_typing.final
+class Explore(_message.Message):
     """The exploration policy that chooses distinct candidates to show. request_id seeds all randomness, so a repeated
     request gets the same response as long as the weights are unchanged.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    THOMPSON_FIELD_NUMBER: builtins.int
-    UCB_FIELD_NUMBER: builtins.int
-    EPSILON_GREEDY_FIELD_NUMBER: builtins.int
-    OPTIMISTIC_FIELD_NUMBER: builtins.int
-    PLACES_FIELD_NUMBER: builtins.int
-    places: builtins.int
+    THOMPSON_FIELD_NUMBER: _builtins.int
+    UCB_FIELD_NUMBER: _builtins.int
+    EPSILON_GREEDY_FIELD_NUMBER: _builtins.int
+    OPTIMISTIC_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    places: _builtins.int
     """The number of candidates to show. 0 means the request's places or k, or else 1. If both are set, they must be equal."""
-    @property
+    @_builtins.property
     def thompson(self) -> Global___Thompson: ...
-    @property
+    @_builtins.property
     def ucb(self) -> Global___UpperConfidenceBound: ...
-    @property
+    @_builtins.property
     def epsilon_greedy(self) -> Global___EpsilonGreedy: ...
-    @property
+    @_builtins.property
     def optimistic(self) -> Global___Optimistic: ...
     def __init__(
         self,
@@ -402,753 +437,865 @@ class Explore(google.protobuf.message.Message):
         ucb: Global___UpperConfidenceBound | None = ...,
         epsilon_greedy: Global___EpsilonGreedy | None = ...,
         optimistic: Global___Optimistic | None = ...,
-        places: builtins.int = ...,
+        places: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["epsilon_greedy", b"epsilon_greedy", "optimistic", b"optimistic", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["epsilon_greedy", b"epsilon_greedy", "optimistic", b"optimistic", "places", b"places", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["policy", b"policy"]) -> typing.Literal["thompson", "ucb", "epsilon_greedy", "optimistic"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["epsilon_greedy", b"epsilon_greedy", "optimistic", b"optimistic", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epsilon_greedy", b"epsilon_greedy", "optimistic", b"optimistic", "places", b"places", "policy", b"policy", "thompson", b"thompson", "ucb", b"ucb"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_policy: _TypeAlias = _typing.Literal["thompson", "ucb", "epsilon_greedy", "optimistic"]  # noqa: Y015
+    _WhichOneofArgType_policy: _TypeAlias = _typing.Literal["policy", b"policy"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_policy) -> _WhichOneofReturnType_policy | None: ...
 
-Global___Explore: typing_extensions.TypeAlias = Explore
+Global___Explore: _TypeAlias = Explore  # noqa: Y015
 
-@typing.final
-class Optimistic(google.protobuf.message.Message):
+@_typing.final
+class Optimistic(_message.Message):
     """Draws each position from a softmax over upper confidence bounds. Every candidate has a positive propensity."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DEVIATIONS_FIELD_NUMBER: builtins.int
-    deviations: builtins.float
+    DEVIATIONS_FIELD_NUMBER: _builtins.int
+    deviations: _builtins.float
     """The number of standard deviations to add. 0 means the default."""
     def __init__(
         self,
         *,
-        deviations: builtins.float = ...,
+        deviations: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deviations", b"deviations"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deviations", b"deviations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Optimistic: typing_extensions.TypeAlias = Optimistic
+Global___Optimistic: _TypeAlias = Optimistic  # noqa: Y015
 
-@typing.final
-class Thompson(google.protobuf.message.Message):
+@_typing.final
+class Thompson(_message.Message):
     """Thompson sampling: each position gets the candidate with the best score sampled from its posterior."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SCALE_FIELD_NUMBER: builtins.int
-    scale: builtins.float
+    SCALE_FIELD_NUMBER: _builtins.int
+    scale: _builtins.float
     """The multiplier for the standard deviations. 0 means 1."""
     def __init__(
         self,
         *,
-        scale: builtins.float = ...,
+        scale: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["scale", b"scale"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["scale", b"scale"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Thompson: typing_extensions.TypeAlias = Thompson
+Global___Thompson: _TypeAlias = Thompson  # noqa: Y015
 
-@typing.final
-class UpperConfidenceBound(google.protobuf.message.Message):
+@_typing.final
+class UpperConfidenceBound(_message.Message):
     """Ranks candidates by their prediction plus a multiple of its standard deviation."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DEVIATIONS_FIELD_NUMBER: builtins.int
-    deviations: builtins.float
+    DEVIATIONS_FIELD_NUMBER: _builtins.int
+    deviations: _builtins.float
     """The number of standard deviations to add. 0 means 1."""
     def __init__(
         self,
         *,
-        deviations: builtins.float = ...,
+        deviations: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deviations", b"deviations"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deviations", b"deviations"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UpperConfidenceBound: typing_extensions.TypeAlias = UpperConfidenceBound
+Global___UpperConfidenceBound: _TypeAlias = UpperConfidenceBound  # noqa: Y015
 
-@typing.final
-class EpsilonGreedy(google.protobuf.message.Message):
+@_typing.final
+class EpsilonGreedy(_message.Message):
     """Each position gets a random candidate with probability epsilon, and otherwise the best remaining one."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EPSILON_FIELD_NUMBER: builtins.int
-    epsilon: builtins.float
+    EPSILON_FIELD_NUMBER: _builtins.int
+    epsilon: _builtins.float
     def __init__(
         self,
         *,
-        epsilon: builtins.float = ...,
+        epsilon: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epsilon", b"epsilon"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epsilon", b"epsilon"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___EpsilonGreedy: typing_extensions.TypeAlias = EpsilonGreedy
+Global___EpsilonGreedy: _TypeAlias = EpsilonGreedy  # noqa: Y015
 
-@typing.final
-class Candidate(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Candidate(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class FeaturesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class FeaturesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Value: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Value | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    FEATURES_FIELD_NUMBER: builtins.int
-    @property
-    def features(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Value]: ...
+    FEATURES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def features(self) -> _containers.MessageMap[_builtins.str, Global___Value]: ...
     def __init__(
         self,
         *,
-        features: collections.abc.Mapping[builtins.str, Global___Value] | None = ...,
+        features: _abc.Mapping[_builtins.str, Global___Value] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["features", b"features"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["features", b"features"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Candidate: typing_extensions.TypeAlias = Candidate
+Global___Candidate: _TypeAlias = Candidate  # noqa: Y015
 
-@typing.final
-class Value(google.protobuf.message.Message):
+@_typing.final
+class Value(_message.Message):
     """One value, or the values of a multi-valued feature."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STRING_FIELD_NUMBER: builtins.int
-    INT_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    BOOL_FIELD_NUMBER: builtins.int
-    STRINGS_FIELD_NUMBER: builtins.int
-    INTS_FIELD_NUMBER: builtins.int
-    NUMBERS_FIELD_NUMBER: builtins.int
-    BOOLS_FIELD_NUMBER: builtins.int
-    string: builtins.str
-    int: builtins.int
-    number: builtins.float
-    bool: builtins.bool
-    @property
+    STRING_FIELD_NUMBER: _builtins.int
+    INT_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    BOOL_FIELD_NUMBER: _builtins.int
+    STRINGS_FIELD_NUMBER: _builtins.int
+    INTS_FIELD_NUMBER: _builtins.int
+    NUMBERS_FIELD_NUMBER: _builtins.int
+    BOOLS_FIELD_NUMBER: _builtins.int
+    string: _builtins.str
+    int: _builtins.int
+    number: _builtins.float
+    bool: _builtins.bool
+    @_builtins.property
     def strings(self) -> Global___Strings: ...
-    @property
+    @_builtins.property
     def ints(self) -> Global___Ints: ...
-    @property
+    @_builtins.property
     def numbers(self) -> Global___Numbers: ...
-    @property
+    @_builtins.property
     def bools(self) -> Global___Bools: ...
     def __init__(
         self,
         *,
-        string: builtins.str = ...,
-        int: builtins.int = ...,
-        number: builtins.float = ...,
-        bool: builtins.bool = ...,
+        string: _builtins.str = ...,
+        int: _builtins.int = ...,
+        number: _builtins.float = ...,
+        bool: _builtins.bool = ...,
         strings: Global___Strings | None = ...,
         ints: Global___Ints | None = ...,
         numbers: Global___Numbers | None = ...,
         bools: Global___Bools | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["bool", b"bool", "bools", b"bools", "int", b"int", "ints", b"ints", "kind", b"kind", "number", b"number", "numbers", b"numbers", "string", b"string", "strings", b"strings"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bool", b"bool", "bools", b"bools", "int", b"int", "ints", b"ints", "kind", b"kind", "number", b"number", "numbers", b"numbers", "string", b"string", "strings", b"strings"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["string", "int", "number", "bool", "strings", "ints", "numbers", "bools"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bool", b"bool", "bools", b"bools", "int", b"int", "ints", b"ints", "kind", b"kind", "number", b"number", "numbers", b"numbers", "string", b"string", "strings", b"strings"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bool", b"bool", "bools", b"bools", "int", b"int", "ints", b"ints", "kind", b"kind", "number", b"number", "numbers", b"numbers", "string", b"string", "strings", b"strings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["string", "int", "number", "bool", "strings", "ints", "numbers", "bools"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-Global___Value: typing_extensions.TypeAlias = Value
+Global___Value: _TypeAlias = Value  # noqa: Y015
 
-@typing.final
-class Strings(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Strings(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUES_FIELD_NUMBER: builtins.int
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    VALUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        values: collections.abc.Iterable[builtins.str] | None = ...,
+        values: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Strings: typing_extensions.TypeAlias = Strings
+Global___Strings: _TypeAlias = Strings  # noqa: Y015
 
-@typing.final
-class Ints(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Ints(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUES_FIELD_NUMBER: builtins.int
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    VALUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        values: collections.abc.Iterable[builtins.int] | None = ...,
+        values: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Ints: typing_extensions.TypeAlias = Ints
+Global___Ints: _TypeAlias = Ints  # noqa: Y015
 
-@typing.final
-class Numbers(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Numbers(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUES_FIELD_NUMBER: builtins.int
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]: ...
+    VALUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
     def __init__(
         self,
         *,
-        values: collections.abc.Iterable[builtins.float] | None = ...,
+        values: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Numbers: typing_extensions.TypeAlias = Numbers
+Global___Numbers: _TypeAlias = Numbers  # noqa: Y015
 
-@typing.final
-class Bools(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Bools(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUES_FIELD_NUMBER: builtins.int
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]: ...
+    VALUES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]: ...
     def __init__(
         self,
         *,
-        values: collections.abc.Iterable[builtins.bool] | None = ...,
+        values: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Bools: typing_extensions.TypeAlias = Bools
+Global___Bools: _TypeAlias = Bools  # noqa: Y015
 
-@typing.final
-class PackedFeatures(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PackedFeatures(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CONTEXT_FIELD_NUMBER: builtins.int
-    CANDIDATES_FIELD_NUMBER: builtins.int
-    @property
-    def context(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Column]:
+    CONTEXT_FIELD_NUMBER: _builtins.int
+    CANDIDATES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def context(self) -> _containers.RepeatedCompositeFieldContainer[Global___Column]:
         """Each column holds one example."""
 
-    @property
-    def candidates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Column]:
+    @_builtins.property
+    def candidates(self) -> _containers.RepeatedCompositeFieldContainer[Global___Column]:
         """Each column holds one example for each candidate."""
 
     def __init__(
         self,
         *,
-        context: collections.abc.Iterable[Global___Column] | None = ...,
-        candidates: collections.abc.Iterable[Global___Column] | None = ...,
+        context: _abc.Iterable[Global___Column] | None = ...,
+        candidates: _abc.Iterable[Global___Column] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["candidates", b"candidates", "context", b"context"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["candidates", b"candidates", "context", b"context"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PackedFeatures: typing_extensions.TypeAlias = PackedFeatures
+Global___PackedFeatures: _TypeAlias = PackedFeatures  # noqa: Y015
 
-@typing.final
-class Column(google.protobuf.message.Message):
+@_typing.final
+class Column(_message.Message):
     """The values of one feature for several examples, one example after the other."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    STRINGS_FIELD_NUMBER: builtins.int
-    INTS_FIELD_NUMBER: builtins.int
-    NUMBERS_FIELD_NUMBER: builtins.int
-    BOOLS_FIELD_NUMBER: builtins.int
-    LENGTHS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    @property
+    NAME_FIELD_NUMBER: _builtins.int
+    STRINGS_FIELD_NUMBER: _builtins.int
+    INTS_FIELD_NUMBER: _builtins.int
+    NUMBERS_FIELD_NUMBER: _builtins.int
+    BOOLS_FIELD_NUMBER: _builtins.int
+    LENGTHS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
     def strings(self) -> Global___Strings: ...
-    @property
+    @_builtins.property
     def ints(self) -> Global___Ints: ...
-    @property
+    @_builtins.property
     def numbers(self) -> Global___Numbers: ...
-    @property
+    @_builtins.property
     def bools(self) -> Global___Bools: ...
-    @property
-    def lengths(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def lengths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The number of values of each example, which may be 0. If empty, each example has exactly one."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
         strings: Global___Strings | None = ...,
         ints: Global___Ints | None = ...,
         numbers: Global___Numbers | None = ...,
         bools: Global___Bools | None = ...,
-        lengths: collections.abc.Iterable[builtins.int] | None = ...,
+        lengths: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["bools", b"bools", "ints", b"ints", "numbers", b"numbers", "strings", b"strings", "values", b"values"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["bools", b"bools", "ints", b"ints", "lengths", b"lengths", "name", b"name", "numbers", b"numbers", "strings", b"strings", "values", b"values"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["values", b"values"]) -> typing.Literal["strings", "ints", "numbers", "bools"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["bools", b"bools", "ints", b"ints", "numbers", b"numbers", "strings", b"strings", "values", b"values"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bools", b"bools", "ints", b"ints", "lengths", b"lengths", "name", b"name", "numbers", b"numbers", "strings", b"strings", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_values: _TypeAlias = _typing.Literal["strings", "ints", "numbers", "bools"]  # noqa: Y015
+    _WhichOneofArgType_values: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_values) -> _WhichOneofReturnType_values | None: ...
 
-Global___Column: typing_extensions.TypeAlias = Column
+Global___Column: _TypeAlias = Column  # noqa: Y015
 
-@typing.final
-class PredictResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PredictResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class UnknownFidsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class UnknownFidsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    PROBABILITIES_FIELD_NUMBER: builtins.int
-    LOSS_FIELD_NUMBER: builtins.int
-    HEADS_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    STALENESS_S_FIELD_NUMBER: builtins.int
-    NEWEST_EVENT_TS_US_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    UNKNOWN_FIDS_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    CHOICES_FIELD_NUMBER: builtins.int
-    DEVIATIONS_FIELD_NUMBER: builtins.int
-    VALUES_FIELD_NUMBER: builtins.int
-    loss: builtins.str
+    PROBABILITIES_FIELD_NUMBER: _builtins.int
+    LOSS_FIELD_NUMBER: _builtins.int
+    HEADS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    STALENESS_S_FIELD_NUMBER: _builtins.int
+    NEWEST_EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    UNKNOWN_FIDS_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    CHOICES_FIELD_NUMBER: _builtins.int
+    DEVIATIONS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    loss: _builtins.str
     """The job's label.loss. Empty means logistic."""
-    staleness_s: builtins.float
+    staleness_s: _builtins.float
     """The age of the weights in seconds, for the shard that is furthest behind. It grows while the replica
     receives no updates.
     """
-    newest_event_ts_us: builtins.int
+    newest_event_ts_us: _builtins.int
     """The event time of the newest event trained on, in microseconds since the Unix epoch. It stops
     advancing if the stream pauses, even if the weights are fresh.
     """
-    request_id: builtins.str
-    model: builtins.str
+    request_id: _builtins.str
+    model: _builtins.str
     """The name of the model that made the predictions."""
-    @property
-    def probabilities(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def probabilities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """Each candidate's probability in [0, 1], in request order, or its expected value for a numeric label (see
         loss). If the model has several labels, these are the predictions for the first.
         """
 
-    @property
-    def heads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Head]:
+    @_builtins.property
+    def heads(self) -> _containers.RepeatedCompositeFieldContainer[Global___Head]:
         """The predictions for every label, in job-file order. Empty if the model has only one label."""
 
-    @property
+    @_builtins.property
     def version(self) -> Global___ModelVersion: ...
-    @property
-    def unknown_fids(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def unknown_fids(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of distinct feature IDs in the request that have no embedding (new or not yet admitted), by table."""
 
-    @property
-    def choices(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Choice]:
+    @_builtins.property
+    def choices(self) -> _containers.RepeatedCompositeFieldContainer[Global___Choice]:
         """The candidates to show, in display order, if the request sets places or explore."""
 
-    @property
-    def deviations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def deviations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The standard deviation of each candidate's log odds, if there are choices and the model has uncertainty estimates."""
 
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The expected value by which each candidate is ranked. Empty unless the job sets serve.value or serve.recommend.value."""
 
     def __init__(
         self,
         *,
-        probabilities: collections.abc.Iterable[builtins.float] | None = ...,
-        loss: builtins.str = ...,
-        heads: collections.abc.Iterable[Global___Head] | None = ...,
+        probabilities: _abc.Iterable[_builtins.float] | None = ...,
+        loss: _builtins.str = ...,
+        heads: _abc.Iterable[Global___Head] | None = ...,
         version: Global___ModelVersion | None = ...,
-        staleness_s: builtins.float = ...,
-        newest_event_ts_us: builtins.int = ...,
-        request_id: builtins.str = ...,
-        unknown_fids: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        model: builtins.str = ...,
-        choices: collections.abc.Iterable[Global___Choice] | None = ...,
-        deviations: collections.abc.Iterable[builtins.float] | None = ...,
-        values: collections.abc.Iterable[builtins.float] | None = ...,
+        staleness_s: _builtins.float = ...,
+        newest_event_ts_us: _builtins.int = ...,
+        request_id: _builtins.str = ...,
+        unknown_fids: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        model: _builtins.str = ...,
+        choices: _abc.Iterable[Global___Choice] | None = ...,
+        deviations: _abc.Iterable[_builtins.float] | None = ...,
+        values: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["version", b"version"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["choices", b"choices", "deviations", b"deviations", "heads", b"heads", "loss", b"loss", "model", b"model", "newest_event_ts_us", b"newest_event_ts_us", "probabilities", b"probabilities", "request_id", b"request_id", "staleness_s", b"staleness_s", "unknown_fids", b"unknown_fids", "values", b"values", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choices", b"choices", "deviations", b"deviations", "heads", b"heads", "loss", b"loss", "model", b"model", "newest_event_ts_us", b"newest_event_ts_us", "probabilities", b"probabilities", "request_id", b"request_id", "staleness_s", b"staleness_s", "unknown_fids", b"unknown_fids", "values", b"values", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PredictResponse: typing_extensions.TypeAlias = PredictResponse
+Global___PredictResponse: _TypeAlias = PredictResponse  # noqa: Y015
 
-@typing.final
-class Choice(google.protobuf.message.Message):
+@_typing.final
+class Choice(_message.Message):
     """The candidate chosen for one position of the slate."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CANDIDATE_FIELD_NUMBER: builtins.int
-    SCORE_FIELD_NUMBER: builtins.int
-    PROPENSITY_FIELD_NUMBER: builtins.int
-    candidate: builtins.int
+    CANDIDATE_FIELD_NUMBER: _builtins.int
+    SCORE_FIELD_NUMBER: _builtins.int
+    PROPENSITY_FIELD_NUMBER: _builtins.int
+    candidate: _builtins.int
     """The candidate's zero-based index in the request."""
-    score: builtins.float
+    score: _builtins.float
     """The probability by which it was ranked: a sample (thompson), an upper bound (optimistic, ucb) or the prediction itself.
     If the response has values, it is a value instead, or in a feed a number that rises with the value.
     """
-    propensity: builtins.float
+    propensity: _builtins.float
     """The probability that the policy makes this choice, given the choices above it."""
     def __init__(
         self,
         *,
-        candidate: builtins.int = ...,
-        score: builtins.float = ...,
-        propensity: builtins.float = ...,
+        candidate: _builtins.int = ...,
+        score: _builtins.float = ...,
+        propensity: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["candidate", b"candidate", "propensity", b"propensity", "score", b"score"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["candidate", b"candidate", "propensity", b"propensity", "score", b"score"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Choice: typing_extensions.TypeAlias = Choice
+Global___Choice: _TypeAlias = Choice  # noqa: Y015
 
-@typing.final
-class Head(google.protobuf.message.Message):
+@_typing.final
+class Head(_message.Message):
     """The predictions for one label of a model with several labels."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    SCORES_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    @property
-    def scores(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    NAME_FIELD_NUMBER: _builtins.int
+    SCORES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def scores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """One per candidate, as in PredictResponse.probabilities. For a label with `given`, they assume that its condition is met."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        scores: collections.abc.Iterable[builtins.float] | None = ...,
+        name: _builtins.str = ...,
+        scores: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "scores", b"scores"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "scores", b"scores"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Head: typing_extensions.TypeAlias = Head
+Global___Head: _TypeAlias = Head  # noqa: Y015
 
-@typing.final
-class ExplainResponse(google.protobuf.message.Message):
+@_typing.final
+class ExplainResponse(_message.Message):
     """With logistic loss, probability = 1 / (1 + exp(-logit)). In any case, logit = baseline + the sum of all contributions."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PROBABILITY_FIELD_NUMBER: builtins.int
-    LOGIT_FIELD_NUMBER: builtins.int
-    BASELINE_FIELD_NUMBER: builtins.int
-    CONTRIBUTIONS_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    STALENESS_S_FIELD_NUMBER: builtins.int
-    NEWEST_EVENT_TS_US_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    probability: builtins.float
+    PROBABILITY_FIELD_NUMBER: _builtins.int
+    LOGIT_FIELD_NUMBER: _builtins.int
+    BASELINE_FIELD_NUMBER: _builtins.int
+    CONTRIBUTIONS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    STALENESS_S_FIELD_NUMBER: _builtins.int
+    NEWEST_EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    probability: _builtins.float
     """The prediction for the explained label, as in PredictResponse."""
-    logit: builtins.float
-    baseline: builtins.float
+    logit: _builtins.float
+    baseline: _builtins.float
     """The logit with all features absent."""
-    staleness_s: builtins.float
+    staleness_s: _builtins.float
     """As in PredictResponse."""
-    newest_event_ts_us: builtins.int
-    request_id: builtins.str
-    @property
-    def contributions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Contribution]:
+    newest_event_ts_us: _builtins.int
+    request_id: _builtins.str
+    @_builtins.property
+    def contributions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Contribution]:
         """One contribution per feature, in the model's feature order."""
 
-    @property
+    @_builtins.property
     def version(self) -> Global___ModelVersion: ...
     def __init__(
         self,
         *,
-        probability: builtins.float = ...,
-        logit: builtins.float = ...,
-        baseline: builtins.float = ...,
-        contributions: collections.abc.Iterable[Global___Contribution] | None = ...,
+        probability: _builtins.float = ...,
+        logit: _builtins.float = ...,
+        baseline: _builtins.float = ...,
+        contributions: _abc.Iterable[Global___Contribution] | None = ...,
         version: Global___ModelVersion | None = ...,
-        staleness_s: builtins.float = ...,
-        newest_event_ts_us: builtins.int = ...,
-        request_id: builtins.str = ...,
+        staleness_s: _builtins.float = ...,
+        newest_event_ts_us: _builtins.int = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["version", b"version"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["baseline", b"baseline", "contributions", b"contributions", "logit", b"logit", "newest_event_ts_us", b"newest_event_ts_us", "probability", b"probability", "request_id", b"request_id", "staleness_s", b"staleness_s", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["baseline", b"baseline", "contributions", b"contributions", "logit", b"logit", "newest_event_ts_us", b"newest_event_ts_us", "probability", b"probability", "request_id", b"request_id", "staleness_s", b"staleness_s", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ExplainResponse: typing_extensions.TypeAlias = ExplainResponse
+Global___ExplainResponse: _TypeAlias = ExplainResponse  # noqa: Y015
 
-@typing.final
-class Contribution(google.protobuf.message.Message):
+@_typing.final
+class Contribution(_message.Message):
     """A feature's contribution to the logit: its Shapley value, alone + together."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FEATURE_FIELD_NUMBER: builtins.int
-    ALONE_FIELD_NUMBER: builtins.int
-    TOGETHER_FIELD_NUMBER: builtins.int
-    UNKNOWN_FIDS_FIELD_NUMBER: builtins.int
-    feature: builtins.str
-    alone: builtins.float
+    FEATURE_FIELD_NUMBER: _builtins.int
+    ALONE_FIELD_NUMBER: _builtins.int
+    TOGETHER_FIELD_NUMBER: _builtins.int
+    UNKNOWN_FIDS_FIELD_NUMBER: _builtins.int
+    feature: _builtins.str
+    alone: _builtins.float
     """The main effect: the feature's contribution if all other features are absent."""
-    together: builtins.float
+    together: _builtins.float
     """The feature's share of its interactions with other features. A pair's effect is split evenly."""
-    unknown_fids: builtins.int
+    unknown_fids: _builtins.int
     """The number of the feature's IDs that have no embedding because they are new, expired, or not yet admitted."""
     def __init__(
         self,
         *,
-        feature: builtins.str = ...,
-        alone: builtins.float = ...,
-        together: builtins.float = ...,
-        unknown_fids: builtins.int = ...,
+        feature: _builtins.str = ...,
+        alone: _builtins.float = ...,
+        together: _builtins.float = ...,
+        unknown_fids: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["alone", b"alone", "feature", b"feature", "together", b"together", "unknown_fids", b"unknown_fids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "feature", b"feature", "together", b"together", "unknown_fids", b"unknown_fids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Contribution: typing_extensions.TypeAlias = Contribution
+Global___Contribution: _TypeAlias = Contribution  # noqa: Y015
 
-@typing.final
-class ModelVersion(google.protobuf.message.Message):
+@_typing.final
+class ModelVersion(_message.Message):
     """The version of a replica's weights. It is a lower bound, since part of the next update may already be applied."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    SHARDS_FIELD_NUMBER: builtins.int
-    model: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
     """The model's fingerprint. It changes when the job's features or model change."""
-    @property
-    def shards(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ShardVersion]: ...
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardVersion]: ...
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
-        shards: collections.abc.Iterable[Global___ShardVersion] | None = ...,
+        model: _builtins.str = ...,
+        shards: _abc.Iterable[Global___ShardVersion] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["model", b"model", "shards", b"shards"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ModelVersion: typing_extensions.TypeAlias = ModelVersion
+Global___ModelVersion: _TypeAlias = ModelVersion  # noqa: Y015
 
-@typing.final
-class ShardVersion(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShardVersion(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SHARD_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    shard: builtins.int
-    generation: builtins.int
-    epoch: builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    generation: _builtins.int
+    epoch: _builtins.int
     """The shard's last sync epoch that the replica has completely applied."""
-    event_ts_us: builtins.int
+    event_ts_us: _builtins.int
     """The shard's event clock when that epoch was sealed, in microseconds since the Unix epoch."""
     def __init__(
         self,
         *,
-        shard: builtins.int = ...,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        event_ts_us: builtins.int = ...,
+        shard: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        event_ts_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "event_ts_us", b"event_ts_us", "generation", b"generation", "shard", b"shard"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "event_ts_us", b"event_ts_us", "generation", b"generation", "shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ShardVersion: typing_extensions.TypeAlias = ShardVersion
+Global___ShardVersion: _TypeAlias = ShardVersion  # noqa: Y015
 
-@typing.final
-class GetModelRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetModelRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    model: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
     """The model's name, or the alias live or candidate. The default is the live model."""
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
+        model: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetModelRequest: typing_extensions.TypeAlias = GetModelRequest
+Global___GetModelRequest: _TypeAlias = GetModelRequest  # noqa: Y015
 
-@typing.final
-class GetModelResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetModelResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    STALENESS_S_FIELD_NUMBER: builtins.int
-    NEWEST_EVENT_TS_US_FIELD_NUMBER: builtins.int
-    READY_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    MAX_CANDIDATES_FIELD_NUMBER: builtins.int
-    FEATURES_FIELD_NUMBER: builtins.int
-    MODELS_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    STALENESS_S_FIELD_NUMBER: _builtins.int
+    NEWEST_EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    MAX_CANDIDATES_FIELD_NUMBER: _builtins.int
+    FEATURES_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name by which requests select the model."""
-    staleness_s: builtins.float
+    staleness_s: _builtins.float
     """As in PredictResponse."""
-    newest_event_ts_us: builtins.int
-    ready: builtins.bool
-    rows: builtins.int
-    max_candidates: builtins.int
-    @property
+    newest_event_ts_us: _builtins.int
+    ready: _builtins.bool
+    rows: _builtins.int
+    max_candidates: _builtins.int
+    @_builtins.property
     def version(self) -> Global___ModelVersion: ...
-    @property
-    def features(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Feature]: ...
-    @property
-    def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Arm]:
+    @_builtins.property
+    def features(self) -> _containers.RepeatedCompositeFieldContainer[Global___Feature]: ...
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___Arm]:
         """All models of this server, the live one first."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
         version: Global___ModelVersion | None = ...,
-        staleness_s: builtins.float = ...,
-        newest_event_ts_us: builtins.int = ...,
-        ready: builtins.bool = ...,
-        rows: builtins.int = ...,
-        max_candidates: builtins.int = ...,
-        features: collections.abc.Iterable[Global___Feature] | None = ...,
-        models: collections.abc.Iterable[Global___Arm] | None = ...,
+        staleness_s: _builtins.float = ...,
+        newest_event_ts_us: _builtins.int = ...,
+        ready: _builtins.bool = ...,
+        rows: _builtins.int = ...,
+        max_candidates: _builtins.int = ...,
+        features: _abc.Iterable[Global___Feature] | None = ...,
+        models: _abc.Iterable[Global___Arm] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["version", b"version"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["features", b"features", "max_candidates", b"max_candidates", "models", b"models", "name", b"name", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "staleness_s", b"staleness_s", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["features", b"features", "max_candidates", b"max_candidates", "models", b"models", "name", b"name", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "staleness_s", b"staleness_s", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetModelResponse: typing_extensions.TypeAlias = GetModelResponse
+Global___GetModelResponse: _TypeAlias = GetModelResponse  # noqa: Y015
 
-@typing.final
-class Arm(google.protobuf.message.Message):
+@_typing.final
+class Arm(_message.Message):
     """A model on the server, and its share of the requests that do not name a model."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    LABEL_FIELD_NUMBER: builtins.int
-    SHARE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    label: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    label: _builtins.str
     """"live" for the model that gets all unassigned traffic, and "candidate" for a challenger."""
-    share: builtins.float
+    share: _builtins.float
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        label: builtins.str = ...,
-        share: builtins.float = ...,
+        name: _builtins.str = ...,
+        label: _builtins.str = ...,
+        share: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["label", b"label", "name", b"name", "share", b"share"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["label", b"label", "name", b"name", "share", b"share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Arm: typing_extensions.TypeAlias = Arm
+Global___Arm: _TypeAlias = Arm  # noqa: Y015
 
-@typing.final
-class Feature(google.protobuf.message.Message):
+@_typing.final
+class Feature(_message.Message):
     """A column that a request may carry."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    TYPES_FIELD_NUMBER: builtins.int
-    MULTI_VALUED_FIELD_NUMBER: builtins.int
-    REQUIRED_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    kind: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    TYPES_FIELD_NUMBER: _builtins.int
+    MULTI_VALUED_FIELD_NUMBER: _builtins.int
+    REQUIRED_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    kind: _builtins.str
     """How the model uses the column: categorical, multi_valued, numeric, ..."""
-    multi_valued: builtins.bool
-    required: builtins.bool
-    size: builtins.int
+    multi_valued: _builtins.bool
+    required: _builtins.bool
+    size: _builtins.int
     """The number of dimensions if the column is a vector, and otherwise 0."""
-    @property
-    def types(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def types(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The accepted value types, out of string, int, number, bool."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        kind: builtins.str = ...,
-        types: collections.abc.Iterable[builtins.str] | None = ...,
-        multi_valued: builtins.bool = ...,
-        required: builtins.bool = ...,
-        size: builtins.int = ...,
+        name: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        types: _abc.Iterable[_builtins.str] | None = ...,
+        multi_valued: _builtins.bool = ...,
+        required: _builtins.bool = ...,
+        size: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["kind", b"kind", "multi_valued", b"multi_valued", "name", b"name", "required", b"required", "size", b"size", "types", b"types"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "multi_valued", b"multi_valued", "name", b"name", "required", b"required", "size", b"size", "types", b"types"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Feature: typing_extensions.TypeAlias = Feature
+Global___Feature: _TypeAlias = Feature  # noqa: Y015
 
-@typing.final
-class GetItemsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetItemsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    PAGE_FIELD_NUMBER: builtins.int
-    page: builtins.str
+    ITEMS_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    page: _builtins.str
     """The next_page of the previous list."""
-    @property
-    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IDs of the items to describe. If there are none, the response lists IDs instead."""
 
     def __init__(
         self,
         *,
-        items: collections.abc.Iterable[builtins.str] | None = ...,
-        page: builtins.str = ...,
+        items: _abc.Iterable[_builtins.str] | None = ...,
+        page: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["items", b"items", "page", b"page"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "page", b"page"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetItemsRequest: typing_extensions.TypeAlias = GetItemsRequest
+Global___GetItemsRequest: _TypeAlias = GetItemsRequest  # noqa: Y015
 
-@typing.final
-class GetItemsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetItemsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    IDS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_FIELD_NUMBER: builtins.int
-    next_page: builtins.str
+    ITEMS_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_FIELD_NUMBER: _builtins.int
+    next_page: _builtins.str
     """Empty on the last page."""
-    @property
-    def items(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Item]:
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___Item]:
         """The requested items, in request order."""
 
-    @property
-    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """A page of the items whose state is available or unavailable."""
 
     def __init__(
         self,
         *,
-        items: collections.abc.Iterable[Global___Item] | None = ...,
-        ids: collections.abc.Iterable[builtins.str] | None = ...,
-        next_page: builtins.str = ...,
+        items: _abc.Iterable[Global___Item] | None = ...,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+        next_page: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ids", b"ids", "items", b"items", "next_page", b"next_page"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids", "items", b"items", "next_page", b"next_page"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetItemsResponse: typing_extensions.TypeAlias = GetItemsResponse
+Global___GetItemsResponse: _TypeAlias = GetItemsResponse  # noqa: Y015
 
-@typing.final
-class Item(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Item(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEM_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    ATTRIBUTES_JSON_FIELD_NUMBER: builtins.int
-    item: builtins.str
-    state: builtins.str
+    ITEM_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_JSON_FIELD_NUMBER: _builtins.int
+    item: _builtins.str
+    state: _builtins.str
     """One of: available, unavailable (by serve.recommend.available), withdrawn, unknown."""
-    attributes_json: builtins.str
+    attributes_json: _builtins.str
     """A JSON object with the attributes by column, except vectors. Without keep_names, a string is "#" and its hash."""
     def __init__(
         self,
         *,
-        item: builtins.str = ...,
-        state: builtins.str = ...,
-        attributes_json: builtins.str = ...,
+        item: _builtins.str = ...,
+        state: _builtins.str = ...,
+        attributes_json: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["attributes_json", b"attributes_json", "item", b"item", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attributes_json", b"attributes_json", "item", b"item", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Item: typing_extensions.TypeAlias = Item
+Global___Item: _TypeAlias = Item  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from trilith.serving import predict_pb2 as trilith_dot_serving_dot_predict__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class PredictStub(object):
+class PredictStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -61,7 +61,7 @@ class PredictStub(object):
                 _registered_method=True)
 
 
-class PredictServicer(object):
+class PredictServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Predict(self, request, context):
@@ -148,7 +148,7 @@ def add_PredictServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Predict(object):
+class Predict:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod
@@ -287,7 +287,7 @@ class Predict(object):
             _registered_method=True)
 
 
-class ReceiptsStub(object):
+class ReceiptsStub:
     """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
 
     A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
@@ -308,7 +308,7 @@ class ReceiptsStub(object):
                 _registered_method=True)
 
 
-class ReceiptsServicer(object):
+class ReceiptsServicer:
     """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
 
     A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
@@ -340,7 +340,7 @@ def add_ReceiptsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Receipts(object):
+class Receipts:
     """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
 
     A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64

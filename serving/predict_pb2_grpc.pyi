@@ -12,118 +12,35 @@ An example request (features are named after the job file's columns):
   }' 127.0.0.1:8500 trilith.serving.v1.Predict/Predict
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
+from collections import abc as _abc
+from grpc import aio as _aio
+from trilith.serving import predict_pb2 as _predict_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import trilith.serving.predict_pb2
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_PredictPredictType = typing_extensions.TypeVar(
-    '_PredictPredictType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.PredictResponse,
-    ],
-)
 
-_PredictExplainType = typing_extensions.TypeVar(
-    '_PredictExplainType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.ExplainResponse,
-    ],
-)
-
-_PredictRecommendType = typing_extensions.TypeVar(
-    '_PredictRecommendType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.RecommendRequest,
-        trilith.serving.predict_pb2.RecommendResponse,
-    ],
-)
-
-_PredictGetItemsType = typing_extensions.TypeVar(
-    '_PredictGetItemsType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetItemsRequest,
-        trilith.serving.predict_pb2.GetItemsResponse,
-    ],
-)
-
-_PredictGetModelType = typing_extensions.TypeVar(
-    '_PredictGetModelType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetModelRequest,
-        trilith.serving.predict_pb2.GetModelResponse,
-    ],
-)
-
-class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _PredictRecommendType, _PredictGetItemsType, _PredictGetModelType]):
-    @typing.overload
-    def __init__(self: PredictStub[
-        grpc.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.PredictRequest,
-            trilith.serving.predict_pb2.PredictResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.PredictRequest,
-            trilith.serving.predict_pb2.ExplainResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.RecommendRequest,
-            trilith.serving.predict_pb2.RecommendResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.GetItemsRequest,
-            trilith.serving.predict_pb2.GetItemsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.GetModelRequest,
-            trilith.serving.predict_pb2.GetModelResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: PredictStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.PredictRequest,
-            trilith.serving.predict_pb2.PredictResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.PredictRequest,
-            trilith.serving.predict_pb2.ExplainResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.RecommendRequest,
-            trilith.serving.predict_pb2.RecommendResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.GetItemsRequest,
-            trilith.serving.predict_pb2.GetItemsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.GetModelRequest,
-            trilith.serving.predict_pb2.GetModelResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    Predict: _PredictPredictType
+class PredictStub:
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PredictAsyncStub: ...
+    Predict: _grpc.UnaryUnaryMultiCallable[_predict_pb2.PredictRequest, _predict_pb2.PredictResponse]
     """Returns each candidate's probability (or expected value, for a regression loss), in request order.
     The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
@@ -136,54 +53,57 @@ class PredictStub(typing.Generic[_PredictPredictType, _PredictExplainType, _Pred
     DEADLINE_EXCEEDED: the deadline passed before the response was ready.
     INTERNAL: a server error. The server's log has the details under the incident ID in the message.
     """
-
-    Explain: _PredictExplainType
+    Explain: _grpc.UnaryUnaryMultiCallable[_predict_pb2.PredictRequest, _predict_pb2.ExplainResponse]
     """Returns each feature's contribution to the logit of the first candidate. If the model's statistics compare the items of a
     slate, the other candidates are the rest of that slate; other models take a single candidate. An explanation costs a
     few thousand predictions, so use it for debugging, not for every user. The status codes are those of Predict.
     """
-
-    Recommend: _PredictRecommendType
+    Recommend: _grpc.UnaryUnaryMultiCallable[_predict_pb2.RecommendRequest, _predict_pb2.RecommendResponse]
     """Returns the top-k items among all that the model was trained on. The job must be a recommender or set
     serve.recommend. The status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
     """
-
-    GetItems: _PredictGetItemsType
+    GetItems: _grpc.UnaryUnaryMultiCallable[_predict_pb2.GetItemsRequest, _predict_pb2.GetItemsResponse]
     """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
-
-    GetModel: _PredictGetModelType
+    GetModel: _grpc.UnaryUnaryMultiCallable[_predict_pb2.GetModelRequest, _predict_pb2.GetModelResponse]
     """Describes the served model: the features that a request may carry, and how fresh the weights are."""
 
-PredictAsyncStub: typing_extensions.TypeAlias = PredictStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.PredictResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.PredictRequest,
-        trilith.serving.predict_pb2.ExplainResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.RecommendRequest,
-        trilith.serving.predict_pb2.RecommendResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetItemsRequest,
-        trilith.serving.predict_pb2.GetItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.GetModelRequest,
-        trilith.serving.predict_pb2.GetModelResponse,
-    ],
-]
+@_typing.type_check_only
+class PredictAsyncStub(PredictStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Predict: _aio.UnaryUnaryMultiCallable[_predict_pb2.PredictRequest, _predict_pb2.PredictResponse]  # type: ignore[assignment]
+    """Returns each candidate's probability (or expected value, for a regression loss), in request order.
+    The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
-class PredictServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+    INVALID_ARGUMENT: the request is invalid. The message names the feature and the candidate. Do not retry.
+    NOT_FOUND: this server does not have the model that the request names.
+    RESOURCE_EXHAUSTED: the message exceeds the server's size limit ("larger than max"); or the server is
+      overloaded, and the trailing metadata grpc-retry-pushback-ms gives the time to wait. Try another replica.
+    UNAVAILABLE: the replica has no model yet, or is shutting down. Try another replica.
+    CANCELLED: the server stopped before it responded. Try another replica.
+    DEADLINE_EXCEEDED: the deadline passed before the response was ready.
+    INTERNAL: a server error. The server's log has the details under the incident ID in the message.
+    """
+    Explain: _aio.UnaryUnaryMultiCallable[_predict_pb2.PredictRequest, _predict_pb2.ExplainResponse]  # type: ignore[assignment]
+    """Returns each feature's contribution to the logit of the first candidate. If the model's statistics compare the items of a
+    slate, the other candidates are the rest of that slate; other models take a single candidate. An explanation costs a
+    few thousand predictions, so use it for debugging, not for every user. The status codes are those of Predict.
+    """
+    Recommend: _aio.UnaryUnaryMultiCallable[_predict_pb2.RecommendRequest, _predict_pb2.RecommendResponse]  # type: ignore[assignment]
+    """Returns the top-k items among all that the model was trained on. The job must be a recommender or set
+    serve.recommend. The status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
+    """
+    GetItems: _aio.UnaryUnaryMultiCallable[_predict_pb2.GetItemsRequest, _predict_pb2.GetItemsResponse]  # type: ignore[assignment]
+    """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
+    GetModel: _aio.UnaryUnaryMultiCallable[_predict_pb2.GetModelRequest, _predict_pb2.GetModelResponse]  # type: ignore[assignment]
+    """Describes the served model: the features that a request may carry, and how fresh the weights are."""
+
+class PredictServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def Predict(
         self,
-        request: trilith.serving.predict_pb2.PredictRequest,
+        request: _predict_pb2.PredictRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.serving.predict_pb2.PredictResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.PredictResponse]]:
+    ) -> _typing.Union[_predict_pb2.PredictResponse, _abc.Awaitable[_predict_pb2.PredictResponse]]:
         """Returns each candidate's probability (or expected value, for a regression loss), in request order.
         The candidates are one slate. If the model's statistics compare them, splitting a request changes the predictions.
 
@@ -197,54 +117,46 @@ class PredictServicer(metaclass=abc.ABCMeta):
         INTERNAL: a server error. The server's log has the details under the incident ID in the message.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Explain(
         self,
-        request: trilith.serving.predict_pb2.PredictRequest,
+        request: _predict_pb2.PredictRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.serving.predict_pb2.ExplainResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.ExplainResponse]]:
+    ) -> _typing.Union[_predict_pb2.ExplainResponse, _abc.Awaitable[_predict_pb2.ExplainResponse]]:
         """Returns each feature's contribution to the logit of the first candidate. If the model's statistics compare the items of a
         slate, the other candidates are the rest of that slate; other models take a single candidate. An explanation costs a
         few thousand predictions, so use it for debugging, not for every user. The status codes are those of Predict.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Recommend(
         self,
-        request: trilith.serving.predict_pb2.RecommendRequest,
+        request: _predict_pb2.RecommendRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.serving.predict_pb2.RecommendResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.RecommendResponse]]:
+    ) -> _typing.Union[_predict_pb2.RecommendResponse, _abc.Awaitable[_predict_pb2.RecommendResponse]]:
         """Returns the top-k items among all that the model was trained on. The job must be a recommender or set
         serve.recommend. The status codes are those of Predict. A server that is still loading its items returns UNAVAILABLE.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetItems(
         self,
-        request: trilith.serving.predict_pb2.GetItemsRequest,
+        request: _predict_pb2.GetItemsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.serving.predict_pb2.GetItemsResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.GetItemsResponse]]:
+    ) -> _typing.Union[_predict_pb2.GetItemsResponse, _abc.Awaitable[_predict_pb2.GetItemsResponse]]:
         """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetModel(
         self,
-        request: trilith.serving.predict_pb2.GetModelRequest,
+        request: _predict_pb2.GetModelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.serving.predict_pb2.GetModelResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.GetModelResponse]]:
+    ) -> _typing.Union[_predict_pb2.GetModelResponse, _abc.Awaitable[_predict_pb2.GetModelResponse]]:
         """Describes the served model: the features that a request may carry, and how fresh the weights are."""
 
-def add_PredictServicer_to_server(servicer: PredictServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PredictServicer_to_server(servicer: PredictServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
-_ReceiptsReportType = typing_extensions.TypeVar(
-    '_ReceiptsReportType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.ReportRequest,
-        trilith.serving.predict_pb2.ReportResponse,
-    ],
-)
-
-class ReceiptsStub(typing.Generic[_ReceiptsReportType]):
+class ReceiptsStub:
     """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
 
     A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
@@ -252,35 +164,17 @@ class ReceiptsStub(typing.Generic[_ReceiptsReportType]):
     same connection. Without a receipt, it writes them after 10 seconds.
     """
 
-    @typing.overload
-    def __init__(self: ReceiptsStub[
-        grpc.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.ReportRequest,
-            trilith.serving.predict_pb2.ReportResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: ReceiptsStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.serving.predict_pb2.ReportRequest,
-            trilith.serving.predict_pb2.ReportResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    Report: _ReceiptsReportType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ReceiptsAsyncStub: ...
+    Report: _grpc.UnaryUnaryMultiCallable[_predict_pb2.ReportRequest, _predict_pb2.ReportResponse]
     """Reports the receipts of any number of requests. This is idempotent. It needs the same token as Predict, but does
     not count toward that token's rate limit.
     """
 
-ReceiptsAsyncStub: typing_extensions.TypeAlias = ReceiptsStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.predict_pb2.ReportRequest,
-        trilith.serving.predict_pb2.ReportResponse,
-    ],
-]
-
-class ReceiptsServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class ReceiptsAsyncStub(ReceiptsStub):
     """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
 
     A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
@@ -288,14 +182,28 @@ class ReceiptsServicer(metaclass=abc.ABCMeta):
     same connection. Without a receipt, it writes them after 10 seconds.
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Report: _aio.UnaryUnaryMultiCallable[_predict_pb2.ReportRequest, _predict_pb2.ReportResponse]  # type: ignore[assignment]
+    """Reports the receipts of any number of requests. This is idempotent. It needs the same token as Predict, but does
+    not count toward that token's rate limit.
+    """
+
+class ReceiptsServicer(metaclass=_abc_1.ABCMeta):
+    """Keeps responses that a client did not use (timed out, cancelled, hedged) from becoming impressions. It is optional.
+
+    A call to Predict or Recommend announces a receipt with the metadata `trilith-receipt`: a random string of at most 64
+    characters, new for each attempt. The server then holds the response's impressions until the receipt arrives over the
+    same connection. Without a receipt, it writes them after 10 seconds.
+    """
+
+    @_abc_1.abstractmethod
     def Report(
         self,
-        request: trilith.serving.predict_pb2.ReportRequest,
+        request: _predict_pb2.ReportRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.serving.predict_pb2.ReportResponse, collections.abc.Awaitable[trilith.serving.predict_pb2.ReportResponse]]:
+    ) -> _typing.Union[_predict_pb2.ReportResponse, _abc.Awaitable[_predict_pb2.ReportResponse]]:
         """Reports the receipts of any number of requests. This is idempotent. It needs the same token as Predict, but does
         not count toward that token's rate limit.
         """
 
-def add_ReceiptsServicer_to_server(servicer: ReceiptsServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ReceiptsServicer_to_server(servicer: ReceiptsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

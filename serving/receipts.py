@@ -9,7 +9,7 @@ A receipt is a string that the client sends with its request, and again in its r
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 _Held = TypeVar("_Held")
 
@@ -24,12 +24,12 @@ RECEIPT_TIMEOUT_S = 10.0
 _MOST_REMEMBERED = 100_000
 
 
-class _Awaited(NamedTuple, Generic[_Held]):
+class _Awaited[Held](NamedTuple):
     deadline_s: float
     response: _Held
 
 
-class AwaitedReceipts(Generic[_Held]):
+class AwaitedReceipts[Held]:
     """Responses whose impressions are not logged until the client confirms their use. Not thread-safe."""
 
     def __init__(self) -> None:

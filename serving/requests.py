@@ -108,7 +108,7 @@ def columnar_request(
             _fill_column(column, values, types)
             if len(types) > 1 and _changes_missing_values(column, values, types):
                 return None
-    except (TypeError, UnicodeError, FeatureValueError):
+    except TypeError, UnicodeError, FeatureValueError:
         return None  # row_wise_request() also reports the candidate
     return request if candidates else None
 

@@ -6,151 +6,174 @@ The Rows service, through which one part of a model serves its embeddings to the
 Only the servers of a job call it. Clients use the Predict service.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class ReadRowsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadRowsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PART_FIELD_NUMBER: builtins.int
-    PARTS_FIELD_NUMBER: builtins.int
-    TABLES_FIELD_NUMBER: builtins.int
-    part: builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
+    part: _builtins.int
     """The part (1 to parts) that the caller expects this server to hold, and the total number of parts."""
-    parts: builtins.int
-    @property
-    def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___WantedRows]: ...
+    parts: _builtins.int
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___WantedRows]: ...
     def __init__(
         self,
         *,
-        part: builtins.int = ...,
-        parts: builtins.int = ...,
-        tables: collections.abc.Iterable[Global___WantedRows] | None = ...,
+        part: _builtins.int = ...,
+        parts: _builtins.int = ...,
+        tables: _abc.Iterable[Global___WantedRows] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["part", b"part", "parts", b"parts", "tables", b"tables"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "parts", b"parts", "tables", b"tables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadRowsRequest: typing_extensions.TypeAlias = ReadRowsRequest
+Global___ReadRowsRequest: _TypeAlias = ReadRowsRequest  # noqa: Y015
 
-@typing.final
-class WantedRows(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WantedRows(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLE_FIELD_NUMBER: builtins.int
-    FIDS_FIELD_NUMBER: builtins.int
-    table: builtins.str
-    fids: builtins.bytes
+    TABLE_FIELD_NUMBER: _builtins.int
+    FIDS_FIELD_NUMBER: _builtins.int
+    table: _builtins.str
+    fids: _builtins.bytes
     """Distinct feature IDs that belong to this part, as little-endian 64-bit integers."""
     def __init__(
         self,
         *,
-        table: builtins.str = ...,
-        fids: builtins.bytes = ...,
+        table: _builtins.str = ...,
+        fids: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["fids", b"fids", "table", b"table"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fids", b"fids", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WantedRows: typing_extensions.TypeAlias = WantedRows
+Global___WantedRows: _TypeAlias = WantedRows  # noqa: Y015
 
-@typing.final
-class ReadRowsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadRowsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSION_FIELD_NUMBER: builtins.int
-    TABLES_FIELD_NUMBER: builtins.int
-    @property
+    VERSION_FIELD_NUMBER: _builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def version(self) -> Global___HeldVersion: ...
-    @property
-    def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___HeldRows]:
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldRows]:
         """One entry per requested table, in request order."""
 
     def __init__(
         self,
         *,
         version: Global___HeldVersion | None = ...,
-        tables: collections.abc.Iterable[Global___HeldRows] | None = ...,
+        tables: _abc.Iterable[Global___HeldRows] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["version", b"version"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["tables", b"tables", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tables", b"tables", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadRowsResponse: typing_extensions.TypeAlias = ReadRowsResponse
+Global___ReadRowsResponse: _TypeAlias = ReadRowsResponse  # noqa: Y015
 
-@typing.final
-class HeldRows(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HeldRows(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WEIGHTS_FIELD_NUMBER: builtins.int
-    UNKNOWN_FIELD_NUMBER: builtins.int
-    weights: builtins.bytes
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    UNKNOWN_FIELD_NUMBER: _builtins.int
+    weights: _builtins.bytes
     """The weights of each ID, row by row, as little-endian 32-bit floats."""
-    unknown: builtins.int
+    unknown: _builtins.int
     """The number of IDs that have no row. They get the weights of an unknown ID."""
     def __init__(
         self,
         *,
-        weights: builtins.bytes = ...,
-        unknown: builtins.int = ...,
+        weights: _builtins.bytes = ...,
+        unknown: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["unknown", b"unknown", "weights", b"weights"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["unknown", b"unknown", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HeldRows: typing_extensions.TypeAlias = HeldRows
+Global___HeldRows: _TypeAlias = HeldRows  # noqa: Y015
 
-@typing.final
-class HeldVersion(google.protobuf.message.Message):
+@_typing.final
+class HeldVersion(_message.Message):
     """The version of the server's rows. It is a lower bound, since part of the next update may already be applied."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    SHARDS_FIELD_NUMBER: builtins.int
-    model: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
     """The model's fingerprint."""
-    @property
-    def shards(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___HeldShard]:
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldShard]:
         """One entry per shard, in shard order."""
 
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
-        shards: collections.abc.Iterable[Global___HeldShard] | None = ...,
+        model: _builtins.str = ...,
+        shards: _abc.Iterable[Global___HeldShard] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["model", b"model", "shards", b"shards"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HeldVersion: typing_extensions.TypeAlias = HeldVersion
+Global___HeldVersion: _TypeAlias = HeldVersion  # noqa: Y015
 
-@typing.final
-class HeldShard(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HeldShard(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    SEALED_US_FIELD_NUMBER: builtins.int
-    generation: builtins.int
-    epoch: builtins.int
-    event_ts_us: builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    SEALED_US_FIELD_NUMBER: _builtins.int
+    generation: _builtins.int
+    epoch: _builtins.int
+    event_ts_us: _builtins.int
     """The shard's event clock and the time its last block was sealed, in microseconds since the Unix epoch."""
-    sealed_us: builtins.int
+    sealed_us: _builtins.int
     def __init__(
         self,
         *,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        event_ts_us: builtins.int = ...,
-        sealed_us: builtins.int = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        event_ts_us: _builtins.int = ...,
+        sealed_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "event_ts_us", b"event_ts_us", "generation", b"generation", "sealed_us", b"sealed_us"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "event_ts_us", b"event_ts_us", "generation", b"generation", "sealed_us", b"sealed_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___HeldShard: typing_extensions.TypeAlias = HeldShard
+Global___HeldShard: _TypeAlias = HeldShard  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from trilith.serving import rows_pb2 as trilith_dot_serving_dot_rows__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class RowsStub(object):
+class RowsStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -41,7 +41,7 @@ class RowsStub(object):
                 _registered_method=True)
 
 
-class RowsServicer(object):
+class RowsServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Read(self, request, context):
@@ -72,7 +72,7 @@ def add_RowsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Rows(object):
+class Rows:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -6,54 +6,35 @@ The Rows service, through which one part of a model serves its embeddings to the
 Only the servers of a job call it. Clients use the Predict service.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
+from collections import abc as _abc
+from grpc import aio as _aio
+from trilith.serving import rows_pb2 as _rows_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import trilith.serving.rows_pb2
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_RowsReadType = typing_extensions.TypeVar(
-    '_RowsReadType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.serving.rows_pb2.ReadRowsRequest,
-        trilith.serving.rows_pb2.ReadRowsResponse,
-    ],
-)
 
-class RowsStub(typing.Generic[_RowsReadType]):
-    @typing.overload
-    def __init__(self: RowsStub[
-        grpc.UnaryUnaryMultiCallable[
-            trilith.serving.rows_pb2.ReadRowsRequest,
-            trilith.serving.rows_pb2.ReadRowsResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: RowsStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.serving.rows_pb2.ReadRowsRequest,
-            trilith.serving.rows_pb2.ReadRowsResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    Read: _RowsReadType
+class RowsStub:
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> RowsAsyncStub: ...
+    Read: _grpc.UnaryUnaryMultiCallable[_rows_pb2.ReadRowsRequest, _rows_pb2.ReadRowsResponse]
     """Returns the rows of the given feature IDs. Each row is read either before or after a concurrent update.
 
     INVALID_ARGUMENT: this server has no such table.
@@ -62,20 +43,25 @@ class RowsStub(typing.Generic[_RowsReadType]):
       the same part.
     """
 
-RowsAsyncStub: typing_extensions.TypeAlias = RowsStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.serving.rows_pb2.ReadRowsRequest,
-        trilith.serving.rows_pb2.ReadRowsResponse,
-    ],
-]
+@_typing.type_check_only
+class RowsAsyncStub(RowsStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Read: _aio.UnaryUnaryMultiCallable[_rows_pb2.ReadRowsRequest, _rows_pb2.ReadRowsResponse]  # type: ignore[assignment]
+    """Returns the rows of the given feature IDs. Each row is read either before or after a concurrent update.
 
-class RowsServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+    INVALID_ARGUMENT: this server has no such table.
+    FAILED_PRECONDITION: this server holds another part of the model.
+    RESOURCE_EXHAUSTED, UNAVAILABLE, CANCELLED, DEADLINE_EXCEEDED, INTERNAL: as for Predict. Try another server of
+      the same part.
+    """
+
+class RowsServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def Read(
         self,
-        request: trilith.serving.rows_pb2.ReadRowsRequest,
+        request: _rows_pb2.ReadRowsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.serving.rows_pb2.ReadRowsResponse, collections.abc.Awaitable[trilith.serving.rows_pb2.ReadRowsResponse]]:
+    ) -> _typing.Union[_rows_pb2.ReadRowsResponse, _abc.Awaitable[_rows_pb2.ReadRowsResponse]]:
         """Returns the rows of the given feature IDs. Each row is read either before or after a concurrent update.
 
         INVALID_ARGUMENT: this server has no such table.
@@ -84,4 +70,4 @@ class RowsServicer(metaclass=abc.ABCMeta):
           the same part.
         """
 
-def add_RowsServicer_to_server(servicer: RowsServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_RowsServicer_to_server(servicer: RowsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

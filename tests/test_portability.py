@@ -150,11 +150,11 @@ def test_a_pickled_model_continues_in_less_address_space_if_it_fits(monkeypatch)
 @pytest.mark.parametrize(
     ("platform", "has_wheel"),
     [
-        ("3.11 linux x86_64", True),
+        ("3.14 linux x86_64", True),
         ("3.14 linux aarch64", True),
-        ("3.13 darwin arm64", True),
+        ("3.14 darwin arm64", True),
         ("3.15 linux x86_64", False),
-        ("3.13 darwin x86_64", False),
+        ("3.14 darwin x86_64", False),
     ],
 )
 def test_ray_is_required_if_it_has_a_wheel(platform, has_wheel):

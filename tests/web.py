@@ -76,7 +76,7 @@ class Web:
         """None: nobody answers."""
         try:
             return self.send_unchecked(path).status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
 
     @cached_property

@@ -18,6 +18,7 @@ The progress (PassProgress) is kept in the ledger, and so is saved with checkpoi
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import closing
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -25,14 +26,16 @@ from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.ordering.passes import partition_name_in_pass, pass_number
 from trilith.ingest.stream.prefetch import IDLE, Idle
 from trilith.model.assembly.assemble import select_rows
-from trilith.ps.client import RoutingClient
 from trilith.ps.messages import LayerUpdate, Push
 from trilith.ps.stream import Positions, Span, parse_stage_partition
 from trilith.worker.accounting.state import PassProgress
-from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.stream.preparation import PreparedBatch
 
-Scan = Generator[PreparedBatch | Idle, None, None]
+if TYPE_CHECKING:
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.assigned_stream import AssignedStream
+
+Scan = Generator[PreparedBatch | Idle]
 
 # A job with fewer new records keeps all its passes, because the held-out loss would be too noisy.
 FEWEST_RECORDS = 500

@@ -18,19 +18,22 @@ In a longer stream, later checks would outweigh them.
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.jit.compilation import is_compiling
-from trilith.ingest.stream.prefetch import Prefetcher
-from trilith.ps.client import RoutingClient
-from trilith.worker.assigned_stream import AssignedStream
-from trilith.worker.learner_factory import LearnerFactory
 from trilith.worker.learning.learners import Ready
-from trilith.worker.metrics.spec import MetricsSpec
-from trilith.worker.stream.pacing import Pacing
-from trilith.worker.stream.preparation import PreparedBatch
-from trilith.worker.stream.reader import StreamRequest
+
+if TYPE_CHECKING:
+    from trilith.ingest.stream.prefetch import Prefetcher
+    from trilith.ps.client import RoutingClient
+    from trilith.worker.assigned_stream import AssignedStream
+    from trilith.worker.learner_factory import LearnerFactory
+    from trilith.worker.metrics.spec import MetricsSpec
+    from trilith.worker.stream.pacing import Pacing
+    from trilith.worker.stream.preparation import PreparedBatch
+    from trilith.worker.stream.reader import StreamRequest
 
 # Waits up to this many seconds for the next batch, and returns it or None. Raises StopIteration after the last batch.
 NextBatch = Callable[[float], Ready | None]

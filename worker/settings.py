@@ -2,16 +2,18 @@
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from trilith.base.section import Count, Duration, Size, Text, bounded, key, section, written_as
-from trilith.model.assembly.label_delay import LabelDelay
 from trilith.worker.metrics.spec import MetricsSection, MetricsSpec
-from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
-from trilith.worker.stream.event_keys import UniqueEvents
 from trilith.worker.stream.known_records import KnownRecords
 from trilith.worker.stream.replay import ReplaySpec
-from trilith.worker.stream.waiting_folder import WaitingFolder
+
+if TYPE_CHECKING:
+    from trilith.model.assembly.label_delay import LabelDelay
+    from trilith.worker.stream.batching import BatchSizeGrowth, DensityLimit
+    from trilith.worker.stream.event_keys import UniqueEvents
+    from trilith.worker.stream.waiting_folder import WaitingFolder
 
 # The default of train.max_wait. It is long enough for the coordinator to reassign the partitions of an unresponsive
 # worker, in all but the largest jobs. Those partitions therefore seldom fall behind the others.

@@ -180,6 +180,6 @@ def _gather(pipes: Sequence[Connection], watched: Sequence[Connection] = ()) -> 
             raise TraceError(f"the run did not finish within {TIMEOUT_S} s; use a shorter log")
         try:
             messages[ready[0]] = ready[0].recv()
-        except (EOFError, ConnectionError):
+        except EOFError, ConnectionError:
             raise TraceError("a worker or a shard failed; see its error above") from None
     return [messages[pipe] for pipe in pipes]

@@ -11,28 +11,28 @@ Examples (if the job requires a token, add -H 'authorization: Bearer TOKEN'):
     127.0.0.1:8600 trilith.admin.v1.Admin/Rollback
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _Pausable:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PausableEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Pausable.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PausableEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Pausable.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PAUSABLE_UNSPECIFIED: _Pausable.ValueType  # 0
     PAUSABLE_TRAINING: _Pausable.ValueType  # 1
     PAUSABLE_PUBLISHING: _Pausable.ValueType  # 2
@@ -43,1652 +43,1934 @@ class Pausable(_Pausable, metaclass=_PausableEnumTypeWrapper):
 PAUSABLE_UNSPECIFIED: Pausable.ValueType  # 0
 PAUSABLE_TRAINING: Pausable.ValueType  # 1
 PAUSABLE_PUBLISHING: Pausable.ValueType  # 2
-Global___Pausable: typing_extensions.TypeAlias = Pausable
+Global___Pausable: _TypeAlias = Pausable  # noqa: Y015
 
-@typing.final
-class GetStatusRequest(google.protobuf.message.Message):
+@_typing.final
+class GetStatusRequest(_message.Message):
     """Fields ending in _us are microseconds since the Unix epoch, in wall time unless the name says "event".
     A position is the first offset of a stream partition that is not applied yet. An epoch is a model version.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GetStatusRequest: typing_extensions.TypeAlias = GetStatusRequest
+Global___GetStatusRequest: _TypeAlias = GetStatusRequest  # noqa: Y015
 
-@typing.final
-class JobStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class JobStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MetricsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MetricsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Metric: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Metric | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class QuarantinedEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class QuarantinedEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class SkipsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class SkipsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Ranges: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Ranges | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    JOB_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    PID_FIELD_NUMBER: builtins.int
-    HOST_FIELD_NUMBER: builtins.int
-    STARTED_US_FIELD_NUMBER: builtins.int
-    NOW_US_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    PAUSED_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    EXAMPLES_FIELD_NUMBER: builtins.int
-    EXAMPLES_PER_S_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    METRICS_FIELD_NUMBER: builtins.int
-    QUARANTINED_FIELD_NUMBER: builtins.int
-    SKIPS_FIELD_NUMBER: builtins.int
-    SHARDS_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    STORE_FIELD_NUMBER: builtins.int
-    GUARD_FIELD_NUMBER: builtins.int
-    MODELS_FIELD_NUMBER: builtins.int
-    OPERATIONS_FIELD_NUMBER: builtins.int
-    PROBLEMS_FIELD_NUMBER: builtins.int
-    ACTIVE_WORKERS_FIELD_NUMBER: builtins.int
-    IDLE_WORKERS_REASON_FIELD_NUMBER: builtins.int
-    CODE_HASH_FIELD_NUMBER: builtins.int
-    BALANCES_FIELD_NUMBER: builtins.int
-    job: builtins.str
-    model: builtins.str
-    version: builtins.str
-    pid: builtins.int
-    host: builtins.str
-    started_us: builtins.int
-    now_us: builtins.int
-    state: builtins.str
+    JOB_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    STARTED_US_FIELD_NUMBER: _builtins.int
+    NOW_US_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    EXAMPLES_FIELD_NUMBER: _builtins.int
+    EXAMPLES_PER_S_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    METRICS_FIELD_NUMBER: _builtins.int
+    QUARANTINED_FIELD_NUMBER: _builtins.int
+    SKIPS_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    GUARD_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
+    OPERATIONS_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    ACTIVE_WORKERS_FIELD_NUMBER: _builtins.int
+    IDLE_WORKERS_REASON_FIELD_NUMBER: _builtins.int
+    CODE_HASH_FIELD_NUMBER: _builtins.int
+    BALANCES_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    model: _builtins.str
+    version: _builtins.str
+    pid: _builtins.int
+    host: _builtins.str
+    started_us: _builtins.int
+    now_us: _builtins.int
+    state: _builtins.str
     """One of: training, paused, rolling back, resharding, failing over, finished, stopped, failed."""
-    generation: builtins.int
-    epoch: builtins.int
-    examples: builtins.int
-    examples_per_s: builtins.float
-    event_ts_us: builtins.int
-    active_workers: builtins.int
+    generation: _builtins.int
+    epoch: _builtins.int
+    examples: _builtins.int
+    examples_per_s: _builtins.float
+    event_ts_us: _builtins.int
+    active_workers: _builtins.int
     """The number of workers that own partitions. If other workers are idle, the reason is not empty."""
-    idle_workers_reason: builtins.str
-    code_hash: builtins.str
+    idle_workers_reason: _builtins.str
+    code_hash: _builtins.str
     """The hash of the job's own Python files, or empty if it has none."""
-    @property
-    def paused(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[Global___Pausable.ValueType]: ...
-    @property
-    def metrics(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Metric]:
+    @_builtins.property
+    def paused(self) -> _containers.RepeatedScalarFieldContainer[Global___Pausable.ValueType]: ...
+    @_builtins.property
+    def metrics(self) -> _containers.MessageMap[_builtins.str, Global___Metric]:
         """Progressive validation metrics, for the latest closed window and for the whole run."""
 
-    @property
-    def quarantined(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def quarantined(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of rejected records, by reason."""
 
-    @property
-    def skips(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Ranges]:
+    @_builtins.property
+    def skips(self) -> _containers.MessageMap[_builtins.str, Global___Ranges]:
         """The ranges that rollbacks have excluded from every replay of the stream, by partition."""
 
-    @property
-    def shards(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ShardStatus]: ...
-    @property
-    def replicas(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ReplicaStatus]: ...
-    @property
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardStatus]: ...
+    @_builtins.property
+    def replicas(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReplicaStatus]: ...
+    @_builtins.property
     def store(self) -> Global___StoreStatus:
         """Absent if the job has no store or no guard, respectively."""
 
-    @property
+    @_builtins.property
     def guard(self) -> Global___GuardStatus: ...
-    @property
-    def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ServedModel]:
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServedModel]:
         """The served models without their scores, live model first."""
 
-    @property
-    def operations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Operation]:
+    @_builtins.property
+    def operations(self) -> _containers.RepeatedCompositeFieldContainer[Global___Operation]:
         """The admin operations in progress. While an operation is only waiting, `state` describes the workers."""
 
-    @property
-    def problems(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Problem]:
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
         """Ordered by severity, with each cause before its consequences."""
 
-    @property
-    def balances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Balance]:
+    @_builtins.property
+    def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Balance]:
         """The records that the joiners have accepted, by kind. Empty if the job has no joiner."""
 
     def __init__(
         self,
         *,
-        job: builtins.str = ...,
-        model: builtins.str = ...,
-        version: builtins.str = ...,
-        pid: builtins.int = ...,
-        host: builtins.str = ...,
-        started_us: builtins.int = ...,
-        now_us: builtins.int = ...,
-        state: builtins.str = ...,
-        paused: collections.abc.Iterable[Global___Pausable.ValueType] | None = ...,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        examples: builtins.int = ...,
-        examples_per_s: builtins.float = ...,
-        event_ts_us: builtins.int = ...,
-        metrics: collections.abc.Mapping[builtins.str, Global___Metric] | None = ...,
-        quarantined: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        skips: collections.abc.Mapping[builtins.str, Global___Ranges] | None = ...,
-        shards: collections.abc.Iterable[Global___ShardStatus] | None = ...,
-        replicas: collections.abc.Iterable[Global___ReplicaStatus] | None = ...,
+        job: _builtins.str = ...,
+        model: _builtins.str = ...,
+        version: _builtins.str = ...,
+        pid: _builtins.int = ...,
+        host: _builtins.str = ...,
+        started_us: _builtins.int = ...,
+        now_us: _builtins.int = ...,
+        state: _builtins.str = ...,
+        paused: _abc.Iterable[Global___Pausable.ValueType] | None = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        examples: _builtins.int = ...,
+        examples_per_s: _builtins.float = ...,
+        event_ts_us: _builtins.int = ...,
+        metrics: _abc.Mapping[_builtins.str, Global___Metric] | None = ...,
+        quarantined: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        skips: _abc.Mapping[_builtins.str, Global___Ranges] | None = ...,
+        shards: _abc.Iterable[Global___ShardStatus] | None = ...,
+        replicas: _abc.Iterable[Global___ReplicaStatus] | None = ...,
         store: Global___StoreStatus | None = ...,
         guard: Global___GuardStatus | None = ...,
-        models: collections.abc.Iterable[Global___ServedModel] | None = ...,
-        operations: collections.abc.Iterable[Global___Operation] | None = ...,
-        problems: collections.abc.Iterable[Global___Problem] | None = ...,
-        active_workers: builtins.int = ...,
-        idle_workers_reason: builtins.str = ...,
-        code_hash: builtins.str = ...,
-        balances: collections.abc.Iterable[Global___Balance] | None = ...,
+        models: _abc.Iterable[Global___ServedModel] | None = ...,
+        operations: _abc.Iterable[Global___Operation] | None = ...,
+        problems: _abc.Iterable[Global___Problem] | None = ...,
+        active_workers: _builtins.int = ...,
+        idle_workers_reason: _builtins.str = ...,
+        code_hash: _builtins.str = ...,
+        balances: _abc.Iterable[Global___Balance] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["guard", b"guard", "store", b"store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["active_workers", b"active_workers", "balances", b"balances", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "store", b"store"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_workers", b"active_workers", "balances", b"balances", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___JobStatus: typing_extensions.TypeAlias = JobStatus
+Global___JobStatus: _TypeAlias = JobStatus  # noqa: Y015
 
-@typing.final
-class Balance(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Balance(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class OutcomesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class OutcomesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    KIND_FIELD_NUMBER: builtins.int
-    ACCEPTED_FIELD_NUMBER: builtins.int
-    OUTCOMES_FIELD_NUMBER: builtins.int
-    kind: builtins.str
+    KIND_FIELD_NUMBER: _builtins.int
+    ACCEPTED_FIELD_NUMBER: _builtins.int
+    OUTCOMES_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
     """impressions, actions, examples or candidates."""
-    accepted: builtins.int
-    @property
-    def outcomes(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    accepted: _builtins.int
+    @_builtins.property
+    def outcomes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of records with each outcome, such as "waiting". They add up to `accepted`."""
 
     def __init__(
         self,
         *,
-        kind: builtins.str = ...,
-        accepted: builtins.int = ...,
-        outcomes: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        kind: _builtins.str = ...,
+        accepted: _builtins.int = ...,
+        outcomes: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "kind", b"kind", "outcomes", b"outcomes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "kind", b"kind", "outcomes", b"outcomes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Balance: typing_extensions.TypeAlias = Balance
+Global___Balance: _TypeAlias = Balance  # noqa: Y015
 
-@typing.final
-class Problem(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Problem(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEVEL_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    ADVICE_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    level: builtins.str
+    LEVEL_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    level: _builtins.str
     """"bad" if users or data are affected now, or "warning" if the problem needs attention soon."""
-    text: builtins.str
-    advice: builtins.str
-    kind: builtins.str
+    text: _builtins.str
+    advice: _builtins.str
+    kind: _builtins.str
     """The affected component: shard, source, learning, ..."""
-    cause: builtins.str
+    cause: _builtins.str
     """The text of the problem that most likely caused this one."""
     def __init__(
         self,
         *,
-        level: builtins.str = ...,
-        text: builtins.str = ...,
-        advice: builtins.str = ...,
-        kind: builtins.str = ...,
-        cause: builtins.str = ...,
+        level: _builtins.str = ...,
+        text: _builtins.str = ...,
+        advice: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["advice", b"advice", "cause", b"cause", "kind", b"kind", "level", b"level", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "cause", b"cause", "kind", b"kind", "level", b"level", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Problem: typing_extensions.TypeAlias = Problem
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
 
-@typing.final
-class Operation(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Operation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    WAITS_FOR_FIELD_NUMBER: builtins.int
-    SINCE_US_FIELD_NUMBER: builtins.int
-    CANCELLABLE_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
+    SINCE_US_FIELD_NUMBER: _builtins.int
+    CANCELLABLE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name to pass to Cancel, such as "reshard to 3"."""
-    waits_for: builtins.str
+    waits_for: _builtins.str
     """The reason why the operation is waiting. Absent if it is running."""
-    since_us: builtins.int
-    cancellable: builtins.bool
+    since_us: _builtins.int
+    cancellable: _builtins.bool
     """True until the operation begins to change the job."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        waits_for: builtins.str | None = ...,
-        since_us: builtins.int = ...,
-        cancellable: builtins.bool = ...,
+        name: _builtins.str = ...,
+        waits_for: _builtins.str | None = ...,
+        since_us: _builtins.int = ...,
+        cancellable: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_waits_for", b"_waits_for", "waits_for", b"waits_for"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_waits_for", b"_waits_for", "cancellable", b"cancellable", "name", b"name", "since_us", b"since_us", "waits_for", b"waits_for"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_waits_for", b"_waits_for"]) -> typing.Literal["waits_for"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_waits_for", b"_waits_for", "waits_for", b"waits_for"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_waits_for", b"_waits_for", "cancellable", b"cancellable", "name", b"name", "since_us", b"since_us", "waits_for", b"waits_for"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__waits_for: _TypeAlias = _typing.Literal["waits_for"]  # noqa: Y015
+    _WhichOneofArgType__waits_for: _TypeAlias = _typing.Literal["_waits_for", b"_waits_for"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__waits_for) -> _WhichOneofReturnType__waits_for | None: ...
 
-Global___Operation: typing_extensions.TypeAlias = Operation
+Global___Operation: _TypeAlias = Operation  # noqa: Y015
 
-@typing.final
-class GuardStatus(google.protobuf.message.Message):
+@_typing.final
+class GuardStatus(_message.Message):
     """The guard keeps bad data from replicas. Its state is learning (collecting a baseline), watching or holding."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATE_FIELD_NUMBER: builtins.int
-    REASONS_FIELD_NUMBER: builtins.int
-    SINCE_US_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    state: builtins.str
-    since_us: builtins.int
-    epoch: builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REASONS_FIELD_NUMBER: _builtins.int
+    SINCE_US_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
+    since_us: _builtins.int
+    epoch: _builtins.int
     """The checkpoint that replicas serve during the hold, or 0 if they keep their current version."""
-    @property
-    def reasons(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why publishing is held, and since when."""
 
     def __init__(
         self,
         *,
-        state: builtins.str = ...,
-        reasons: collections.abc.Iterable[builtins.str] | None = ...,
-        since_us: builtins.int = ...,
-        epoch: builtins.int = ...,
+        state: _builtins.str = ...,
+        reasons: _abc.Iterable[_builtins.str] | None = ...,
+        since_us: _builtins.int = ...,
+        epoch: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "reasons", b"reasons", "since_us", b"since_us", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "reasons", b"reasons", "since_us", b"since_us", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___GuardStatus: typing_extensions.TypeAlias = GuardStatus
+Global___GuardStatus: _TypeAlias = GuardStatus  # noqa: Y015
 
-@typing.final
-class Metric(google.protobuf.message.Message):
+@_typing.final
+class Metric(_message.Message):
     """A metric's value, which is absent if it is not known yet."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALUE_FIELD_NUMBER: builtins.int
-    value: builtins.float
+    VALUE_FIELD_NUMBER: _builtins.int
+    value: _builtins.float
     def __init__(
         self,
         *,
-        value: builtins.float | None = ...,
+        value: _builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_value", b"_value", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_value", b"_value", "value", b"value"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_value", b"_value"]) -> typing.Literal["value"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_value", b"_value", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__value: _TypeAlias = _typing.Literal["value"]  # noqa: Y015
+    _WhichOneofArgType__value: _TypeAlias = _typing.Literal["_value", b"_value"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__value) -> _WhichOneofReturnType__value | None: ...
 
-Global___Metric: typing_extensions.TypeAlias = Metric
+Global___Metric: _TypeAlias = Metric  # noqa: Y015
 
-@typing.final
-class Ranges(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Ranges(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANGES_FIELD_NUMBER: builtins.int
-    @property
-    def ranges(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Range]: ...
+    RANGES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___Range]: ...
     def __init__(
         self,
         *,
-        ranges: collections.abc.Iterable[Global___Range] | None = ...,
+        ranges: _abc.Iterable[Global___Range] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ranges", b"ranges"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ranges", b"ranges"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Ranges: typing_extensions.TypeAlias = Ranges
+Global___Ranges: _TypeAlias = Ranges  # noqa: Y015
 
-@typing.final
-class Range(google.protobuf.message.Message):
+@_typing.final
+class Range(_message.Message):
     """The offsets [begin, end) of a partition."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BEGIN_FIELD_NUMBER: builtins.int
-    END_FIELD_NUMBER: builtins.int
-    begin: builtins.int
-    end: builtins.int
+    BEGIN_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    begin: _builtins.int
+    end: _builtins.int
     def __init__(
         self,
         *,
-        begin: builtins.int = ...,
-        end: builtins.int = ...,
+        begin: _builtins.int = ...,
+        end: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["begin", b"begin", "end", b"end"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin", b"begin", "end", b"end"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Range: typing_extensions.TypeAlias = Range
+Global___Range: _TypeAlias = Range  # noqa: Y015
 
-@typing.final
-class ShardStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShardStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class PositionsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class PositionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SHARD_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    ALLOCATED_BYTES_FIELD_NUMBER: builtins.int
-    PUSHES_APPLIED_FIELD_NUMBER: builtins.int
-    PUSHES_REPEATED_FIELD_NUMBER: builtins.int
-    STANDBY_EPOCH_FIELD_NUMBER: builtins.int
-    GRADIENT_DELAY_FIELD_NUMBER: builtins.int
-    EVENT_TIME_SPREAD_S_FIELD_NUMBER: builtins.int
-    BATCHES_BEHIND_FIELD_NUMBER: builtins.int
-    MEMORY_LIMIT_BYTES_FIELD_NUMBER: builtins.int
-    MEMORY_FILL_FIELD_NUMBER: builtins.int
-    MEMORY_FULL_IN_S_FIELD_NUMBER: builtins.int
-    FAILED_SOLVES_FIELD_NUMBER: builtins.int
-    EXPIRY_GAP_FIELD_NUMBER: builtins.int
-    REFILLED_US_FIELD_NUMBER: builtins.int
-    shard: builtins.int
-    generation: builtins.int
-    epoch: builtins.int
-    event_ts_us: builtins.int
-    rows: builtins.int
-    allocated_bytes: builtins.int
-    pushes_applied: builtins.int
-    pushes_repeated: builtins.int
-    standby_epoch: builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    ALLOCATED_BYTES_FIELD_NUMBER: _builtins.int
+    PUSHES_APPLIED_FIELD_NUMBER: _builtins.int
+    PUSHES_REPEATED_FIELD_NUMBER: _builtins.int
+    STANDBY_EPOCH_FIELD_NUMBER: _builtins.int
+    GRADIENT_DELAY_FIELD_NUMBER: _builtins.int
+    EVENT_TIME_SPREAD_S_FIELD_NUMBER: _builtins.int
+    BATCHES_BEHIND_FIELD_NUMBER: _builtins.int
+    MEMORY_LIMIT_BYTES_FIELD_NUMBER: _builtins.int
+    MEMORY_FILL_FIELD_NUMBER: _builtins.int
+    MEMORY_FULL_IN_S_FIELD_NUMBER: _builtins.int
+    FAILED_SOLVES_FIELD_NUMBER: _builtins.int
+    EXPIRY_GAP_FIELD_NUMBER: _builtins.int
+    REFILLED_US_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    generation: _builtins.int
+    epoch: _builtins.int
+    event_ts_us: _builtins.int
+    rows: _builtins.int
+    allocated_bytes: _builtins.int
+    pushes_applied: _builtins.int
+    pushes_repeated: _builtins.int
+    standby_epoch: _builtins.int
     """The epoch of the shard's standby. Absent if there is no standby."""
-    gradient_delay: builtins.float
+    gradient_delay: _builtins.float
     """The recent mean number of other pushes applied between a batch's pull and its push."""
-    event_time_spread_s: builtins.float
+    event_time_spread_s: _builtins.float
     """Shard 0 only: the recent mean gap in event time between the slowest and the fastest worker."""
-    batches_behind: builtins.int
+    batches_behind: _builtins.int
     """Shard 0 only: batches that got no statistics or histories, because their worker was behind the others."""
-    memory_limit_bytes: builtins.int
+    memory_limit_bytes: _builtins.int
     """The memory limit for the shard's rows, the share of it in use, and the time left if the shard grows."""
-    memory_fill: builtins.float
-    memory_full_in_s: builtins.float
-    failed_solves: builtins.int
+    memory_fill: _builtins.float
+    memory_full_in_s: _builtins.float
+    failed_solves: _builtins.int
     """Steps of a stacked regression on this shard that failed, and kept its weights."""
-    expiry_gap: builtins.str
+    expiry_gap: _builtins.str
     """The latest gap in the stream that expired most embeddings of a feature, and the event time one TTL later."""
-    refilled_us: builtins.int
-    @property
-    def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
+    refilled_us: _builtins.int
+    @_builtins.property
+    def positions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
         self,
         *,
-        shard: builtins.int = ...,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        event_ts_us: builtins.int = ...,
-        positions: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        rows: builtins.int = ...,
-        allocated_bytes: builtins.int = ...,
-        pushes_applied: builtins.int = ...,
-        pushes_repeated: builtins.int = ...,
-        standby_epoch: builtins.int | None = ...,
-        gradient_delay: builtins.float = ...,
-        event_time_spread_s: builtins.float = ...,
-        batches_behind: builtins.int = ...,
-        memory_limit_bytes: builtins.int | None = ...,
-        memory_fill: builtins.float = ...,
-        memory_full_in_s: builtins.float | None = ...,
-        failed_solves: builtins.int = ...,
-        expiry_gap: builtins.str = ...,
-        refilled_us: builtins.int = ...,
+        shard: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        event_ts_us: _builtins.int = ...,
+        positions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        rows: _builtins.int = ...,
+        allocated_bytes: _builtins.int = ...,
+        pushes_applied: _builtins.int = ...,
+        pushes_repeated: _builtins.int = ...,
+        standby_epoch: _builtins.int | None = ...,
+        gradient_delay: _builtins.float = ...,
+        event_time_spread_s: _builtins.float = ...,
+        batches_behind: _builtins.int = ...,
+        memory_limit_bytes: _builtins.int | None = ...,
+        memory_fill: _builtins.float = ...,
+        memory_full_in_s: _builtins.float | None = ...,
+        failed_solves: _builtins.int = ...,
+        expiry_gap: _builtins.str = ...,
+        refilled_us: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "standby_epoch", b"standby_epoch"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "expiry_gap", b"expiry_gap", "failed_solves", b"failed_solves", "generation", b"generation", "gradient_delay", b"gradient_delay", "memory_fill", b"memory_fill", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "refilled_us", b"refilled_us", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_memory_full_in_s", b"_memory_full_in_s"]) -> typing.Literal["memory_full_in_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_memory_limit_bytes", b"_memory_limit_bytes"]) -> typing.Literal["memory_limit_bytes"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_standby_epoch", b"_standby_epoch"]) -> typing.Literal["standby_epoch"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "standby_epoch", b"standby_epoch"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_memory_full_in_s", b"_memory_full_in_s", "_memory_limit_bytes", b"_memory_limit_bytes", "_standby_epoch", b"_standby_epoch", "allocated_bytes", b"allocated_bytes", "batches_behind", b"batches_behind", "epoch", b"epoch", "event_time_spread_s", b"event_time_spread_s", "event_ts_us", b"event_ts_us", "expiry_gap", b"expiry_gap", "failed_solves", b"failed_solves", "generation", b"generation", "gradient_delay", b"gradient_delay", "memory_fill", b"memory_fill", "memory_full_in_s", b"memory_full_in_s", "memory_limit_bytes", b"memory_limit_bytes", "positions", b"positions", "pushes_applied", b"pushes_applied", "pushes_repeated", b"pushes_repeated", "refilled_us", b"refilled_us", "rows", b"rows", "shard", b"shard", "standby_epoch", b"standby_epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__memory_full_in_s: _TypeAlias = _typing.Literal["memory_full_in_s"]  # noqa: Y015
+    _WhichOneofArgType__memory_full_in_s: _TypeAlias = _typing.Literal["_memory_full_in_s", b"_memory_full_in_s"]  # noqa: Y015
+    _WhichOneofReturnType__memory_limit_bytes: _TypeAlias = _typing.Literal["memory_limit_bytes"]  # noqa: Y015
+    _WhichOneofArgType__memory_limit_bytes: _TypeAlias = _typing.Literal["_memory_limit_bytes", b"_memory_limit_bytes"]  # noqa: Y015
+    _WhichOneofReturnType__standby_epoch: _TypeAlias = _typing.Literal["standby_epoch"]  # noqa: Y015
+    _WhichOneofArgType__standby_epoch: _TypeAlias = _typing.Literal["_standby_epoch", b"_standby_epoch"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_full_in_s) -> _WhichOneofReturnType__memory_full_in_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__memory_limit_bytes) -> _WhichOneofReturnType__memory_limit_bytes | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__standby_epoch) -> _WhichOneofReturnType__standby_epoch | None: ...
 
-Global___ShardStatus: typing_extensions.TypeAlias = ShardStatus
+Global___ShardStatus: _TypeAlias = ShardStatus  # noqa: Y015
 
-@typing.final
-class ReplicaStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReplicaStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class RemovedFeaturesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class RemovedFeaturesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    ADDRESS_FIELD_NUMBER: builtins.int
-    READY_FIELD_NUMBER: builtins.int
-    EPOCHS_FIELD_NUMBER: builtins.int
-    GENERATIONS_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    STALENESS_P50_S_FIELD_NUMBER: builtins.int
-    STALENESS_P99_S_FIELD_NUMBER: builtins.int
-    LAST_ERROR_FIELD_NUMBER: builtins.int
-    AGE_S_FIELD_NUMBER: builtins.int
-    NEWEST_EVENT_TS_US_FIELD_NUMBER: builtins.int
-    SERVING_PID_FIELD_NUMBER: builtins.int
-    WHY_IN_THREADS_FIELD_NUMBER: builtins.int
-    LAYERS_AGE_S_FIELD_NUMBER: builtins.int
-    REMOVED_FEATURES_FIELD_NUMBER: builtins.int
-    address: builtins.str
-    ready: builtins.bool
-    rows: builtins.int
-    staleness_p50_s: builtins.float
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    GENERATIONS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    STALENESS_P50_S_FIELD_NUMBER: _builtins.int
+    STALENESS_P99_S_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    AGE_S_FIELD_NUMBER: _builtins.int
+    NEWEST_EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    SERVING_PID_FIELD_NUMBER: _builtins.int
+    WHY_IN_THREADS_FIELD_NUMBER: _builtins.int
+    LAYERS_AGE_S_FIELD_NUMBER: _builtins.int
+    REMOVED_FEATURES_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    ready: _builtins.bool
+    rows: _builtins.int
+    staleness_p50_s: _builtins.float
     """The recent delay from reading an example to serving a model that was trained on it."""
-    staleness_p99_s: builtins.float
-    last_error: builtins.str
-    age_s: builtins.float
+    staleness_p99_s: _builtins.float
+    last_error: _builtins.str
+    age_s: _builtins.float
     """The age of the served model version. Absent until the replica is ready."""
-    newest_event_ts_us: builtins.int
+    newest_event_ts_us: _builtins.int
     """The time of the newest event that the served model was trained on. Absent until the replica is ready."""
-    serving_pid: builtins.int
+    serving_pid: _builtins.int
     """The ID of the child process that answers requests, if there is exactly one."""
-    why_in_threads: builtins.str
+    why_in_threads: _builtins.str
     """Why threads of the process that trains answer requests. Absent on a cluster, and if children do."""
-    layers_age_s: builtins.float
+    layers_age_s: _builtins.float
     """The age of the served dense weights, which may sync less often. Absent until the replica is ready."""
-    @property
-    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """One entry per shard."""
 
-    @property
-    def generations(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def removed_features(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def generations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def removed_features(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The requests since the replica started that had a feature which the job has removed, by feature."""
 
     def __init__(
         self,
         *,
-        address: builtins.str = ...,
-        ready: builtins.bool = ...,
-        epochs: collections.abc.Iterable[builtins.int] | None = ...,
-        generations: collections.abc.Iterable[builtins.int] | None = ...,
-        rows: builtins.int = ...,
-        staleness_p50_s: builtins.float | None = ...,
-        staleness_p99_s: builtins.float | None = ...,
-        last_error: builtins.str | None = ...,
-        age_s: builtins.float | None = ...,
-        newest_event_ts_us: builtins.int | None = ...,
-        serving_pid: builtins.int | None = ...,
-        why_in_threads: builtins.str | None = ...,
-        layers_age_s: builtins.float | None = ...,
-        removed_features: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        address: _builtins.str = ...,
+        ready: _builtins.bool = ...,
+        epochs: _abc.Iterable[_builtins.int] | None = ...,
+        generations: _abc.Iterable[_builtins.int] | None = ...,
+        rows: _builtins.int = ...,
+        staleness_p50_s: _builtins.float | None = ...,
+        staleness_p99_s: _builtins.float | None = ...,
+        last_error: _builtins.str | None = ...,
+        age_s: _builtins.float | None = ...,
+        newest_event_ts_us: _builtins.int | None = ...,
+        serving_pid: _builtins.int | None = ...,
+        why_in_threads: _builtins.str | None = ...,
+        layers_age_s: _builtins.float | None = ...,
+        removed_features: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "age_s", b"age_s", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "removed_features", b"removed_features", "rows", b"rows", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_age_s", b"_age_s"]) -> typing.Literal["age_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_last_error", b"_last_error"]) -> typing.Literal["last_error"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_layers_age_s", b"_layers_age_s"]) -> typing.Literal["layers_age_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_newest_event_ts_us", b"_newest_event_ts_us"]) -> typing.Literal["newest_event_ts_us"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_serving_pid", b"_serving_pid"]) -> typing.Literal["serving_pid"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_staleness_p50_s", b"_staleness_p50_s"]) -> typing.Literal["staleness_p50_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_staleness_p99_s", b"_staleness_p99_s"]) -> typing.Literal["staleness_p99_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_why_in_threads", b"_why_in_threads"]) -> typing.Literal["why_in_threads"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "age_s", b"age_s", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_s", b"_age_s", "_last_error", b"_last_error", "_layers_age_s", b"_layers_age_s", "_newest_event_ts_us", b"_newest_event_ts_us", "_serving_pid", b"_serving_pid", "_staleness_p50_s", b"_staleness_p50_s", "_staleness_p99_s", b"_staleness_p99_s", "_why_in_threads", b"_why_in_threads", "address", b"address", "age_s", b"age_s", "epochs", b"epochs", "generations", b"generations", "last_error", b"last_error", "layers_age_s", b"layers_age_s", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "removed_features", b"removed_features", "rows", b"rows", "serving_pid", b"serving_pid", "staleness_p50_s", b"staleness_p50_s", "staleness_p99_s", b"staleness_p99_s", "why_in_threads", b"why_in_threads"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__age_s: _TypeAlias = _typing.Literal["age_s"]  # noqa: Y015
+    _WhichOneofArgType__age_s: _TypeAlias = _typing.Literal["_age_s", b"_age_s"]  # noqa: Y015
+    _WhichOneofReturnType__last_error: _TypeAlias = _typing.Literal["last_error"]  # noqa: Y015
+    _WhichOneofArgType__last_error: _TypeAlias = _typing.Literal["_last_error", b"_last_error"]  # noqa: Y015
+    _WhichOneofReturnType__layers_age_s: _TypeAlias = _typing.Literal["layers_age_s"]  # noqa: Y015
+    _WhichOneofArgType__layers_age_s: _TypeAlias = _typing.Literal["_layers_age_s", b"_layers_age_s"]  # noqa: Y015
+    _WhichOneofReturnType__newest_event_ts_us: _TypeAlias = _typing.Literal["newest_event_ts_us"]  # noqa: Y015
+    _WhichOneofArgType__newest_event_ts_us: _TypeAlias = _typing.Literal["_newest_event_ts_us", b"_newest_event_ts_us"]  # noqa: Y015
+    _WhichOneofReturnType__serving_pid: _TypeAlias = _typing.Literal["serving_pid"]  # noqa: Y015
+    _WhichOneofArgType__serving_pid: _TypeAlias = _typing.Literal["_serving_pid", b"_serving_pid"]  # noqa: Y015
+    _WhichOneofReturnType__staleness_p50_s: _TypeAlias = _typing.Literal["staleness_p50_s"]  # noqa: Y015
+    _WhichOneofArgType__staleness_p50_s: _TypeAlias = _typing.Literal["_staleness_p50_s", b"_staleness_p50_s"]  # noqa: Y015
+    _WhichOneofReturnType__staleness_p99_s: _TypeAlias = _typing.Literal["staleness_p99_s"]  # noqa: Y015
+    _WhichOneofArgType__staleness_p99_s: _TypeAlias = _typing.Literal["_staleness_p99_s", b"_staleness_p99_s"]  # noqa: Y015
+    _WhichOneofReturnType__why_in_threads: _TypeAlias = _typing.Literal["why_in_threads"]  # noqa: Y015
+    _WhichOneofArgType__why_in_threads: _TypeAlias = _typing.Literal["_why_in_threads", b"_why_in_threads"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__age_s) -> _WhichOneofReturnType__age_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_error) -> _WhichOneofReturnType__last_error | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__layers_age_s) -> _WhichOneofReturnType__layers_age_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__newest_event_ts_us) -> _WhichOneofReturnType__newest_event_ts_us | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__serving_pid) -> _WhichOneofReturnType__serving_pid | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__staleness_p50_s) -> _WhichOneofReturnType__staleness_p50_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__staleness_p99_s) -> _WhichOneofReturnType__staleness_p99_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__why_in_threads) -> _WhichOneofReturnType__why_in_threads | None: ...
 
-Global___ReplicaStatus: typing_extensions.TypeAlias = ReplicaStatus
+Global___ReplicaStatus: _TypeAlias = ReplicaStatus  # noqa: Y015
 
-@typing.final
-class StoreStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class StoreStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    URL_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    COMMITTED_EPOCH_FIELD_NUMBER: builtins.int
-    COMMITTED_US_FIELD_NUMBER: builtins.int
-    CHECKPOINTS_FIELD_NUMBER: builtins.int
-    STORED_BYTES_FIELD_NUMBER: builtins.int
-    COMPACTING_FIELD_NUMBER: builtins.int
-    LAST_ERROR_FIELD_NUMBER: builtins.int
-    url: builtins.str
-    state: builtins.str
+    URL_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    COMMITTED_EPOCH_FIELD_NUMBER: _builtins.int
+    COMMITTED_US_FIELD_NUMBER: _builtins.int
+    CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    COMPACTING_FIELD_NUMBER: _builtins.int
+    LAST_ERROR_FIELD_NUMBER: _builtins.int
+    url: _builtins.str
+    state: _builtins.str
     """"ok" or "failing" (see last_error)."""
-    committed_epoch: builtins.int
-    committed_us: builtins.int
-    checkpoints: builtins.int
-    stored_bytes: builtins.int
-    compacting: builtins.bool
-    last_error: builtins.str
+    committed_epoch: _builtins.int
+    committed_us: _builtins.int
+    checkpoints: _builtins.int
+    stored_bytes: _builtins.int
+    compacting: _builtins.bool
+    last_error: _builtins.str
     def __init__(
         self,
         *,
-        url: builtins.str = ...,
-        state: builtins.str = ...,
-        committed_epoch: builtins.int | None = ...,
-        committed_us: builtins.int | None = ...,
-        checkpoints: builtins.int = ...,
-        stored_bytes: builtins.int = ...,
-        compacting: builtins.bool = ...,
-        last_error: builtins.str | None = ...,
+        url: _builtins.str = ...,
+        state: _builtins.str = ...,
+        committed_epoch: _builtins.int | None = ...,
+        committed_us: _builtins.int | None = ...,
+        checkpoints: _builtins.int = ...,
+        stored_bytes: _builtins.int = ...,
+        compacting: _builtins.bool = ...,
+        last_error: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_committed_epoch", b"_committed_epoch", "_committed_us", b"_committed_us", "_last_error", b"_last_error", "committed_epoch", b"committed_epoch", "committed_us", b"committed_us", "last_error", b"last_error"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_committed_epoch", b"_committed_epoch", "_committed_us", b"_committed_us", "_last_error", b"_last_error", "checkpoints", b"checkpoints", "committed_epoch", b"committed_epoch", "committed_us", b"committed_us", "compacting", b"compacting", "last_error", b"last_error", "state", b"state", "stored_bytes", b"stored_bytes", "url", b"url"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_committed_epoch", b"_committed_epoch"]) -> typing.Literal["committed_epoch"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_committed_us", b"_committed_us"]) -> typing.Literal["committed_us"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_last_error", b"_last_error"]) -> typing.Literal["last_error"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_committed_epoch", b"_committed_epoch", "_committed_us", b"_committed_us", "_last_error", b"_last_error", "committed_epoch", b"committed_epoch", "committed_us", b"committed_us", "last_error", b"last_error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_committed_epoch", b"_committed_epoch", "_committed_us", b"_committed_us", "_last_error", b"_last_error", "checkpoints", b"checkpoints", "committed_epoch", b"committed_epoch", "committed_us", b"committed_us", "compacting", b"compacting", "last_error", b"last_error", "state", b"state", "stored_bytes", b"stored_bytes", "url", b"url"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__committed_epoch: _TypeAlias = _typing.Literal["committed_epoch"]  # noqa: Y015
+    _WhichOneofArgType__committed_epoch: _TypeAlias = _typing.Literal["_committed_epoch", b"_committed_epoch"]  # noqa: Y015
+    _WhichOneofReturnType__committed_us: _TypeAlias = _typing.Literal["committed_us"]  # noqa: Y015
+    _WhichOneofArgType__committed_us: _TypeAlias = _typing.Literal["_committed_us", b"_committed_us"]  # noqa: Y015
+    _WhichOneofReturnType__last_error: _TypeAlias = _typing.Literal["last_error"]  # noqa: Y015
+    _WhichOneofArgType__last_error: _TypeAlias = _typing.Literal["_last_error", b"_last_error"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__committed_epoch) -> _WhichOneofReturnType__committed_epoch | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__committed_us) -> _WhichOneofReturnType__committed_us | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_error) -> _WhichOneofReturnType__last_error | None: ...
 
-Global___StoreStatus: typing_extensions.TypeAlias = StoreStatus
+Global___StoreStatus: _TypeAlias = StoreStatus  # noqa: Y015
 
-@typing.final
-class ListTablesRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTablesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListTablesRequest: typing_extensions.TypeAlias = ListTablesRequest
+Global___ListTablesRequest: _TypeAlias = ListTablesRequest  # noqa: Y015
 
-@typing.final
-class ListTablesResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListTablesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLES_FIELD_NUMBER: builtins.int
-    @property
-    def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___TableStatus]: ...
+    TABLES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableStatus]: ...
     def __init__(
         self,
         *,
-        tables: collections.abc.Iterable[Global___TableStatus] | None = ...,
+        tables: _abc.Iterable[Global___TableStatus] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["tables", b"tables"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tables", b"tables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListTablesResponse: typing_extensions.TypeAlias = ListTablesResponse
+Global___ListTablesResponse: _TypeAlias = ListTablesResponse  # noqa: Y015
 
-@typing.final
-class TableStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TableStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class SlotsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class SlotsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.str = ...,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    WIDTH_FIELD_NUMBER: builtins.int
-    STATE_WIDTH_FIELD_NUMBER: builtins.int
-    OPTIMIZER_FIELD_NUMBER: builtins.int
-    INITIALIZER_FIELD_NUMBER: builtins.int
-    ROW_BYTES_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    ROWS_BY_SHARD_FIELD_NUMBER: builtins.int
-    CAPACITY_ROWS_FIELD_NUMBER: builtins.int
-    ROWS_ADMITTED_FIELD_NUMBER: builtins.int
-    ROWS_EXPIRED_FIELD_NUMBER: builtins.int
-    ROWS_EVICTED_FIELD_NUMBER: builtins.int
-    OCCURRENCES_REFUSED_FIELD_NUMBER: builtins.int
-    ALLOCATED_BYTES_FIELD_NUMBER: builtins.int
-    SLOTS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    width: builtins.int
-    state_width: builtins.int
-    optimizer: builtins.str
-    initializer: builtins.str
-    row_bytes: builtins.int
-    rows: builtins.int
-    capacity_rows: builtins.int
-    rows_admitted: builtins.int
-    rows_expired: builtins.int
-    rows_evicted: builtins.int
-    occurrences_refused: builtins.int
-    allocated_bytes: builtins.int
-    @property
-    def rows_by_shard(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def slots(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.str]:
+    NAME_FIELD_NUMBER: _builtins.int
+    WIDTH_FIELD_NUMBER: _builtins.int
+    STATE_WIDTH_FIELD_NUMBER: _builtins.int
+    OPTIMIZER_FIELD_NUMBER: _builtins.int
+    INITIALIZER_FIELD_NUMBER: _builtins.int
+    ROW_BYTES_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    ROWS_BY_SHARD_FIELD_NUMBER: _builtins.int
+    CAPACITY_ROWS_FIELD_NUMBER: _builtins.int
+    ROWS_ADMITTED_FIELD_NUMBER: _builtins.int
+    ROWS_EXPIRED_FIELD_NUMBER: _builtins.int
+    ROWS_EVICTED_FIELD_NUMBER: _builtins.int
+    OCCURRENCES_REFUSED_FIELD_NUMBER: _builtins.int
+    ALLOCATED_BYTES_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    width: _builtins.int
+    state_width: _builtins.int
+    optimizer: _builtins.str
+    initializer: _builtins.str
+    row_bytes: _builtins.int
+    rows: _builtins.int
+    capacity_rows: _builtins.int
+    rows_admitted: _builtins.int
+    rows_expired: _builtins.int
+    rows_evicted: _builtins.int
+    occurrences_refused: _builtins.int
+    allocated_bytes: _builtins.int
+    @_builtins.property
+    def rows_by_shard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def slots(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """A description of each slot's TTL, admission rule and learning rate, by slot number."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        width: builtins.int = ...,
-        state_width: builtins.int = ...,
-        optimizer: builtins.str = ...,
-        initializer: builtins.str = ...,
-        row_bytes: builtins.int = ...,
-        rows: builtins.int = ...,
-        rows_by_shard: collections.abc.Iterable[builtins.int] | None = ...,
-        capacity_rows: builtins.int | None = ...,
-        rows_admitted: builtins.int = ...,
-        rows_expired: builtins.int = ...,
-        rows_evicted: builtins.int = ...,
-        occurrences_refused: builtins.int = ...,
-        allocated_bytes: builtins.int = ...,
-        slots: collections.abc.Mapping[builtins.int, builtins.str] | None = ...,
+        name: _builtins.str = ...,
+        width: _builtins.int = ...,
+        state_width: _builtins.int = ...,
+        optimizer: _builtins.str = ...,
+        initializer: _builtins.str = ...,
+        row_bytes: _builtins.int = ...,
+        rows: _builtins.int = ...,
+        rows_by_shard: _abc.Iterable[_builtins.int] | None = ...,
+        capacity_rows: _builtins.int | None = ...,
+        rows_admitted: _builtins.int = ...,
+        rows_expired: _builtins.int = ...,
+        rows_evicted: _builtins.int = ...,
+        occurrences_refused: _builtins.int = ...,
+        allocated_bytes: _builtins.int = ...,
+        slots: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_capacity_rows", b"_capacity_rows", "capacity_rows", b"capacity_rows"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_capacity_rows", b"_capacity_rows", "allocated_bytes", b"allocated_bytes", "capacity_rows", b"capacity_rows", "initializer", b"initializer", "name", b"name", "occurrences_refused", b"occurrences_refused", "optimizer", b"optimizer", "row_bytes", b"row_bytes", "rows", b"rows", "rows_admitted", b"rows_admitted", "rows_by_shard", b"rows_by_shard", "rows_evicted", b"rows_evicted", "rows_expired", b"rows_expired", "slots", b"slots", "state_width", b"state_width", "width", b"width"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_capacity_rows", b"_capacity_rows"]) -> typing.Literal["capacity_rows"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capacity_rows", b"_capacity_rows", "capacity_rows", b"capacity_rows"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capacity_rows", b"_capacity_rows", "allocated_bytes", b"allocated_bytes", "capacity_rows", b"capacity_rows", "initializer", b"initializer", "name", b"name", "occurrences_refused", b"occurrences_refused", "optimizer", b"optimizer", "row_bytes", b"row_bytes", "rows", b"rows", "rows_admitted", b"rows_admitted", "rows_by_shard", b"rows_by_shard", "rows_evicted", b"rows_evicted", "rows_expired", b"rows_expired", "slots", b"slots", "state_width", b"state_width", "width", b"width"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__capacity_rows: _TypeAlias = _typing.Literal["capacity_rows"]  # noqa: Y015
+    _WhichOneofArgType__capacity_rows: _TypeAlias = _typing.Literal["_capacity_rows", b"_capacity_rows"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__capacity_rows) -> _WhichOneofReturnType__capacity_rows | None: ...
 
-Global___TableStatus: typing_extensions.TypeAlias = TableStatus
+Global___TableStatus: _TypeAlias = TableStatus  # noqa: Y015
 
-@typing.final
-class InspectFidRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class InspectFidRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FID_FIELD_NUMBER: builtins.int
-    TABLE_FIELD_NUMBER: builtins.int
-    FEATURE_FIELD_NUMBER: builtins.int
-    fid: builtins.int
-    table: builtins.str
+    FID_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    FEATURE_FIELD_NUMBER: _builtins.int
+    fid: _builtins.int
+    table: _builtins.str
     """If absent, every table that has the fid's slot is searched."""
-    feature: builtins.str
+    feature: _builtins.str
     """The name of a feature whose slot replaces the slot in `fid`."""
     def __init__(
         self,
         *,
-        fid: builtins.int = ...,
-        table: builtins.str | None = ...,
-        feature: builtins.str | None = ...,
+        fid: _builtins.int = ...,
+        table: _builtins.str | None = ...,
+        feature: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "table", b"table"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "fid", b"fid", "table", b"table"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_feature", b"_feature"]) -> typing.Literal["feature"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_table", b"_table"]) -> typing.Literal["table"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "table", b"table"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "fid", b"fid", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__feature: _TypeAlias = _typing.Literal["feature"]  # noqa: Y015
+    _WhichOneofArgType__feature: _TypeAlias = _typing.Literal["_feature", b"_feature"]  # noqa: Y015
+    _WhichOneofReturnType__table: _TypeAlias = _typing.Literal["table"]  # noqa: Y015
+    _WhichOneofArgType__table: _TypeAlias = _typing.Literal["_table", b"_table"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__feature) -> _WhichOneofReturnType__feature | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__table) -> _WhichOneofReturnType__table | None: ...
 
-Global___InspectFidRequest: typing_extensions.TypeAlias = InspectFidRequest
+Global___InspectFidRequest: _TypeAlias = InspectFidRequest  # noqa: Y015
 
-@typing.final
-class InspectFidResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class InspectFidResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROWS_FIELD_NUMBER: builtins.int
-    @property
-    def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___InspectedRow]: ...
+    ROWS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedRow]: ...
     def __init__(
         self,
         *,
-        rows: collections.abc.Iterable[Global___InspectedRow] | None = ...,
+        rows: _abc.Iterable[Global___InspectedRow] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["rows", b"rows"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___InspectFidResponse: typing_extensions.TypeAlias = InspectFidResponse
+Global___InspectFidResponse: _TypeAlias = InspectFidResponse  # noqa: Y015
 
-@typing.final
-class InspectedRow(google.protobuf.message.Message):
+@_typing.final
+class InspectedRow(_message.Message):
     """The embedding and metadata of one feature ID in one table."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLE_FIELD_NUMBER: builtins.int
-    FID_FIELD_NUMBER: builtins.int
-    SLOT_FIELD_NUMBER: builtins.int
-    SHARD_FIELD_NUMBER: builtins.int
-    BUCKET_FIELD_NUMBER: builtins.int
-    PRESENT_FIELD_NUMBER: builtins.int
-    LAST_SEEN_S_FIELD_NUMBER: builtins.int
-    EXPIRES_S_FIELD_NUMBER: builtins.int
-    WEIGHTS_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    OCCURRENCES_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    COUNTED_FIELD_NUMBER: builtins.int
-    table: builtins.str
-    fid: builtins.int
-    slot: builtins.int
-    shard: builtins.int
-    bucket: builtins.int
-    present: builtins.bool
+    TABLE_FIELD_NUMBER: _builtins.int
+    FID_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    BUCKET_FIELD_NUMBER: _builtins.int
+    PRESENT_FIELD_NUMBER: _builtins.int
+    LAST_SEEN_S_FIELD_NUMBER: _builtins.int
+    EXPIRES_S_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    OCCURRENCES_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    COUNTED_FIELD_NUMBER: _builtins.int
+    table: _builtins.str
+    fid: _builtins.int
+    slot: _builtins.int
+    shard: _builtins.int
+    bucket: _builtins.int
+    present: _builtins.bool
     """Whether the ID has a row. If it has none, `weights` holds the initial values."""
-    last_seen_s: builtins.int
+    last_seen_s: _builtins.int
     """Event time, in seconds."""
-    expires_s: builtins.int
-    occurrences: builtins.int
+    expires_s: _builtins.int
+    occurrences: _builtins.int
     """The ID's recent occurrences toward admission. Absent if its slot does not count them."""
-    name: builtins.str
+    name: _builtins.str
     """The ID's original string. Absent if names are not kept."""
-    counted: builtins.str
+    counted: _builtins.str
     """A description of the ID's statistics. Absent if it has none."""
-    @property
-    def weights(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]: ...
-    @property
-    def state(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
+    @_builtins.property
+    def state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The optimizer state."""
 
     def __init__(
         self,
         *,
-        table: builtins.str = ...,
-        fid: builtins.int = ...,
-        slot: builtins.int = ...,
-        shard: builtins.int = ...,
-        bucket: builtins.int = ...,
-        present: builtins.bool = ...,
-        last_seen_s: builtins.int | None = ...,
-        expires_s: builtins.int | None = ...,
-        weights: collections.abc.Iterable[builtins.float] | None = ...,
-        state: collections.abc.Iterable[builtins.float] | None = ...,
-        occurrences: builtins.int | None = ...,
-        name: builtins.str | None = ...,
-        counted: builtins.str | None = ...,
+        table: _builtins.str = ...,
+        fid: _builtins.int = ...,
+        slot: _builtins.int = ...,
+        shard: _builtins.int = ...,
+        bucket: _builtins.int = ...,
+        present: _builtins.bool = ...,
+        last_seen_s: _builtins.int | None = ...,
+        expires_s: _builtins.int | None = ...,
+        weights: _abc.Iterable[_builtins.float] | None = ...,
+        state: _abc.Iterable[_builtins.float] | None = ...,
+        occurrences: _builtins.int | None = ...,
+        name: _builtins.str | None = ...,
+        counted: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_counted", b"_counted", "_expires_s", b"_expires_s", "_last_seen_s", b"_last_seen_s", "_name", b"_name", "_occurrences", b"_occurrences", "counted", b"counted", "expires_s", b"expires_s", "last_seen_s", b"last_seen_s", "name", b"name", "occurrences", b"occurrences"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_counted", b"_counted", "_expires_s", b"_expires_s", "_last_seen_s", b"_last_seen_s", "_name", b"_name", "_occurrences", b"_occurrences", "bucket", b"bucket", "counted", b"counted", "expires_s", b"expires_s", "fid", b"fid", "last_seen_s", b"last_seen_s", "name", b"name", "occurrences", b"occurrences", "present", b"present", "shard", b"shard", "slot", b"slot", "state", b"state", "table", b"table", "weights", b"weights"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_counted", b"_counted"]) -> typing.Literal["counted"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_expires_s", b"_expires_s"]) -> typing.Literal["expires_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_last_seen_s", b"_last_seen_s"]) -> typing.Literal["last_seen_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_name", b"_name"]) -> typing.Literal["name"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_occurrences", b"_occurrences"]) -> typing.Literal["occurrences"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_expires_s", b"_expires_s", "_last_seen_s", b"_last_seen_s", "_name", b"_name", "_occurrences", b"_occurrences", "counted", b"counted", "expires_s", b"expires_s", "last_seen_s", b"last_seen_s", "name", b"name", "occurrences", b"occurrences"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_expires_s", b"_expires_s", "_last_seen_s", b"_last_seen_s", "_name", b"_name", "_occurrences", b"_occurrences", "bucket", b"bucket", "counted", b"counted", "expires_s", b"expires_s", "fid", b"fid", "last_seen_s", b"last_seen_s", "name", b"name", "occurrences", b"occurrences", "present", b"present", "shard", b"shard", "slot", b"slot", "state", b"state", "table", b"table", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__counted: _TypeAlias = _typing.Literal["counted"]  # noqa: Y015
+    _WhichOneofArgType__counted: _TypeAlias = _typing.Literal["_counted", b"_counted"]  # noqa: Y015
+    _WhichOneofReturnType__expires_s: _TypeAlias = _typing.Literal["expires_s"]  # noqa: Y015
+    _WhichOneofArgType__expires_s: _TypeAlias = _typing.Literal["_expires_s", b"_expires_s"]  # noqa: Y015
+    _WhichOneofReturnType__last_seen_s: _TypeAlias = _typing.Literal["last_seen_s"]  # noqa: Y015
+    _WhichOneofArgType__last_seen_s: _TypeAlias = _typing.Literal["_last_seen_s", b"_last_seen_s"]  # noqa: Y015
+    _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
+    _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
+    _WhichOneofReturnType__occurrences: _TypeAlias = _typing.Literal["occurrences"]  # noqa: Y015
+    _WhichOneofArgType__occurrences: _TypeAlias = _typing.Literal["_occurrences", b"_occurrences"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__counted) -> _WhichOneofReturnType__counted | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__expires_s) -> _WhichOneofReturnType__expires_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_seen_s) -> _WhichOneofReturnType__last_seen_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__name) -> _WhichOneofReturnType__name | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__occurrences) -> _WhichOneofReturnType__occurrences | None: ...
 
-Global___InspectedRow: typing_extensions.TypeAlias = InspectedRow
+Global___InspectedRow: _TypeAlias = InspectedRow  # noqa: Y015
 
-@typing.final
-class InspectSlotRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class InspectSlotRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SLOT_FIELD_NUMBER: builtins.int
-    TABLE_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    HEAVIEST_FIELD_NUMBER: builtins.int
-    FEATURE_FIELD_NUMBER: builtins.int
-    slot: builtins.int
-    table: builtins.str
-    rows: builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    HEAVIEST_FIELD_NUMBER: _builtins.int
+    FEATURE_FIELD_NUMBER: _builtins.int
+    slot: _builtins.int
+    table: _builtins.str
+    rows: _builtins.int
     """The maximum number of rows to return: the most recent, or with `heaviest` those with the largest norm."""
-    heaviest: builtins.bool
-    feature: builtins.str
+    heaviest: _builtins.bool
+    feature: _builtins.str
     """A feature name to use instead of `slot`."""
     def __init__(
         self,
         *,
-        slot: builtins.int = ...,
-        table: builtins.str | None = ...,
-        rows: builtins.int = ...,
-        heaviest: builtins.bool = ...,
-        feature: builtins.str | None = ...,
+        slot: _builtins.int = ...,
+        table: _builtins.str | None = ...,
+        rows: _builtins.int = ...,
+        heaviest: _builtins.bool = ...,
+        feature: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "table", b"table"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "heaviest", b"heaviest", "rows", b"rows", "slot", b"slot", "table", b"table"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_feature", b"_feature"]) -> typing.Literal["feature"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_table", b"_table"]) -> typing.Literal["table"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "table", b"table"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_feature", b"_feature", "_table", b"_table", "feature", b"feature", "heaviest", b"heaviest", "rows", b"rows", "slot", b"slot", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__feature: _TypeAlias = _typing.Literal["feature"]  # noqa: Y015
+    _WhichOneofArgType__feature: _TypeAlias = _typing.Literal["_feature", b"_feature"]  # noqa: Y015
+    _WhichOneofReturnType__table: _TypeAlias = _typing.Literal["table"]  # noqa: Y015
+    _WhichOneofArgType__table: _TypeAlias = _typing.Literal["_table", b"_table"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__feature) -> _WhichOneofReturnType__feature | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__table) -> _WhichOneofReturnType__table | None: ...
 
-Global___InspectSlotRequest: typing_extensions.TypeAlias = InspectSlotRequest
+Global___InspectSlotRequest: _TypeAlias = InspectSlotRequest  # noqa: Y015
 
-@typing.final
-class InspectSlotResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class InspectSlotResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SLOTS_FIELD_NUMBER: builtins.int
-    @property
-    def slots(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___InspectedSlot]: ...
+    SLOTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def slots(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedSlot]: ...
     def __init__(
         self,
         *,
-        slots: collections.abc.Iterable[Global___InspectedSlot] | None = ...,
+        slots: _abc.Iterable[Global___InspectedSlot] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["slots", b"slots"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["slots", b"slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___InspectSlotResponse: typing_extensions.TypeAlias = InspectSlotResponse
+Global___InspectSlotResponse: _TypeAlias = InspectSlotResponse  # noqa: Y015
 
-@typing.final
-class InspectedSlot(google.protobuf.message.Message):
+@_typing.final
+class InspectedSlot(_message.Message):
     """A summary of one slot in one table."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLE_FIELD_NUMBER: builtins.int
-    SLOT_FIELD_NUMBER: builtins.int
-    SETTINGS_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    OLDEST_SEEN_S_FIELD_NUMBER: builtins.int
-    NEWEST_SEEN_S_FIELD_NUMBER: builtins.int
-    EXAMPLES_FIELD_NUMBER: builtins.int
-    table: builtins.str
-    slot: builtins.int
-    settings: builtins.str
-    rows: builtins.int
-    oldest_seen_s: builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    OLDEST_SEEN_S_FIELD_NUMBER: _builtins.int
+    NEWEST_SEEN_S_FIELD_NUMBER: _builtins.int
+    EXAMPLES_FIELD_NUMBER: _builtins.int
+    table: _builtins.str
+    slot: _builtins.int
+    settings: _builtins.str
+    rows: _builtins.int
+    oldest_seen_s: _builtins.int
     """Event time, in seconds."""
-    newest_seen_s: builtins.int
-    @property
-    def examples(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___InspectedRow]: ...
+    newest_seen_s: _builtins.int
+    @_builtins.property
+    def examples(self) -> _containers.RepeatedCompositeFieldContainer[Global___InspectedRow]: ...
     def __init__(
         self,
         *,
-        table: builtins.str = ...,
-        slot: builtins.int = ...,
-        settings: builtins.str = ...,
-        rows: builtins.int = ...,
-        oldest_seen_s: builtins.int | None = ...,
-        newest_seen_s: builtins.int | None = ...,
-        examples: collections.abc.Iterable[Global___InspectedRow] | None = ...,
+        table: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        settings: _builtins.str = ...,
+        rows: _builtins.int = ...,
+        oldest_seen_s: _builtins.int | None = ...,
+        newest_seen_s: _builtins.int | None = ...,
+        examples: _abc.Iterable[Global___InspectedRow] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_newest_seen_s", b"_newest_seen_s", "_oldest_seen_s", b"_oldest_seen_s", "newest_seen_s", b"newest_seen_s", "oldest_seen_s", b"oldest_seen_s"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_newest_seen_s", b"_newest_seen_s", "_oldest_seen_s", b"_oldest_seen_s", "examples", b"examples", "newest_seen_s", b"newest_seen_s", "oldest_seen_s", b"oldest_seen_s", "rows", b"rows", "settings", b"settings", "slot", b"slot", "table", b"table"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_newest_seen_s", b"_newest_seen_s"]) -> typing.Literal["newest_seen_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_oldest_seen_s", b"_oldest_seen_s"]) -> typing.Literal["oldest_seen_s"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_newest_seen_s", b"_newest_seen_s", "_oldest_seen_s", b"_oldest_seen_s", "newest_seen_s", b"newest_seen_s", "oldest_seen_s", b"oldest_seen_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_newest_seen_s", b"_newest_seen_s", "_oldest_seen_s", b"_oldest_seen_s", "examples", b"examples", "newest_seen_s", b"newest_seen_s", "oldest_seen_s", b"oldest_seen_s", "rows", b"rows", "settings", b"settings", "slot", b"slot", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__newest_seen_s: _TypeAlias = _typing.Literal["newest_seen_s"]  # noqa: Y015
+    _WhichOneofArgType__newest_seen_s: _TypeAlias = _typing.Literal["_newest_seen_s", b"_newest_seen_s"]  # noqa: Y015
+    _WhichOneofReturnType__oldest_seen_s: _TypeAlias = _typing.Literal["oldest_seen_s"]  # noqa: Y015
+    _WhichOneofArgType__oldest_seen_s: _TypeAlias = _typing.Literal["_oldest_seen_s", b"_oldest_seen_s"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__newest_seen_s) -> _WhichOneofReturnType__newest_seen_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__oldest_seen_s) -> _WhichOneofReturnType__oldest_seen_s | None: ...
 
-Global___InspectedSlot: typing_extensions.TypeAlias = InspectedSlot
+Global___InspectedSlot: _TypeAlias = InspectedSlot  # noqa: Y015
 
-@typing.final
-class ListCheckpointsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListCheckpointsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListCheckpointsRequest: typing_extensions.TypeAlias = ListCheckpointsRequest
+Global___ListCheckpointsRequest: _TypeAlias = ListCheckpointsRequest  # noqa: Y015
 
-@typing.final
-class ListCheckpointsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListCheckpointsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CHECKPOINTS_FIELD_NUMBER: builtins.int
-    @property
-    def checkpoints(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Checkpoint]: ...
+    CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def checkpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___Checkpoint]: ...
     def __init__(
         self,
         *,
-        checkpoints: collections.abc.Iterable[Global___Checkpoint] | None = ...,
+        checkpoints: _abc.Iterable[Global___Checkpoint] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["checkpoints", b"checkpoints"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checkpoints", b"checkpoints"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ListCheckpointsResponse: typing_extensions.TypeAlias = ListCheckpointsResponse
+Global___ListCheckpointsResponse: _TypeAlias = ListCheckpointsResponse  # noqa: Y015
 
-@typing.final
-class Checkpoint(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Checkpoint(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class PositionsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class PositionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    EPOCH_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    CREATED_US_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    SHARDS_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    BYTES_TO_READ_FIELD_NUMBER: builtins.int
-    ALIGNED_FIELD_NUMBER: builtins.int
-    PINNED_BY_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
-    generation: builtins.int
-    created_us: builtins.int
-    event_ts_us: builtins.int
-    shards: builtins.int
-    rows: builtins.int
-    bytes_to_read: builtins.int
-    aligned: builtins.bool
+    EPOCH_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    CREATED_US_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    BYTES_TO_READ_FIELD_NUMBER: _builtins.int
+    ALIGNED_FIELD_NUMBER: _builtins.int
+    PINNED_BY_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    generation: _builtins.int
+    created_us: _builtins.int
+    event_ts_us: _builtins.int
+    shards: _builtins.int
+    rows: _builtins.int
+    bytes_to_read: _builtins.int
+    aligned: _builtins.bool
     """Whether all shards are at the same positions."""
-    pinned_by: builtins.str
+    pinned_by: _builtins.str
     """The names of the snapshots that pin this checkpoint. If absent, it may be pruned."""
-    @property
-    def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
+    @_builtins.property
+    def positions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
         self,
         *,
-        epoch: builtins.int = ...,
-        generation: builtins.int = ...,
-        created_us: builtins.int = ...,
-        event_ts_us: builtins.int = ...,
-        shards: builtins.int = ...,
-        positions: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        rows: builtins.int = ...,
-        bytes_to_read: builtins.int = ...,
-        aligned: builtins.bool = ...,
-        pinned_by: builtins.str | None = ...,
+        epoch: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        created_us: _builtins.int = ...,
+        event_ts_us: _builtins.int = ...,
+        shards: _builtins.int = ...,
+        positions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        rows: _builtins.int = ...,
+        bytes_to_read: _builtins.int = ...,
+        aligned: _builtins.bool = ...,
+        pinned_by: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_pinned_by", b"_pinned_by", "pinned_by", b"pinned_by"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_pinned_by", b"_pinned_by", "aligned", b"aligned", "bytes_to_read", b"bytes_to_read", "created_us", b"created_us", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "generation", b"generation", "pinned_by", b"pinned_by", "positions", b"positions", "rows", b"rows", "shards", b"shards"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_pinned_by", b"_pinned_by"]) -> typing.Literal["pinned_by"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_by", b"_pinned_by", "pinned_by", b"pinned_by"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_by", b"_pinned_by", "aligned", b"aligned", "bytes_to_read", b"bytes_to_read", "created_us", b"created_us", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "generation", b"generation", "pinned_by", b"pinned_by", "positions", b"positions", "rows", b"rows", "shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__pinned_by: _TypeAlias = _typing.Literal["pinned_by"]  # noqa: Y015
+    _WhichOneofArgType__pinned_by: _TypeAlias = _typing.Literal["_pinned_by", b"_pinned_by"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__pinned_by) -> _WhichOneofReturnType__pinned_by | None: ...
 
-Global___Checkpoint: typing_extensions.TypeAlias = Checkpoint
+Global___Checkpoint: _TypeAlias = Checkpoint  # noqa: Y015
 
-@typing.final
-class CreateSnapshotRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CreateSnapshotRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """Up to 100 letters, digits, dots, dashes."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CreateSnapshotRequest: typing_extensions.TypeAlias = CreateSnapshotRequest
+Global___CreateSnapshotRequest: _TypeAlias = CreateSnapshotRequest  # noqa: Y015
 
-@typing.final
-class PruneRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PruneRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    dry_run: builtins.bool
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
     def __init__(
         self,
         *,
-        dry_run: builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PruneRequest: typing_extensions.TypeAlias = PruneRequest
+Global___PruneRequest: _TypeAlias = PruneRequest  # noqa: Y015
 
-@typing.final
-class PruneReport(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PruneReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    CHECKPOINTS_FIELD_NUMBER: builtins.int
-    FILES_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    DOUBTFUL_FIELD_NUMBER: builtins.int
-    dry_run: builtins.bool
-    files: builtins.int
-    bytes: builtins.int
-    doubtful: builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    CHECKPOINTS_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    DOUBTFUL_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    files: _builtins.int
+    bytes: _builtins.int
+    doubtful: _builtins.int
     """Checkpoints kept because their age is uncertain: the clock was changed, or the job was paused."""
-    @property
-    def checkpoints(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def checkpoints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The epochs of the deleted checkpoints, oldest first."""
 
     def __init__(
         self,
         *,
-        dry_run: builtins.bool = ...,
-        checkpoints: collections.abc.Iterable[builtins.int] | None = ...,
-        files: builtins.int = ...,
-        bytes: builtins.int = ...,
-        doubtful: builtins.int = ...,
+        dry_run: _builtins.bool = ...,
+        checkpoints: _abc.Iterable[_builtins.int] | None = ...,
+        files: _builtins.int = ...,
+        bytes: _builtins.int = ...,
+        doubtful: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "checkpoints", b"checkpoints", "doubtful", b"doubtful", "dry_run", b"dry_run", "files", b"files"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "checkpoints", b"checkpoints", "doubtful", b"doubtful", "dry_run", b"dry_run", "files", b"files"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PruneReport: typing_extensions.TypeAlias = PruneReport
+Global___PruneReport: _TypeAlias = PruneReport  # noqa: Y015
 
-@typing.final
-class RollbackRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RollbackRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class SkipsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class SkipsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Ranges: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Ranges | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    EPOCH_FIELD_NUMBER: builtins.int
-    SKIPS_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    LIFT_SKIPS_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    SKIPS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    LIFT_SKIPS_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
     """The epoch of the checkpoint to restore."""
-    dry_run: builtins.bool
-    lift_skips: builtins.bool
+    dry_run: _builtins.bool
+    lift_skips: _builtins.bool
     """Whether to train on the ranges that the job has skipped since the checkpoint. Otherwise they stay skipped."""
-    @property
-    def skips(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Ranges]:
+    @_builtins.property
+    def skips(self) -> _containers.MessageMap[_builtins.str, Global___Ranges]:
         """Ranges to skip, by partition."""
 
     def __init__(
         self,
         *,
-        epoch: builtins.int = ...,
-        skips: collections.abc.Mapping[builtins.str, Global___Ranges] | None = ...,
-        dry_run: builtins.bool = ...,
-        lift_skips: builtins.bool = ...,
+        epoch: _builtins.int = ...,
+        skips: _abc.Mapping[_builtins.str, Global___Ranges] | None = ...,
+        dry_run: _builtins.bool = ...,
+        lift_skips: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "epoch", b"epoch", "lift_skips", b"lift_skips", "skips", b"skips"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "epoch", b"epoch", "lift_skips", b"lift_skips", "skips", b"skips"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RollbackRequest: typing_extensions.TypeAlias = RollbackRequest
+Global___RollbackRequest: _TypeAlias = RollbackRequest  # noqa: Y015
 
-@typing.final
-class RollbackReport(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RollbackReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class PositionsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class PositionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class SkipsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class SkipsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Ranges: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Ranges | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class LearnedAgainEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class LearnedAgainEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
         def value(self) -> Global___Ranges: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
+            key: _builtins.str = ...,
             value: Global___Ranges | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    FROM_EPOCH_FIELD_NUMBER: builtins.int
-    TO_EPOCH_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    SKIPS_FIELD_NUMBER: builtins.int
-    ROWS_CHANGED_FIELD_NUMBER: builtins.int
-    ROWS_REMOVED_FIELD_NUMBER: builtins.int
-    SECONDS_FIELD_NUMBER: builtins.int
-    LEARNED_AGAIN_FIELD_NUMBER: builtins.int
-    dry_run: builtins.bool
-    from_epoch: builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FROM_EPOCH_FIELD_NUMBER: _builtins.int
+    TO_EPOCH_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    SKIPS_FIELD_NUMBER: _builtins.int
+    ROWS_CHANGED_FIELD_NUMBER: _builtins.int
+    ROWS_REMOVED_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    LEARNED_AGAIN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    from_epoch: _builtins.int
     """The epoch before the rollback, and the epoch of the restored checkpoint."""
-    to_epoch: builtins.int
-    epoch: builtins.int
+    to_epoch: _builtins.int
+    epoch: _builtins.int
     """The epoch and generation after the rollback."""
-    generation: builtins.int
-    rows_changed: builtins.int
+    generation: _builtins.int
+    rows_changed: _builtins.int
     """The difference that is published to replicas."""
-    rows_removed: builtins.int
-    seconds: builtins.float
+    rows_removed: _builtins.int
+    seconds: _builtins.float
     """How long training was stopped."""
-    @property
-    def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def positions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The positions from which the stream is replayed."""
 
-    @property
-    def skips(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Ranges]:
+    @_builtins.property
+    def skips(self) -> _containers.MessageMap[_builtins.str, Global___Ranges]:
         """The ranges that are skipped from now on."""
 
-    @property
-    def learned_again(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, Global___Ranges]:
+    @_builtins.property
+    def learned_again(self) -> _containers.MessageMap[_builtins.str, Global___Ranges]:
         """The ranges that were skipped before and are now trained on again."""
 
     def __init__(
         self,
         *,
-        dry_run: builtins.bool = ...,
-        from_epoch: builtins.int = ...,
-        to_epoch: builtins.int = ...,
-        epoch: builtins.int = ...,
-        generation: builtins.int = ...,
-        positions: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        skips: collections.abc.Mapping[builtins.str, Global___Ranges] | None = ...,
-        rows_changed: builtins.int = ...,
-        rows_removed: builtins.int = ...,
-        seconds: builtins.float = ...,
-        learned_again: collections.abc.Mapping[builtins.str, Global___Ranges] | None = ...,
+        dry_run: _builtins.bool = ...,
+        from_epoch: _builtins.int = ...,
+        to_epoch: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        positions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        skips: _abc.Mapping[_builtins.str, Global___Ranges] | None = ...,
+        rows_changed: _builtins.int = ...,
+        rows_removed: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+        learned_again: _abc.Mapping[_builtins.str, Global___Ranges] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "epoch", b"epoch", "from_epoch", b"from_epoch", "generation", b"generation", "learned_again", b"learned_again", "positions", b"positions", "rows_changed", b"rows_changed", "rows_removed", b"rows_removed", "seconds", b"seconds", "skips", b"skips", "to_epoch", b"to_epoch"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "epoch", b"epoch", "from_epoch", b"from_epoch", "generation", b"generation", "learned_again", b"learned_again", "positions", b"positions", "rows_changed", b"rows_changed", "rows_removed", b"rows_removed", "seconds", b"seconds", "skips", b"skips", "to_epoch", b"to_epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RollbackReport: typing_extensions.TypeAlias = RollbackReport
+Global___RollbackReport: _TypeAlias = RollbackReport  # noqa: Y015
 
-@typing.final
-class ReshardRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReshardRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SHARDS_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    shards: builtins.int
-    dry_run: builtins.bool
+    SHARDS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    shards: _builtins.int
+    dry_run: _builtins.bool
     def __init__(
         self,
         *,
-        shards: builtins.int = ...,
-        dry_run: builtins.bool = ...,
+        shards: _builtins.int = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "shards", b"shards"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "shards", b"shards"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReshardRequest: typing_extensions.TypeAlias = ReshardRequest
+Global___ReshardRequest: _TypeAlias = ReshardRequest  # noqa: Y015
 
-@typing.final
-class ReshardReport(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReshardReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    SHARDS_BEFORE_FIELD_NUMBER: builtins.int
-    SHARDS_AFTER_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    SECONDS_FIELD_NUMBER: builtins.int
-    ROOM_FIELD_NUMBER: builtins.int
-    dry_run: builtins.bool
-    shards_before: builtins.int
-    shards_after: builtins.int
-    epoch: builtins.int
-    generation: builtins.int
-    rows: builtins.int
-    seconds: builtins.float
-    room: builtins.str
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    SHARDS_BEFORE_FIELD_NUMBER: _builtins.int
+    SHARDS_AFTER_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    ROOM_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    shards_before: _builtins.int
+    shards_after: _builtins.int
+    epoch: _builtins.int
+    generation: _builtins.int
+    rows: _builtins.int
+    seconds: _builtins.float
+    room: _builtins.str
     """For a dry run, whether the cluster has capacity for the new shards. Absent if none is needed."""
     def __init__(
         self,
         *,
-        dry_run: builtins.bool = ...,
-        shards_before: builtins.int = ...,
-        shards_after: builtins.int = ...,
-        epoch: builtins.int = ...,
-        generation: builtins.int = ...,
-        rows: builtins.int = ...,
-        seconds: builtins.float = ...,
-        room: builtins.str | None = ...,
+        dry_run: _builtins.bool = ...,
+        shards_before: _builtins.int = ...,
+        shards_after: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        rows: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+        room: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_room", b"_room", "room", b"room"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_room", b"_room", "dry_run", b"dry_run", "epoch", b"epoch", "generation", b"generation", "room", b"room", "rows", b"rows", "seconds", b"seconds", "shards_after", b"shards_after", "shards_before", b"shards_before"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_room", b"_room"]) -> typing.Literal["room"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_room", b"_room", "room", b"room"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_room", b"_room", "dry_run", b"dry_run", "epoch", b"epoch", "generation", b"generation", "room", b"room", "rows", b"rows", "seconds", b"seconds", "shards_after", b"shards_after", "shards_before", b"shards_before"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__room: _TypeAlias = _typing.Literal["room"]  # noqa: Y015
+    _WhichOneofArgType__room: _TypeAlias = _typing.Literal["_room", b"_room"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__room) -> _WhichOneofReturnType__room | None: ...
 
-Global___ReshardReport: typing_extensions.TypeAlias = ReshardReport
+Global___ReshardReport: _TypeAlias = ReshardReport  # noqa: Y015
 
-@typing.final
-class ScaleRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ScaleRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WORKERS_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    workers: builtins.int
-    replicas: builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    workers: _builtins.int
+    replicas: _builtins.int
     def __init__(
         self,
         *,
-        workers: builtins.int | None = ...,
-        replicas: builtins.int | None = ...,
+        workers: _builtins.int | None = ...,
+        replicas: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_replicas", b"_replicas", "_workers", b"_workers", "replicas", b"replicas", "workers", b"workers"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_replicas", b"_replicas", "_workers", b"_workers", "replicas", b"replicas", "workers", b"workers"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_replicas", b"_replicas"]) -> typing.Literal["replicas"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_workers", b"_workers"]) -> typing.Literal["workers"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_replicas", b"_replicas", "_workers", b"_workers", "replicas", b"replicas", "workers", b"workers"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replicas", b"_replicas", "_workers", b"_workers", "replicas", b"replicas", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__replicas: _TypeAlias = _typing.Literal["replicas"]  # noqa: Y015
+    _WhichOneofArgType__replicas: _TypeAlias = _typing.Literal["_replicas", b"_replicas"]  # noqa: Y015
+    _WhichOneofReturnType__workers: _TypeAlias = _typing.Literal["workers"]  # noqa: Y015
+    _WhichOneofArgType__workers: _TypeAlias = _typing.Literal["_workers", b"_workers"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replicas) -> _WhichOneofReturnType__replicas | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__workers) -> _WhichOneofReturnType__workers | None: ...
 
-Global___ScaleRequest: typing_extensions.TypeAlias = ScaleRequest
+Global___ScaleRequest: _TypeAlias = ScaleRequest  # noqa: Y015
 
-@typing.final
-class ScaleReport(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ScaleReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WORKERS_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    PARTITIONS_FIELD_NUMBER: builtins.int
-    workers: builtins.int
-    replicas: builtins.int
-    partitions: builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    workers: _builtins.int
+    replicas: _builtins.int
+    partitions: _builtins.int
     def __init__(
         self,
         *,
-        workers: builtins.int = ...,
-        replicas: builtins.int = ...,
-        partitions: builtins.int = ...,
+        workers: _builtins.int = ...,
+        replicas: _builtins.int = ...,
+        partitions: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["partitions", b"partitions", "replicas", b"replicas", "workers", b"workers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partitions", b"partitions", "replicas", b"replicas", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ScaleReport: typing_extensions.TypeAlias = ScaleReport
+Global___ScaleReport: _TypeAlias = ScaleReport  # noqa: Y015
 
-@typing.final
-class FailoverRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class FailoverRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SHARD_FIELD_NUMBER: builtins.int
-    shard: builtins.int
+    SHARD_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
     def __init__(
         self,
         *,
-        shard: builtins.int = ...,
+        shard: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["shard", b"shard"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["shard", b"shard"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FailoverRequest: typing_extensions.TypeAlias = FailoverRequest
+Global___FailoverRequest: _TypeAlias = FailoverRequest  # noqa: Y015
 
-@typing.final
-class FailoverReport(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class FailoverReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class PositionsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class PositionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SHARD_FIELD_NUMBER: builtins.int
-    SOURCE_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    POSITIONS_FIELD_NUMBER: builtins.int
-    SECONDS_FIELD_NUMBER: builtins.int
-    shard: builtins.int
-    source: builtins.str
+    SHARD_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    POSITIONS_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    shard: _builtins.int
+    source: _builtins.str
     """The origin of the new leader's state: "standby" or "store"."""
-    generation: builtins.int
-    epoch: builtins.int
-    seconds: builtins.float
-    @property
-    def positions(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
+    generation: _builtins.int
+    epoch: _builtins.int
+    seconds: _builtins.float
+    @_builtins.property
+    def positions(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
     def __init__(
         self,
         *,
-        shard: builtins.int = ...,
-        source: builtins.str = ...,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        positions: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        seconds: builtins.float = ...,
+        shard: _builtins.int = ...,
+        source: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        positions: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        seconds: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "positions", b"positions", "seconds", b"seconds", "shard", b"shard", "source", b"source"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "generation", b"generation", "positions", b"positions", "seconds", b"seconds", "shard", b"shard", "source", b"source"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___FailoverReport: typing_extensions.TypeAlias = FailoverReport
+Global___FailoverReport: _TypeAlias = FailoverReport  # noqa: Y015
 
-@typing.final
-class PauseRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PauseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WHAT_FIELD_NUMBER: builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
     what: Global___Pausable.ValueType
     def __init__(
         self,
         *,
         what: Global___Pausable.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["what", b"what"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PauseRequest: typing_extensions.TypeAlias = PauseRequest
+Global___PauseRequest: _TypeAlias = PauseRequest  # noqa: Y015
 
-@typing.final
-class PauseResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PauseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PauseResponse: typing_extensions.TypeAlias = PauseResponse
+Global___PauseResponse: _TypeAlias = PauseResponse  # noqa: Y015
 
-@typing.final
-class ResumeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResumeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WHAT_FIELD_NUMBER: builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
     what: Global___Pausable.ValueType
     def __init__(
         self,
         *,
         what: Global___Pausable.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["what", b"what"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResumeRequest: typing_extensions.TypeAlias = ResumeRequest
+Global___ResumeRequest: _TypeAlias = ResumeRequest  # noqa: Y015
 
-@typing.final
-class ResumeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ResumeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ResumeResponse: typing_extensions.TypeAlias = ResumeResponse
+Global___ResumeResponse: _TypeAlias = ResumeResponse  # noqa: Y015
 
-@typing.final
-class ExpireRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExpireRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    dry_run: builtins.bool
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
     def __init__(
         self,
         *,
-        dry_run: builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ExpireRequest: typing_extensions.TypeAlias = ExpireRequest
+Global___ExpireRequest: _TypeAlias = ExpireRequest  # noqa: Y015
 
-@typing.final
-class ExpireResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExpireResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class RowsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class RowsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    ROWS_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    dry_run: builtins.bool
+    ROWS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
     """False if the job runs an older release that ignores dry_run and has freed the rows."""
-    @property
-    def rows(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def rows(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of rows freed per table, or the number that would be freed for a dry run."""
 
     def __init__(
         self,
         *,
-        rows: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        dry_run: builtins.bool = ...,
+        rows: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "rows", b"rows"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ExpireResponse: typing_extensions.TypeAlias = ExpireResponse
+Global___ExpireResponse: _TypeAlias = ExpireResponse  # noqa: Y015
 
-@typing.final
-class WithdrawRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WithdrawRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    RESTORE_FIELD_NUMBER: builtins.int
-    restore: builtins.bool
-    @property
-    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    ITEMS_FIELD_NUMBER: _builtins.int
+    RESTORE_FIELD_NUMBER: _builtins.int
+    restore: _builtins.bool
+    @_builtins.property
+    def items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        items: collections.abc.Iterable[builtins.str] | None = ...,
-        restore: builtins.bool = ...,
+        items: _abc.Iterable[_builtins.str] | None = ...,
+        restore: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["items", b"items", "restore", b"restore"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items", "restore", b"restore"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WithdrawRequest: typing_extensions.TypeAlias = WithdrawRequest
+Global___WithdrawRequest: _TypeAlias = WithdrawRequest  # noqa: Y015
 
-@typing.final
-class WithdrawResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WithdrawResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WithdrawResponse: typing_extensions.TypeAlias = WithdrawResponse
+Global___WithdrawResponse: _TypeAlias = WithdrawResponse  # noqa: Y015
 
-@typing.final
-class ForgetRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ForgetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FEATURE_FIELD_NUMBER: builtins.int
-    IDS_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    feature: builtins.str
+    FEATURE_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    feature: _builtins.str
     """A categorical feature, and its IDs as they appear in the data."""
-    dry_run: builtins.bool
-    @property
-    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    dry_run: _builtins.bool
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        feature: builtins.str = ...,
-        ids: collections.abc.Iterable[builtins.str] | None = ...,
-        dry_run: builtins.bool = ...,
+        feature: _builtins.str = ...,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+        dry_run: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "feature", b"feature", "ids", b"ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "feature", b"feature", "ids", b"ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForgetRequest: typing_extensions.TypeAlias = ForgetRequest
+Global___ForgetRequest: _TypeAlias = ForgetRequest  # noqa: Y015
 
-@typing.final
-class RemainingData(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RemainingData(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    WHAT_FIELD_NUMBER: builtins.int
-    UNTIL_FIELD_NUMBER: builtins.int
-    RETENTION_S_FIELD_NUMBER: builtins.int
-    kind: builtins.str
+    KIND_FIELD_NUMBER: _builtins.int
+    WHAT_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    RETENTION_S_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
     """One of checkpoints, snapshots, streams, crosses, aggregates and models."""
-    what: builtins.str
-    until: builtins.str
-    retention_s: builtins.float
+    what: _builtins.str
+    until: _builtins.str
+    retention_s: _builtins.float
     def __init__(
         self,
         *,
-        kind: builtins.str = ...,
-        what: builtins.str = ...,
-        until: builtins.str = ...,
-        retention_s: builtins.float | None = ...,
+        kind: _builtins.str = ...,
+        what: _builtins.str = ...,
+        until: _builtins.str = ...,
+        retention_s: _builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_retention_s", b"_retention_s", "retention_s", b"retention_s"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_retention_s", b"_retention_s", "kind", b"kind", "retention_s", b"retention_s", "until", b"until", "what", b"what"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_retention_s", b"_retention_s"]) -> typing.Literal["retention_s"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_retention_s", b"_retention_s", "retention_s", b"retention_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_retention_s", b"_retention_s", "kind", b"kind", "retention_s", b"retention_s", "until", b"until", "what", b"what"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__retention_s: _TypeAlias = _typing.Literal["retention_s"]  # noqa: Y015
+    _WhichOneofArgType__retention_s: _TypeAlias = _typing.Literal["_retention_s", b"_retention_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__retention_s) -> _WhichOneofReturnType__retention_s | None: ...
 
-Global___RemainingData: typing_extensions.TypeAlias = RemainingData
+Global___RemainingData: _TypeAlias = RemainingData  # noqa: Y015
 
-@typing.final
-class ForgetReport(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ForgetReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    FEATURE_FIELD_NUMBER: builtins.int
-    IDS_FIELD_NUMBER: builtins.int
-    IS_COMPLETE_FIELD_NUMBER: builtins.int
-    REMAINING_FIELD_NUMBER: builtins.int
-    dry_run: builtins.bool
-    feature: builtins.str
-    ids: builtins.int
-    is_complete: builtins.bool
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FEATURE_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
+    dry_run: _builtins.bool
+    feature: _builtins.str
+    ids: _builtins.int
+    is_complete: _builtins.bool
     """False if the deletion is saved, but a shard or replica has yet to apply it."""
-    @property
-    def remaining(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___RemainingData]: ...
+    @_builtins.property
+    def remaining(self) -> _containers.RepeatedCompositeFieldContainer[Global___RemainingData]: ...
     def __init__(
         self,
         *,
-        dry_run: builtins.bool = ...,
-        feature: builtins.str = ...,
-        ids: builtins.int = ...,
-        is_complete: builtins.bool = ...,
-        remaining: collections.abc.Iterable[Global___RemainingData] | None = ...,
+        dry_run: _builtins.bool = ...,
+        feature: _builtins.str = ...,
+        ids: _builtins.int = ...,
+        is_complete: _builtins.bool = ...,
+        remaining: _abc.Iterable[Global___RemainingData] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dry_run", b"dry_run", "feature", b"feature", "ids", b"ids", "is_complete", b"is_complete", "remaining", b"remaining"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "feature", b"feature", "ids", b"ids", "is_complete", b"is_complete", "remaining", b"remaining"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForgetReport: typing_extensions.TypeAlias = ForgetReport
+Global___ForgetReport: _TypeAlias = ForgetReport  # noqa: Y015
 
-@typing.final
-class CancelRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CancelRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The operation's name. Optional if only one operation is in progress."""
     def __init__(
         self,
         *,
-        name: builtins.str | None = ...,
+        name: _builtins.str | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_name", b"_name", "name", b"name"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_name", b"_name", "name", b"name"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_name", b"_name"]) -> typing.Literal["name"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "name", b"name"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_name", b"_name", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__name: _TypeAlias = _typing.Literal["name"]  # noqa: Y015
+    _WhichOneofArgType__name: _TypeAlias = _typing.Literal["_name", b"_name"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__name) -> _WhichOneofReturnType__name | None: ...
 
-Global___CancelRequest: typing_extensions.TypeAlias = CancelRequest
+Global___CancelRequest: _TypeAlias = CancelRequest  # noqa: Y015
 
-@typing.final
-class CancelResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CancelResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OPERATION_FIELD_NUMBER: builtins.int
-    @property
+    OPERATION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
     def operation(self) -> Global___Operation:
         """The operation as it was before it was cancelled."""
 
@@ -1697,30 +1979,33 @@ class CancelResponse(google.protobuf.message.Message):
         *,
         operation: Global___Operation | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["operation", b"operation"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["operation", b"operation"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___CancelResponse: typing_extensions.TypeAlias = CancelResponse
+Global___CancelResponse: _TypeAlias = CancelResponse  # noqa: Y015
 
-@typing.final
-class ServeModelsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ServeModelsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ADD_FIELD_NUMBER: builtins.int
-    SHARE_FIELD_NUMBER: builtins.int
-    REMOVE_FIELD_NUMBER: builtins.int
-    PROMOTE_FIELD_NUMBER: builtins.int
-    remove: builtins.str
+    ADD_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    PROMOTE_FIELD_NUMBER: _builtins.int
+    remove: _builtins.str
     """Stop serving the challenger with this name."""
-    @property
+    @_builtins.property
     def add(self) -> Global___AddModel:
         """Serve another job's model as a challenger, with a share of the requests."""
 
-    @property
+    @_builtins.property
     def share(self) -> Global___ShareModel:
         """Change a challenger's share of the requests."""
 
-    @property
+    @_builtins.property
     def promote(self) -> Global___PromoteModel:
         """Make a challenger the live model. Returns once every server has switched."""
 
@@ -1729,322 +2014,382 @@ class ServeModelsRequest(google.protobuf.message.Message):
         *,
         add: Global___AddModel | None = ...,
         share: Global___ShareModel | None = ...,
-        remove: builtins.str = ...,
+        remove: _builtins.str = ...,
         promote: Global___PromoteModel | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "share", b"share"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "share", b"share"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["change", b"change"]) -> typing.Literal["add", "share", "remove", "promote"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "share", b"share"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "change", b"change", "promote", b"promote", "remove", b"remove", "share", b"share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["add", "share", "remove", "promote"]  # noqa: Y015
+    _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
-Global___ServeModelsRequest: typing_extensions.TypeAlias = ServeModelsRequest
+Global___ServeModelsRequest: _TypeAlias = ServeModelsRequest  # noqa: Y015
 
-@typing.final
-class Models(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Models(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODELS_FIELD_NUMBER: builtins.int
-    @property
-    def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___ServedModel]: ...
+    MODELS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServedModel]: ...
     def __init__(
         self,
         *,
-        models: collections.abc.Iterable[Global___ServedModel] | None = ...,
+        models: _abc.Iterable[Global___ServedModel] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["models", b"models"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["models", b"models"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Models: typing_extensions.TypeAlias = Models
+Global___Models: _TypeAlias = Models  # noqa: Y015
 
-@typing.final
-class ServedModel(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ServedModel(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    LABEL_FIELD_NUMBER: builtins.int
-    SHARE_FIELD_NUMBER: builtins.int
-    READY_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    BEHIND_S_FIELD_NUMBER: builtins.int
-    AGE_S_FIELD_NUMBER: builtins.int
-    ANSWERS_FIELD_NUMBER: builtins.int
-    FAULT_FIELD_NUMBER: builtins.int
-    SCORE_FIELD_NUMBER: builtins.int
-    TRAINER_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    PENDING_REQUESTS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    label: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    BEHIND_S_FIELD_NUMBER: _builtins.int
+    AGE_S_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    FAULT_FIELD_NUMBER: _builtins.int
+    SCORE_FIELD_NUMBER: _builtins.int
+    TRAINER_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    PENDING_REQUESTS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    label: _builtins.str
     """"live", or "candidate" for a challenger."""
-    share: builtins.float
+    share: _builtins.float
     """The model's share, from 0 to 1, of the requests that do not select a model."""
-    ready: builtins.int
+    ready: _builtins.int
     """The number of replicas on which the model is ready, and the total number of replicas."""
-    replicas: builtins.int
-    behind_s: builtins.float
+    replicas: _builtins.int
+    behind_s: _builtins.float
     """How far the model's newest event lags that of any other model. Absent if not known yet."""
-    age_s: builtins.float
+    age_s: _builtins.float
     """The age of the model's weights."""
-    answers: builtins.int
+    answers: _builtins.int
     """The model's predictions since the servers began to serve several models."""
-    fault: builtins.str
-    pending_requests: builtins.int
+    fault: _builtins.str
+    pending_requests: _builtins.int
     """The requests that `value` omits, because their label windows are still open."""
-    @property
+    @_builtins.property
     def score(self) -> Global___ModelScore:
         """Absent if the model has no metrics window in common with the live model."""
 
-    @property
+    @_builtins.property
     def trainer(self) -> Global___Trainer: ...
-    @property
+    @_builtins.property
     def value(self) -> Global___ModelValue:
         """Absent unless the model has shared the traffic of a closed loop with the live model, and label windows have ended."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        label: builtins.str = ...,
-        share: builtins.float = ...,
-        ready: builtins.int = ...,
-        replicas: builtins.int = ...,
-        behind_s: builtins.float | None = ...,
-        age_s: builtins.float | None = ...,
-        answers: builtins.int = ...,
-        fault: builtins.str | None = ...,
+        name: _builtins.str = ...,
+        label: _builtins.str = ...,
+        share: _builtins.float = ...,
+        ready: _builtins.int = ...,
+        replicas: _builtins.int = ...,
+        behind_s: _builtins.float | None = ...,
+        age_s: _builtins.float | None = ...,
+        answers: _builtins.int = ...,
+        fault: _builtins.str | None = ...,
         score: Global___ModelScore | None = ...,
         trainer: Global___Trainer | None = ...,
         value: Global___ModelValue | None = ...,
-        pending_requests: builtins.int | None = ...,
+        pending_requests: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "behind_s", b"behind_s", "fault", b"fault", "pending_requests", b"pending_requests", "score", b"score", "trainer", b"trainer", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "name", b"name", "pending_requests", b"pending_requests", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer", "value", b"value"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_age_s", b"_age_s"]) -> typing.Literal["age_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_behind_s", b"_behind_s"]) -> typing.Literal["behind_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_fault", b"_fault"]) -> typing.Literal["fault"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_pending_requests", b"_pending_requests"]) -> typing.Literal["pending_requests"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "behind_s", b"behind_s", "fault", b"fault", "pending_requests", b"pending_requests", "score", b"score", "trainer", b"trainer", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "name", b"name", "pending_requests", b"pending_requests", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__age_s: _TypeAlias = _typing.Literal["age_s"]  # noqa: Y015
+    _WhichOneofArgType__age_s: _TypeAlias = _typing.Literal["_age_s", b"_age_s"]  # noqa: Y015
+    _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
+    _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015
+    _WhichOneofReturnType__fault: _TypeAlias = _typing.Literal["fault"]  # noqa: Y015
+    _WhichOneofArgType__fault: _TypeAlias = _typing.Literal["_fault", b"_fault"]  # noqa: Y015
+    _WhichOneofReturnType__pending_requests: _TypeAlias = _typing.Literal["pending_requests"]  # noqa: Y015
+    _WhichOneofArgType__pending_requests: _TypeAlias = _typing.Literal["_pending_requests", b"_pending_requests"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__age_s) -> _WhichOneofReturnType__age_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__behind_s) -> _WhichOneofReturnType__behind_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__fault) -> _WhichOneofReturnType__fault | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__pending_requests) -> _WhichOneofReturnType__pending_requests | None: ...
 
-Global___ServedModel: typing_extensions.TypeAlias = ServedModel
+Global___ServedModel: _TypeAlias = ServedModel  # noqa: Y015
 
-@typing.final
-class ModelValue(google.protobuf.message.Message):
+@_typing.final
+class ModelValue(_message.Message):
     """The value that a model has earned, by the weights of the serving job. Without weights, it is the first label."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class LabelsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class LabelsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.float
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.float = ...,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    REQUESTS_FIELD_NUMBER: builtins.int
-    PER_REQUEST_FIELD_NUMBER: builtins.int
-    DIFFERENCE_FIELD_NUMBER: builtins.int
-    MARGIN_FIELD_NUMBER: builtins.int
-    LABELS_FIELD_NUMBER: builtins.int
-    requests: builtins.int
-    per_request: builtins.float
-    difference: builtins.float
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    PER_REQUEST_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
+    MARGIN_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
+    requests: _builtins.int
+    per_request: _builtins.float
+    difference: _builtins.float
     """The model's value per request minus the live model's, and the half-width of its 95 % confidence interval."""
-    margin: builtins.float
-    @property
-    def labels(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.float]:
+    margin: _builtins.float
+    @_builtins.property
+    def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """The sum of each label per request."""
 
     def __init__(
         self,
         *,
-        requests: builtins.int = ...,
-        per_request: builtins.float = ...,
-        difference: builtins.float = ...,
-        margin: builtins.float | None = ...,
-        labels: collections.abc.Mapping[builtins.str, builtins.float] | None = ...,
+        requests: _builtins.int = ...,
+        per_request: _builtins.float = ...,
+        difference: _builtins.float = ...,
+        margin: _builtins.float | None = ...,
+        labels: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_margin", b"_margin", "margin", b"margin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_margin", b"_margin", "difference", b"difference", "labels", b"labels", "margin", b"margin", "per_request", b"per_request", "requests", b"requests"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_margin", b"_margin"]) -> typing.Literal["margin"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_margin", b"_margin", "margin", b"margin"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_margin", b"_margin", "difference", b"difference", "labels", b"labels", "margin", b"margin", "per_request", b"per_request", "requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__margin: _TypeAlias = _typing.Literal["margin"]  # noqa: Y015
+    _WhichOneofArgType__margin: _TypeAlias = _typing.Literal["_margin", b"_margin"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__margin) -> _WhichOneofReturnType__margin | None: ...
 
-Global___ModelValue: typing_extensions.TypeAlias = ModelValue
+Global___ModelValue: _TypeAlias = ModelValue  # noqa: Y015
 
-@typing.final
-class Trainer(google.protobuf.message.Message):
+@_typing.final
+class Trainer(_message.Message):
     """The job that trains a model, according to the lease of its store."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    JOB_FIELD_NUMBER: builtins.int
-    STORE_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    HOST_FIELD_NUMBER: builtins.int
-    PID_FIELD_NUMBER: builtins.int
-    SILENT_S_FIELD_NUMBER: builtins.int
-    ENDED_US_FIELD_NUMBER: builtins.int
-    job: builtins.str
-    store: builtins.str
-    state: builtins.str
+    JOB_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    PID_FIELD_NUMBER: _builtins.int
+    SILENT_S_FIELD_NUMBER: _builtins.int
+    ENDED_US_FIELD_NUMBER: _builtins.int
+    job: _builtins.str
+    store: _builtins.str
+    state: _builtins.str
     """One of: alive, silent, replacing, ended, vanished, unknown."""
-    host: builtins.str
-    pid: builtins.int
-    silent_s: builtins.float
+    host: _builtins.str
+    pid: _builtins.int
+    silent_s: _builtins.float
     """The time since the job's last heartbeat."""
-    ended_us: builtins.int
+    ended_us: _builtins.int
     """The time at which the job ended. Set only after a clean exit."""
     def __init__(
         self,
         *,
-        job: builtins.str = ...,
-        store: builtins.str = ...,
-        state: builtins.str = ...,
-        host: builtins.str = ...,
-        pid: builtins.int = ...,
-        silent_s: builtins.float | None = ...,
-        ended_us: builtins.int | None = ...,
+        job: _builtins.str = ...,
+        store: _builtins.str = ...,
+        state: _builtins.str = ...,
+        host: _builtins.str = ...,
+        pid: _builtins.int = ...,
+        silent_s: _builtins.float | None = ...,
+        ended_us: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_ended_us", b"_ended_us", "_silent_s", b"_silent_s", "ended_us", b"ended_us", "silent_s", b"silent_s"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_ended_us", b"_ended_us", "_silent_s", b"_silent_s", "ended_us", b"ended_us", "host", b"host", "job", b"job", "pid", b"pid", "silent_s", b"silent_s", "state", b"state", "store", b"store"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_ended_us", b"_ended_us"]) -> typing.Literal["ended_us"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_silent_s", b"_silent_s"]) -> typing.Literal["silent_s"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ended_us", b"_ended_us", "_silent_s", b"_silent_s", "ended_us", b"ended_us", "silent_s", b"silent_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended_us", b"_ended_us", "_silent_s", b"_silent_s", "ended_us", b"ended_us", "host", b"host", "job", b"job", "pid", b"pid", "silent_s", b"silent_s", "state", b"state", "store", b"store"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ended_us: _TypeAlias = _typing.Literal["ended_us"]  # noqa: Y015
+    _WhichOneofArgType__ended_us: _TypeAlias = _typing.Literal["_ended_us", b"_ended_us"]  # noqa: Y015
+    _WhichOneofReturnType__silent_s: _TypeAlias = _typing.Literal["silent_s"]  # noqa: Y015
+    _WhichOneofArgType__silent_s: _TypeAlias = _typing.Literal["_silent_s", b"_silent_s"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ended_us) -> _WhichOneofReturnType__ended_us | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__silent_s) -> _WhichOneofReturnType__silent_s | None: ...
 
-Global___Trainer: typing_extensions.TypeAlias = Trainer
+Global___Trainer: _TypeAlias = Trainer  # noqa: Y015
 
-@typing.final
-class ModelScore(google.protobuf.message.Message):
+@_typing.final
+class ModelScore(_message.Message):
     """Progressive validation over the windows in which a model and the live one saw the same examples."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EXAMPLES_FIELD_NUMBER: builtins.int
-    LOG_LOSS_FIELD_NUMBER: builtins.int
-    AUC_FIELD_NUMBER: builtins.int
-    CALIBRATION_FIELD_NUMBER: builtins.int
-    DIFFERENCE_FIELD_NUMBER: builtins.int
-    MARGIN_FIELD_NUMBER: builtins.int
-    LOSS_NAME_FIELD_NUMBER: builtins.int
-    LOSS_FIELD_NUMBER: builtins.int
-    examples: builtins.int
-    log_loss: builtins.float
-    auc: builtins.float
-    calibration: builtins.float
-    difference: builtins.float
+    EXAMPLES_FIELD_NUMBER: _builtins.int
+    LOG_LOSS_FIELD_NUMBER: _builtins.int
+    AUC_FIELD_NUMBER: _builtins.int
+    CALIBRATION_FIELD_NUMBER: _builtins.int
+    DIFFERENCE_FIELD_NUMBER: _builtins.int
+    MARGIN_FIELD_NUMBER: _builtins.int
+    LOSS_NAME_FIELD_NUMBER: _builtins.int
+    LOSS_FIELD_NUMBER: _builtins.int
+    examples: _builtins.int
+    log_loss: _builtins.float
+    auc: _builtins.float
+    calibration: _builtins.float
+    difference: _builtins.float
     """The model's loss minus the live model's, and the half-width of its 95 % confidence interval."""
-    margin: builtins.float
-    loss_name: builtins.str
+    margin: _builtins.float
+    loss_name: _builtins.str
     """The name and value of the compared loss if it is not the log loss, such as "1 - GAUC"."""
-    loss: builtins.float
+    loss: _builtins.float
     def __init__(
         self,
         *,
-        examples: builtins.int = ...,
-        log_loss: builtins.float | None = ...,
-        auc: builtins.float | None = ...,
-        calibration: builtins.float | None = ...,
-        difference: builtins.float | None = ...,
-        margin: builtins.float | None = ...,
-        loss_name: builtins.str | None = ...,
-        loss: builtins.float | None = ...,
+        examples: _builtins.int = ...,
+        log_loss: _builtins.float | None = ...,
+        auc: _builtins.float | None = ...,
+        calibration: _builtins.float | None = ...,
+        difference: _builtins.float | None = ...,
+        margin: _builtins.float | None = ...,
+        loss_name: _builtins.str | None = ...,
+        loss: _builtins.float | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "examples", b"examples", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_auc", b"_auc"]) -> typing.Literal["auc"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_calibration", b"_calibration"]) -> typing.Literal["calibration"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_difference", b"_difference"]) -> typing.Literal["difference"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_log_loss", b"_log_loss"]) -> typing.Literal["log_loss"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_loss", b"_loss"]) -> typing.Literal["loss"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_loss_name", b"_loss_name"]) -> typing.Literal["loss_name"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_margin", b"_margin"]) -> typing.Literal["margin"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "examples", b"examples", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__auc: _TypeAlias = _typing.Literal["auc"]  # noqa: Y015
+    _WhichOneofArgType__auc: _TypeAlias = _typing.Literal["_auc", b"_auc"]  # noqa: Y015
+    _WhichOneofReturnType__calibration: _TypeAlias = _typing.Literal["calibration"]  # noqa: Y015
+    _WhichOneofArgType__calibration: _TypeAlias = _typing.Literal["_calibration", b"_calibration"]  # noqa: Y015
+    _WhichOneofReturnType__difference: _TypeAlias = _typing.Literal["difference"]  # noqa: Y015
+    _WhichOneofArgType__difference: _TypeAlias = _typing.Literal["_difference", b"_difference"]  # noqa: Y015
+    _WhichOneofReturnType__log_loss: _TypeAlias = _typing.Literal["log_loss"]  # noqa: Y015
+    _WhichOneofArgType__log_loss: _TypeAlias = _typing.Literal["_log_loss", b"_log_loss"]  # noqa: Y015
+    _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
+    _WhichOneofArgType__loss: _TypeAlias = _typing.Literal["_loss", b"_loss"]  # noqa: Y015
+    _WhichOneofReturnType__loss_name: _TypeAlias = _typing.Literal["loss_name"]  # noqa: Y015
+    _WhichOneofArgType__loss_name: _TypeAlias = _typing.Literal["_loss_name", b"_loss_name"]  # noqa: Y015
+    _WhichOneofReturnType__margin: _TypeAlias = _typing.Literal["margin"]  # noqa: Y015
+    _WhichOneofArgType__margin: _TypeAlias = _typing.Literal["_margin", b"_margin"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__auc) -> _WhichOneofReturnType__auc | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__calibration) -> _WhichOneofReturnType__calibration | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__difference) -> _WhichOneofReturnType__difference | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__log_loss) -> _WhichOneofReturnType__log_loss | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__loss) -> _WhichOneofReturnType__loss | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__loss_name) -> _WhichOneofReturnType__loss_name | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__margin) -> _WhichOneofReturnType__margin | None: ...
 
-Global___ModelScore: typing_extensions.TypeAlias = ModelScore
+Global___ModelScore: _TypeAlias = ModelScore  # noqa: Y015
 
-@typing.final
-class AddModel(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AddModel(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TEXT_FIELD_NUMBER: builtins.int
-    FILE_FIELD_NUMBER: builtins.int
-    FOLDER_FIELD_NUMBER: builtins.int
-    STORE_FIELD_NUMBER: builtins.int
-    SHARE_FIELD_NUMBER: builtins.int
-    NEW_COLUMNS_FIELD_NUMBER: builtins.int
-    text: builtins.str
+    TEXT_FIELD_NUMBER: _builtins.int
+    FILE_FIELD_NUMBER: _builtins.int
+    FOLDER_FIELD_NUMBER: _builtins.int
+    STORE_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    NEW_COLUMNS_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
     """The contents and name of the other job's file, and the base folder for its relative paths."""
-    file: builtins.str
-    folder: builtins.str
-    store: builtins.str
+    file: _builtins.str
+    folder: _builtins.str
+    store: _builtins.str
     """The other job's checkpoint store, which overrides its job file."""
-    share: builtins.float
-    new_columns: builtins.bool
+    share: _builtins.float
+    new_columns: _builtins.bool
     """Whether the model may read columns that requests do not contain yet."""
     def __init__(
         self,
         *,
-        text: builtins.str = ...,
-        file: builtins.str = ...,
-        folder: builtins.str = ...,
-        store: builtins.str | None = ...,
-        share: builtins.float = ...,
-        new_columns: builtins.bool = ...,
+        text: _builtins.str = ...,
+        file: _builtins.str = ...,
+        folder: _builtins.str = ...,
+        store: _builtins.str | None = ...,
+        share: _builtins.float = ...,
+        new_columns: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_store", b"_store", "store", b"store"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_store", b"_store", "file", b"file", "folder", b"folder", "new_columns", b"new_columns", "share", b"share", "store", b"store", "text", b"text"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_store", b"_store"]) -> typing.Literal["store"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_store", b"_store", "store", b"store"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_store", b"_store", "file", b"file", "folder", b"folder", "new_columns", b"new_columns", "share", b"share", "store", b"store", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__store: _TypeAlias = _typing.Literal["store"]  # noqa: Y015
+    _WhichOneofArgType__store: _TypeAlias = _typing.Literal["_store", b"_store"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__store) -> _WhichOneofReturnType__store | None: ...
 
-Global___AddModel: typing_extensions.TypeAlias = AddModel
+Global___AddModel: _TypeAlias = AddModel  # noqa: Y015
 
-@typing.final
-class ShareModel(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShareModel(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    SHARE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    share: builtins.float
+    NAME_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    share: _builtins.float
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        share: builtins.float = ...,
+        name: _builtins.str = ...,
+        share: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "share", b"share"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "share", b"share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ShareModel: typing_extensions.TypeAlias = ShareModel
+Global___ShareModel: _TypeAlias = ShareModel  # noqa: Y015
 
-@typing.final
-class PromoteModel(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PromoteModel(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    MAX_BEHIND_S_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    max_behind_s: builtins.float
+    NAME_FIELD_NUMBER: _builtins.int
+    MAX_BEHIND_S_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    max_behind_s: _builtins.float
     """The maximum lag of the model's newest event behind that of any other model."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        max_behind_s: builtins.float = ...,
+        name: _builtins.str = ...,
+        max_behind_s: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["max_behind_s", b"max_behind_s", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_behind_s", b"max_behind_s", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PromoteModel: typing_extensions.TypeAlias = PromoteModel
+Global___PromoteModel: _TypeAlias = PromoteModel  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from trilith.cluster.admin import admin_pb2 as trilith_dot_cluster_dot_admin_dot_admin__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class AdminStub(object):
+class AdminStub:
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
@@ -142,7 +142,7 @@ class AdminStub(object):
                 _registered_method=True)
 
 
-class AdminServicer(object):
+class AdminServicer:
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
@@ -388,7 +388,7 @@ def add_AdminServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Admin(object):
+class Admin:
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.

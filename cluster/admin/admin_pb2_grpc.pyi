@@ -11,173 +11,30 @@ Examples (if the job requires a token, add -H 'authorization: Bearer TOKEN'):
     127.0.0.1:8600 trilith.admin.v1.Admin/Rollback
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
+from collections import abc as _abc
+from grpc import aio as _aio
+from trilith.cluster.admin import admin_pb2 as _admin_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import trilith.cluster.admin.admin_pb2
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_AdminGetStatusType = typing_extensions.TypeVar(
-    '_AdminGetStatusType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.GetStatusRequest,
-        trilith.cluster.admin.admin_pb2.JobStatus,
-    ],
-)
 
-_AdminListTablesType = typing_extensions.TypeVar(
-    '_AdminListTablesType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListTablesRequest,
-        trilith.cluster.admin.admin_pb2.ListTablesResponse,
-    ],
-)
-
-_AdminInspectFidType = typing_extensions.TypeVar(
-    '_AdminInspectFidType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectFidRequest,
-        trilith.cluster.admin.admin_pb2.InspectFidResponse,
-    ],
-)
-
-_AdminInspectSlotType = typing_extensions.TypeVar(
-    '_AdminInspectSlotType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectSlotRequest,
-        trilith.cluster.admin.admin_pb2.InspectSlotResponse,
-    ],
-)
-
-_AdminListCheckpointsType = typing_extensions.TypeVar(
-    '_AdminListCheckpointsType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
-        trilith.cluster.admin.admin_pb2.ListCheckpointsResponse,
-    ],
-)
-
-_AdminCreateSnapshotType = typing_extensions.TypeVar(
-    '_AdminCreateSnapshotType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
-        trilith.cluster.admin.admin_pb2.Checkpoint,
-    ],
-)
-
-_AdminPruneType = typing_extensions.TypeVar(
-    '_AdminPruneType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PruneRequest,
-        trilith.cluster.admin.admin_pb2.PruneReport,
-    ],
-)
-
-_AdminRollbackType = typing_extensions.TypeVar(
-    '_AdminRollbackType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.RollbackRequest,
-        trilith.cluster.admin.admin_pb2.RollbackReport,
-    ],
-)
-
-_AdminReshardType = typing_extensions.TypeVar(
-    '_AdminReshardType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ReshardRequest,
-        trilith.cluster.admin.admin_pb2.ReshardReport,
-    ],
-)
-
-_AdminScaleType = typing_extensions.TypeVar(
-    '_AdminScaleType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ScaleRequest,
-        trilith.cluster.admin.admin_pb2.ScaleReport,
-    ],
-)
-
-_AdminFailoverType = typing_extensions.TypeVar(
-    '_AdminFailoverType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.FailoverRequest,
-        trilith.cluster.admin.admin_pb2.FailoverReport,
-    ],
-)
-
-_AdminPauseType = typing_extensions.TypeVar(
-    '_AdminPauseType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PauseRequest,
-        trilith.cluster.admin.admin_pb2.PauseResponse,
-    ],
-)
-
-_AdminResumeType = typing_extensions.TypeVar(
-    '_AdminResumeType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ResumeRequest,
-        trilith.cluster.admin.admin_pb2.ResumeResponse,
-    ],
-)
-
-_AdminExpireType = typing_extensions.TypeVar(
-    '_AdminExpireType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ExpireRequest,
-        trilith.cluster.admin.admin_pb2.ExpireResponse,
-    ],
-)
-
-_AdminWithdrawType = typing_extensions.TypeVar(
-    '_AdminWithdrawType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.WithdrawRequest,
-        trilith.cluster.admin.admin_pb2.WithdrawResponse,
-    ],
-)
-
-_AdminForgetType = typing_extensions.TypeVar(
-    '_AdminForgetType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ForgetRequest,
-        trilith.cluster.admin.admin_pb2.ForgetReport,
-    ],
-)
-
-_AdminCancelType = typing_extensions.TypeVar(
-    '_AdminCancelType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CancelRequest,
-        trilith.cluster.admin.admin_pb2.CancelResponse,
-    ],
-)
-
-_AdminServeModelsType = typing_extensions.TypeVar(
-    '_AdminServeModelsType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ServeModelsRequest,
-        trilith.cluster.admin.admin_pb2.Models,
-    ],
-)
-
-class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _AdminInspectFidType, _AdminInspectSlotType, _AdminListCheckpointsType, _AdminCreateSnapshotType, _AdminPruneType, _AdminRollbackType, _AdminReshardType, _AdminScaleType, _AdminFailoverType, _AdminPauseType, _AdminResumeType, _AdminExpireType, _AdminWithdrawType, _AdminForgetType, _AdminCancelType, _AdminServeModelsType]):
+class AdminStub:
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
@@ -196,288 +53,49 @@ class AdminStub(typing.Generic[_AdminGetStatusType, _AdminListTablesType, _Admin
     message and details (trilith-facts-bin).
     """
 
-    @typing.overload
-    def __init__(self: AdminStub[
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.GetStatusRequest,
-            trilith.cluster.admin.admin_pb2.JobStatus,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ListTablesRequest,
-            trilith.cluster.admin.admin_pb2.ListTablesResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.InspectFidRequest,
-            trilith.cluster.admin.admin_pb2.InspectFidResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.InspectSlotRequest,
-            trilith.cluster.admin.admin_pb2.InspectSlotResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
-            trilith.cluster.admin.admin_pb2.ListCheckpointsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
-            trilith.cluster.admin.admin_pb2.Checkpoint,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.PruneRequest,
-            trilith.cluster.admin.admin_pb2.PruneReport,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.RollbackRequest,
-            trilith.cluster.admin.admin_pb2.RollbackReport,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ReshardRequest,
-            trilith.cluster.admin.admin_pb2.ReshardReport,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ScaleRequest,
-            trilith.cluster.admin.admin_pb2.ScaleReport,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.FailoverRequest,
-            trilith.cluster.admin.admin_pb2.FailoverReport,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.PauseRequest,
-            trilith.cluster.admin.admin_pb2.PauseResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ResumeRequest,
-            trilith.cluster.admin.admin_pb2.ResumeResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ExpireRequest,
-            trilith.cluster.admin.admin_pb2.ExpireResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.WithdrawRequest,
-            trilith.cluster.admin.admin_pb2.WithdrawResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ForgetRequest,
-            trilith.cluster.admin.admin_pb2.ForgetReport,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.CancelRequest,
-            trilith.cluster.admin.admin_pb2.CancelResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ServeModelsRequest,
-            trilith.cluster.admin.admin_pb2.Models,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: AdminStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.GetStatusRequest,
-            trilith.cluster.admin.admin_pb2.JobStatus,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ListTablesRequest,
-            trilith.cluster.admin.admin_pb2.ListTablesResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.InspectFidRequest,
-            trilith.cluster.admin.admin_pb2.InspectFidResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.InspectSlotRequest,
-            trilith.cluster.admin.admin_pb2.InspectSlotResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
-            trilith.cluster.admin.admin_pb2.ListCheckpointsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
-            trilith.cluster.admin.admin_pb2.Checkpoint,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.PruneRequest,
-            trilith.cluster.admin.admin_pb2.PruneReport,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.RollbackRequest,
-            trilith.cluster.admin.admin_pb2.RollbackReport,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ReshardRequest,
-            trilith.cluster.admin.admin_pb2.ReshardReport,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ScaleRequest,
-            trilith.cluster.admin.admin_pb2.ScaleReport,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.FailoverRequest,
-            trilith.cluster.admin.admin_pb2.FailoverReport,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.PauseRequest,
-            trilith.cluster.admin.admin_pb2.PauseResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ResumeRequest,
-            trilith.cluster.admin.admin_pb2.ResumeResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ExpireRequest,
-            trilith.cluster.admin.admin_pb2.ExpireResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.WithdrawRequest,
-            trilith.cluster.admin.admin_pb2.WithdrawResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ForgetRequest,
-            trilith.cluster.admin.admin_pb2.ForgetReport,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.CancelRequest,
-            trilith.cluster.admin.admin_pb2.CancelResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.cluster.admin.admin_pb2.ServeModelsRequest,
-            trilith.cluster.admin.admin_pb2.Models,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    GetStatus: _AdminGetStatusType
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
+    GetStatus: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetStatusRequest, _admin_pb2.JobStatus]
     """Return the job's status without waiting for training."""
-
-    ListTables: _AdminListTablesType
+    ListTables: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListTablesRequest, _admin_pb2.ListTablesResponse]
     """Return the status of every embedding table."""
-
-    InspectFid: _AdminInspectFidType
+    InspectFid: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InspectFidRequest, _admin_pb2.InspectFidResponse]
     """Look up a feature ID (fid) in one table, or in every table that has its slot."""
-
-    InspectSlot: _AdminInspectSlotType
+    InspectSlot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.InspectSlotRequest, _admin_pb2.InspectSlotResponse]
     """Summarize a feature's slot in one table or in all tables, with example rows."""
-
-    ListCheckpoints: _AdminListCheckpointsType
+    ListCheckpoints: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListCheckpointsRequest, _admin_pb2.ListCheckpointsResponse]
     """List the checkpoints in the store, oldest first."""
-
-    CreateSnapshot: _AdminCreateSnapshotType
+    CreateSnapshot: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateSnapshotRequest, _admin_pb2.Checkpoint]
     """Write a checkpoint with all shards at the same stream positions, and pin it under a name."""
-
-    Prune: _AdminPruneType
+    Prune: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PruneRequest, _admin_pb2.PruneReport]
     """Delete the checkpoints and files that exceed the retention limits."""
-
-    Rollback: _AdminRollbackType
+    Rollback: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RollbackRequest, _admin_pb2.RollbackReport]
     """Restore a checkpoint and replay the stream from there, leaving out the given ranges."""
-
-    Reshard: _AdminReshardType
+    Reshard: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReshardRequest, _admin_pb2.ReshardReport]
     """Change the number of shards."""
-
-    Scale: _AdminScaleType
+    Scale: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ScaleRequest, _admin_pb2.ScaleReport]
     """Change the numbers of workers and replicas of a job on Ray. An absent number stays as it is."""
-
-    Failover: _AdminFailoverType
+    Failover: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FailoverRequest, _admin_pb2.FailoverReport]
     """Promote a shard's standby, or restore the shard from the store."""
-
-    Pause: _AdminPauseType
+    Pause: _grpc.UnaryUnaryMultiCallable[_admin_pb2.PauseRequest, _admin_pb2.PauseResponse]
     """Pause training, or publishing to replicas. Serving continues. Idempotent."""
-
-    Resume: _AdminResumeType
+    Resume: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ResumeRequest, _admin_pb2.ResumeResponse]
     """Resume training or publishing. Idempotent."""
-
-    Expire: _AdminExpireType
+    Expire: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExpireRequest, _admin_pb2.ExpireResponse]
     """Free every expired row now."""
-
-    Withdraw: _AdminWithdrawType
+    Withdraw: _grpc.UnaryUnaryMultiCallable[_admin_pb2.WithdrawRequest, _admin_pb2.WithdrawResponse]
     """Withdraw or restore items, as the events service does, which a job may lack. Idempotent."""
-
-    Forget: _AdminForgetType
+    Forget: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ForgetRequest, _admin_pb2.ForgetReport]
     """Delete IDs for good, and list the data that remains. Idempotent."""
-
-    Cancel: _AdminCancelType
+    Cancel: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CancelRequest, _admin_pb2.CancelResponse]
     """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged."""
-
-    ServeModels: _AdminServeModelsType
+    ServeModels: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ServeModelsRequest, _admin_pb2.Models]
     """Apply an optional change to the served models, and list them with the live model first."""
 
-AdminAsyncStub: typing_extensions.TypeAlias = AdminStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.GetStatusRequest,
-        trilith.cluster.admin.admin_pb2.JobStatus,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListTablesRequest,
-        trilith.cluster.admin.admin_pb2.ListTablesResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectFidRequest,
-        trilith.cluster.admin.admin_pb2.InspectFidResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.InspectSlotRequest,
-        trilith.cluster.admin.admin_pb2.InspectSlotResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
-        trilith.cluster.admin.admin_pb2.ListCheckpointsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
-        trilith.cluster.admin.admin_pb2.Checkpoint,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PruneRequest,
-        trilith.cluster.admin.admin_pb2.PruneReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.RollbackRequest,
-        trilith.cluster.admin.admin_pb2.RollbackReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ReshardRequest,
-        trilith.cluster.admin.admin_pb2.ReshardReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ScaleRequest,
-        trilith.cluster.admin.admin_pb2.ScaleReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.FailoverRequest,
-        trilith.cluster.admin.admin_pb2.FailoverReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.PauseRequest,
-        trilith.cluster.admin.admin_pb2.PauseResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ResumeRequest,
-        trilith.cluster.admin.admin_pb2.ResumeResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ExpireRequest,
-        trilith.cluster.admin.admin_pb2.ExpireResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.WithdrawRequest,
-        trilith.cluster.admin.admin_pb2.WithdrawResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ForgetRequest,
-        trilith.cluster.admin.admin_pb2.ForgetReport,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.CancelRequest,
-        trilith.cluster.admin.admin_pb2.CancelResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.cluster.admin.admin_pb2.ServeModelsRequest,
-        trilith.cluster.admin.admin_pb2.Models,
-    ],
-]
-
-class AdminServicer(metaclass=abc.ABCMeta):
+@_typing.type_check_only
+class AdminAsyncStub(AdminStub):
     """Any call may return these status codes:
 
     INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
@@ -496,148 +114,205 @@ class AdminServicer(metaclass=abc.ABCMeta):
     message and details (trilith-facts-bin).
     """
 
-    @abc.abstractmethod
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetStatus: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetStatusRequest, _admin_pb2.JobStatus]  # type: ignore[assignment]
+    """Return the job's status without waiting for training."""
+    ListTables: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListTablesRequest, _admin_pb2.ListTablesResponse]  # type: ignore[assignment]
+    """Return the status of every embedding table."""
+    InspectFid: _aio.UnaryUnaryMultiCallable[_admin_pb2.InspectFidRequest, _admin_pb2.InspectFidResponse]  # type: ignore[assignment]
+    """Look up a feature ID (fid) in one table, or in every table that has its slot."""
+    InspectSlot: _aio.UnaryUnaryMultiCallable[_admin_pb2.InspectSlotRequest, _admin_pb2.InspectSlotResponse]  # type: ignore[assignment]
+    """Summarize a feature's slot in one table or in all tables, with example rows."""
+    ListCheckpoints: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListCheckpointsRequest, _admin_pb2.ListCheckpointsResponse]  # type: ignore[assignment]
+    """List the checkpoints in the store, oldest first."""
+    CreateSnapshot: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateSnapshotRequest, _admin_pb2.Checkpoint]  # type: ignore[assignment]
+    """Write a checkpoint with all shards at the same stream positions, and pin it under a name."""
+    Prune: _aio.UnaryUnaryMultiCallable[_admin_pb2.PruneRequest, _admin_pb2.PruneReport]  # type: ignore[assignment]
+    """Delete the checkpoints and files that exceed the retention limits."""
+    Rollback: _aio.UnaryUnaryMultiCallable[_admin_pb2.RollbackRequest, _admin_pb2.RollbackReport]  # type: ignore[assignment]
+    """Restore a checkpoint and replay the stream from there, leaving out the given ranges."""
+    Reshard: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReshardRequest, _admin_pb2.ReshardReport]  # type: ignore[assignment]
+    """Change the number of shards."""
+    Scale: _aio.UnaryUnaryMultiCallable[_admin_pb2.ScaleRequest, _admin_pb2.ScaleReport]  # type: ignore[assignment]
+    """Change the numbers of workers and replicas of a job on Ray. An absent number stays as it is."""
+    Failover: _aio.UnaryUnaryMultiCallable[_admin_pb2.FailoverRequest, _admin_pb2.FailoverReport]  # type: ignore[assignment]
+    """Promote a shard's standby, or restore the shard from the store."""
+    Pause: _aio.UnaryUnaryMultiCallable[_admin_pb2.PauseRequest, _admin_pb2.PauseResponse]  # type: ignore[assignment]
+    """Pause training, or publishing to replicas. Serving continues. Idempotent."""
+    Resume: _aio.UnaryUnaryMultiCallable[_admin_pb2.ResumeRequest, _admin_pb2.ResumeResponse]  # type: ignore[assignment]
+    """Resume training or publishing. Idempotent."""
+    Expire: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExpireRequest, _admin_pb2.ExpireResponse]  # type: ignore[assignment]
+    """Free every expired row now."""
+    Withdraw: _aio.UnaryUnaryMultiCallable[_admin_pb2.WithdrawRequest, _admin_pb2.WithdrawResponse]  # type: ignore[assignment]
+    """Withdraw or restore items, as the events service does, which a job may lack. Idempotent."""
+    Forget: _aio.UnaryUnaryMultiCallable[_admin_pb2.ForgetRequest, _admin_pb2.ForgetReport]  # type: ignore[assignment]
+    """Delete IDs for good, and list the data that remains. Idempotent."""
+    Cancel: _aio.UnaryUnaryMultiCallable[_admin_pb2.CancelRequest, _admin_pb2.CancelResponse]  # type: ignore[assignment]
+    """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged."""
+    ServeModels: _aio.UnaryUnaryMultiCallable[_admin_pb2.ServeModelsRequest, _admin_pb2.Models]  # type: ignore[assignment]
+    """Apply an optional change to the served models, and list them with the live model first."""
+
+class AdminServicer(metaclass=_abc_1.ABCMeta):
+    """Any call may return these status codes:
+
+    INVALID_ARGUMENT: the request is invalid, and the message explains why. Do not retry.
+    NOT_FOUND: the table or checkpoint does not exist.
+    FAILED_PRECONDITION: the job's state does not allow the call, for example because it has no store.
+    ABORTED: the job is busy with another operation, or a batch did not end in time. Nothing was done;
+      try again later.
+    DATA_LOSS: a file of the store is damaged; the message names it.
+    UNAVAILABLE: the store or the job could not be reached, or is shutting down.
+    CANCELLED: the job stopped before it responded.
+    UNAUTHENTICATED: the token is missing or wrong.
+    DEADLINE_EXCEEDED: the deadline passed. An operation that has started continues: see GetStatus.
+    INTERNAL: an unexpected error, which the job logs under the ID in the message.
+
+    An error's trailing metadata contains its class (trilith-error), and a JSON object with its full
+    message and details (trilith-facts-bin).
+    """
+
+    @_abc_1.abstractmethod
     def GetStatus(
         self,
-        request: trilith.cluster.admin.admin_pb2.GetStatusRequest,
+        request: _admin_pb2.GetStatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.JobStatus, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.JobStatus]]:
+    ) -> _typing.Union[_admin_pb2.JobStatus, _abc.Awaitable[_admin_pb2.JobStatus]]:
         """Return the job's status without waiting for training."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListTables(
         self,
-        request: trilith.cluster.admin.admin_pb2.ListTablesRequest,
+        request: _admin_pb2.ListTablesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ListTablesResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ListTablesResponse]]:
+    ) -> _typing.Union[_admin_pb2.ListTablesResponse, _abc.Awaitable[_admin_pb2.ListTablesResponse]]:
         """Return the status of every embedding table."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def InspectFid(
         self,
-        request: trilith.cluster.admin.admin_pb2.InspectFidRequest,
+        request: _admin_pb2.InspectFidRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.InspectFidResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.InspectFidResponse]]:
+    ) -> _typing.Union[_admin_pb2.InspectFidResponse, _abc.Awaitable[_admin_pb2.InspectFidResponse]]:
         """Look up a feature ID (fid) in one table, or in every table that has its slot."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def InspectSlot(
         self,
-        request: trilith.cluster.admin.admin_pb2.InspectSlotRequest,
+        request: _admin_pb2.InspectSlotRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.InspectSlotResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.InspectSlotResponse]]:
+    ) -> _typing.Union[_admin_pb2.InspectSlotResponse, _abc.Awaitable[_admin_pb2.InspectSlotResponse]]:
         """Summarize a feature's slot in one table or in all tables, with example rows."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListCheckpoints(
         self,
-        request: trilith.cluster.admin.admin_pb2.ListCheckpointsRequest,
+        request: _admin_pb2.ListCheckpointsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ListCheckpointsResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ListCheckpointsResponse]]:
+    ) -> _typing.Union[_admin_pb2.ListCheckpointsResponse, _abc.Awaitable[_admin_pb2.ListCheckpointsResponse]]:
         """List the checkpoints in the store, oldest first."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CreateSnapshot(
         self,
-        request: trilith.cluster.admin.admin_pb2.CreateSnapshotRequest,
+        request: _admin_pb2.CreateSnapshotRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.Checkpoint, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.Checkpoint]]:
+    ) -> _typing.Union[_admin_pb2.Checkpoint, _abc.Awaitable[_admin_pb2.Checkpoint]]:
         """Write a checkpoint with all shards at the same stream positions, and pin it under a name."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Prune(
         self,
-        request: trilith.cluster.admin.admin_pb2.PruneRequest,
+        request: _admin_pb2.PruneRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.PruneReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.PruneReport]]:
+    ) -> _typing.Union[_admin_pb2.PruneReport, _abc.Awaitable[_admin_pb2.PruneReport]]:
         """Delete the checkpoints and files that exceed the retention limits."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Rollback(
         self,
-        request: trilith.cluster.admin.admin_pb2.RollbackRequest,
+        request: _admin_pb2.RollbackRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.RollbackReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.RollbackReport]]:
+    ) -> _typing.Union[_admin_pb2.RollbackReport, _abc.Awaitable[_admin_pb2.RollbackReport]]:
         """Restore a checkpoint and replay the stream from there, leaving out the given ranges."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Reshard(
         self,
-        request: trilith.cluster.admin.admin_pb2.ReshardRequest,
+        request: _admin_pb2.ReshardRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ReshardReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ReshardReport]]:
+    ) -> _typing.Union[_admin_pb2.ReshardReport, _abc.Awaitable[_admin_pb2.ReshardReport]]:
         """Change the number of shards."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Scale(
         self,
-        request: trilith.cluster.admin.admin_pb2.ScaleRequest,
+        request: _admin_pb2.ScaleRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ScaleReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ScaleReport]]:
+    ) -> _typing.Union[_admin_pb2.ScaleReport, _abc.Awaitable[_admin_pb2.ScaleReport]]:
         """Change the numbers of workers and replicas of a job on Ray. An absent number stays as it is."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Failover(
         self,
-        request: trilith.cluster.admin.admin_pb2.FailoverRequest,
+        request: _admin_pb2.FailoverRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.FailoverReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.FailoverReport]]:
+    ) -> _typing.Union[_admin_pb2.FailoverReport, _abc.Awaitable[_admin_pb2.FailoverReport]]:
         """Promote a shard's standby, or restore the shard from the store."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Pause(
         self,
-        request: trilith.cluster.admin.admin_pb2.PauseRequest,
+        request: _admin_pb2.PauseRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.PauseResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.PauseResponse]]:
+    ) -> _typing.Union[_admin_pb2.PauseResponse, _abc.Awaitable[_admin_pb2.PauseResponse]]:
         """Pause training, or publishing to replicas. Serving continues. Idempotent."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Resume(
         self,
-        request: trilith.cluster.admin.admin_pb2.ResumeRequest,
+        request: _admin_pb2.ResumeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ResumeResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ResumeResponse]]:
+    ) -> _typing.Union[_admin_pb2.ResumeResponse, _abc.Awaitable[_admin_pb2.ResumeResponse]]:
         """Resume training or publishing. Idempotent."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Expire(
         self,
-        request: trilith.cluster.admin.admin_pb2.ExpireRequest,
+        request: _admin_pb2.ExpireRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ExpireResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ExpireResponse]]:
+    ) -> _typing.Union[_admin_pb2.ExpireResponse, _abc.Awaitable[_admin_pb2.ExpireResponse]]:
         """Free every expired row now."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Withdraw(
         self,
-        request: trilith.cluster.admin.admin_pb2.WithdrawRequest,
+        request: _admin_pb2.WithdrawRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.WithdrawResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.WithdrawResponse]]:
+    ) -> _typing.Union[_admin_pb2.WithdrawResponse, _abc.Awaitable[_admin_pb2.WithdrawResponse]]:
         """Withdraw or restore items, as the events service does, which a job may lack. Idempotent."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Forget(
         self,
-        request: trilith.cluster.admin.admin_pb2.ForgetRequest,
+        request: _admin_pb2.ForgetRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.ForgetReport, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.ForgetReport]]:
+    ) -> _typing.Union[_admin_pb2.ForgetReport, _abc.Awaitable[_admin_pb2.ForgetReport]]:
         """Delete IDs for good, and list the data that remains. Idempotent."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Cancel(
         self,
-        request: trilith.cluster.admin.admin_pb2.CancelRequest,
+        request: _admin_pb2.CancelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.CancelResponse, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.CancelResponse]]:
+    ) -> _typing.Union[_admin_pb2.CancelResponse, _abc.Awaitable[_admin_pb2.CancelResponse]]:
         """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ServeModels(
         self,
-        request: trilith.cluster.admin.admin_pb2.ServeModelsRequest,
+        request: _admin_pb2.ServeModelsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.cluster.admin.admin_pb2.Models, collections.abc.Awaitable[trilith.cluster.admin.admin_pb2.Models]]:
+    ) -> _typing.Union[_admin_pb2.Models, _abc.Awaitable[_admin_pb2.Models]]:
         """Apply an optional change to the served models, and list them with the live model first."""
 
-def add_AdminServicer_to_server(servicer: AdminServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

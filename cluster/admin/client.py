@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.records.serving_record import ModelSource
 
-_Request = TypeVar("_Request")
-_Response = TypeVar("_Response")
 
 # Deadlines for status calls, and for calls that wait for the store or for a batch boundary.
 QUICK_S = 20.0
@@ -310,15 +308,15 @@ class AdminClient(CloseOnExit):
         response = self._call(self._stub.ServeModels, request, LONG_S, changes_job=changes_job)
         return [report_from_proto(ServedModel, model) for model in response.models]
 
-    def _call(
+    def _call[Response, Request](
         self,
-        call: grpc.UnaryUnaryMultiCallable[_Request, _Response],
-        request: _Request,
+        call: grpc.UnaryUnaryMultiCallable[Request, Response],
+        request: Request,
         default_timeout_s: float,
         *,
         changes_job: bool = False,
         grows_with_model: bool = False,
-    ) -> _Response:
+    ) -> Response:
         """Make a call, and translate its error.
 
         default_timeout_s: The deadline, unless the client has its own.
@@ -329,7 +327,7 @@ class AdminClient(CloseOnExit):
         timeout_s = default_timeout_s if self._timeout_s is None else self._timeout_s
         has_deadline = not grows_with_model or self._timeout_s is not None
 
-        def send(token: ClientToken) -> _Response:
+        def send(token: ClientToken) -> Response:
             if has_deadline:
                 return call(request, timeout=timeout_s, metadata=token.metadata)
 
@@ -352,7 +350,7 @@ class AdminClient(CloseOnExit):
             failure = self._translate_error(error, timeout_s, changes_job=changes_job)
         raise failure
 
-    def _send_with_secret(self, send: Callable[[ClientToken], _Response]) -> _Response:
+    def _send_with_secret[Response](self, send: Callable[[ClientToken], Response]) -> Response:
         """Make a call, and repeat it with the job's current secret if it is rejected for its token.
 
         The secret is looked up this late because it changes with the coordinator. A rejected call has no effect.

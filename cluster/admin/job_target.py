@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.admin import journal, operation_names
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.records.serving_record import ModelSource
 
-T = TypeVar("T")
 
 # How long resharding waits for other operations once there is capacity for the new shards.
 _RESHARD_LOCK_TIMEOUT_S = 600.0
@@ -337,7 +336,7 @@ class JobTarget:
         if self._job.lifecycle.stopped.is_set():
             raise JobBusyError(f"{action}: the job has ended; run ps-admin status for details")
 
-    def _run_operation(
+    def _run_operation[T](
         self,
         name: str,
         perform: Callable[[RunningOperation], T],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.ps.store.removals.ranges import format_ranges
 
@@ -19,8 +19,6 @@ if TYPE_CHECKING:
         ServedModel,
     )
 
-T = TypeVar("T")
-
 
 class OperationLog:
     """Logs each operation with its result and duration. Thread-safe."""
@@ -29,7 +27,7 @@ class OperationLog:
         self._notify = notify
         self._clock = clock
 
-    def record(self, what: str, do: Callable[[], T], line_of: Callable[[T], str]) -> T:
+    def record[T](self, what: str, do: Callable[[], T], line_of: Callable[[T], str]) -> T:
         """Run an operation and log its result or error. `line_of` formats the result as one line."""
         began_s = self._clock.monotonic_s()
         try:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import fields
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
 from trilith.base.rpc.undecodable import is_repeated
@@ -50,8 +50,6 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.reports import Pausable
 
-_Report = TypeVar("_Report")
-_Message = TypeVar("_Message", bound="Message")
 _Converter = Callable[[Any], Any]
 
 _PAUSABLE: dict[Pausable, pb.Pausable.ValueType] = {
@@ -60,18 +58,18 @@ _PAUSABLE: dict[Pausable, pb.Pausable.ValueType] = {
 }
 
 
-def report_to_proto(kind: type[_Message], report: object) -> _Message:
+def report_to_proto[M: "Message"](kind: type[M], report: object) -> M:
     """Convert a report to a protobuf message. Fields that are None stay unset."""
-    message: _Message = kind(**PAIRS[kind.DESCRIPTOR.name].to_dict(report))
+    message: M = kind(**PAIRS[kind.DESCRIPTOR.name].to_dict(report))
     return message
 
 
-def report_from_proto(kind: type[_Report], message: Message) -> _Report:
+def report_from_proto[T, Report](kind: type[T], message: Message) -> T:
     """Convert a protobuf message to a report, with sequences as tuples and mappings sorted.
 
     Fields that an older sender omits are None or zero. Raises SpecError for an unknown Pausable value.
     """
-    report: _Report = PAIRS[kind.__name__].decode(message)
+    report: T = PAIRS[kind.__name__].decode(message)
     return report
 
 

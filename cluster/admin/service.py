@@ -6,7 +6,7 @@ import logging
 import threading
 import uuid
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import grpc
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_Response = TypeVar("_Response")
 
 # The limit on inspected rows, so that they fit into one response.
 MOST_ROWS = 10_000
@@ -227,14 +226,14 @@ class AdminService(pb_grpc.AdminServicer):
             models = _apply_model_change(self._target, request)
             return pb.Models(models=[report_to_proto(pb.ServedModel, model) for model in models])
 
-    def _run_operation(
+    def _run_operation[Response](
         self,
         name: str,
         context: grpc.ServicerContext,
-        work: Callable[[], _Response],
+        work: Callable[[], Response],
         *,
         dry_run: bool = False,
-    ) -> _Response:
+    ) -> Response:
         """Run a long operation, and log it unless it is a dry run. Reject it if MOST_OPERATIONS are running."""
         with (
             _errors_as_status(f"dry run of {name}" if dry_run else name, context),

@@ -6,7 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from trilith.base.errors import PsError, ShardUnavailableError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
@@ -32,10 +32,6 @@ class Callee(Protocol):
         ...
 
 
-K = TypeVar("K", bound="Hashable")
-T = TypeVar("T", bound=Callee)
-R = TypeVar("R")
-
 # The maximum number of threads, which start on demand. Further calls are queued.
 _AT_ONCE = 256
 # How often to check that the processes that have not responded are still alive.
@@ -43,7 +39,7 @@ _POLL_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class FanoutResults(Generic[K, R]):
+class FanoutResults[K: "Hashable", R]:
     """The results and errors of parallel calls, by key."""
 
     results: dict[K, R] = field(default_factory=dict)
@@ -54,7 +50,7 @@ class FanoutResults(Generic[K, R]):
             raise error
 
 
-class _CallsInFlight(Generic[K, T]):
+class _CallsInFlight[K: "Hashable", T: Callee]:
     """The unfinished calls of one Fanout.call_all(). See that method for the arguments.
 
     The calling thread adds a key to `keys` before it submits the call, and the call's completion removes it.
@@ -104,7 +100,7 @@ class Fanout:
         # Calls that outlasted their caller's wait, by name, key and process.
         self._overdue_calls: dict[tuple[str, Hashable, str | None], Future[Any]] = {}
 
-    def call_all(
+    def call_all[R, T: Callee, K: Hashable](
         self,
         what: str,
         of: Mapping[K, T],

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError
 from trilith.ps.block.block import Cursor
@@ -10,7 +10,6 @@ from trilith.ps.block.block import Cursor
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-T = TypeVar("T")
 
 _LEAST = -(1 << 63)
 _MOST = (1 << 63) - 1
@@ -119,7 +118,7 @@ class FieldReader:
         except StopIteration:
             raise self.corruption_error(f"ends after only {self.length} fields") from None
 
-    def _take_typed(self, kind: type[T], expected: str) -> T:
+    def _take_typed[T](self, kind: type[T], expected: str) -> T:
         value = self.read_field()
         if not isinstance(value, kind):
             raise self.corruption_error(

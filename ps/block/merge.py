@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I32, I64, U8, U32, U64
     from trilith.ps.block.block import Block
 
-A = TypeVar("A", bound=npt.NDArray[Any])
 
 _FIRST_ENTRIES = 1024
 _MAX_ENTRIES = (1 << 31) - 1  # kernels number entries with int32
@@ -181,7 +180,7 @@ class ChangeSet:
         self.weights = self._enlarged(self.weights, size, self.width)
         self.state = self._enlarged(self.state, size, self.state_width)
 
-    def _enlarged(self, column: A, entries: int, width: int = 1) -> A:
+    def _enlarged[A: npt.NDArray[Any]](self, column: A, entries: int, width: int = 1) -> A:
         """Return a copy of a flat column with capacity for this many entries."""
         enlarged: A = np.empty_like(column, shape=entries * width)
         enlarged[: self._count * width] = column[: self._count * width]
@@ -206,7 +205,7 @@ def changed_row_bytes(width: int, state_width: int) -> int:
     return 8 + 1 + 4 + 4 * (width + state_width) + _INDEX_BYTES_PER_ENTRY
 
 
-def _read_only_view(array: A) -> A:
+def _read_only_view[A: npt.NDArray[Any]](array: A) -> A:
     """Return a contiguous, read-only view of the array, copying only if necessary.
 
     Numba treats read-only arrays as a separate type, so this keeps the kernel to one signature.

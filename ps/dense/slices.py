@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.recycling import RecycledMemory
 
-T = TypeVar("T")
 
 # 4 MiB. Smaller variables keep a single owner, which includes all layers of the default models.
 MIN_SLICED_SIZE = 1 << 20
@@ -198,7 +197,7 @@ class _LazyJoinedWeights(Mapping[str, F32]):
         return len(self.variables)
 
 
-def _group_slices(
+def _group_slices[T](
     held: Mapping[str, T],
 ) -> tuple[dict[str, T], dict[str, tuple[tuple[int, ...], list[T]]]]:
     """Return the unsliced variables by name, and (shape, slices in order) by name for the sliced ones.

@@ -11,7 +11,7 @@ converts the Python tuple when a kernel is called. `kind` is always the _Referen
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 from llvmlite import binding
 from numba import extending as _extending
@@ -20,14 +20,13 @@ from numba.core.typing import templates as _templates
 
 from trilith.ps.kernels.intrinsics import cgutils
 
-_Class = TypeVar("_Class", bound=type)
 # numba has no type annotations for these modules.
 extending: Any = _extending
 types: Any = _types
 templates: Any = _templates
 
 
-def by_reference(named_tuple: _Class) -> _Class:
+def by_reference[T: type, Class: type](named_tuple: T) -> T:
     """Make kernels receive a NamedTuple class by reference. They can read its fields, and pass it on."""
 
     def _infer_type(value: Any, context: Any) -> Any:

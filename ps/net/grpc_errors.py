@@ -72,7 +72,7 @@ def deserialize_error(kind: str, message: str, facts: bytes | None) -> PsError:
             # Bypass __init__, because the server has already formatted the message.
             error = error_class.__new__(error_class, str(sent["message"]))
             vars(error).update(sent["facts"])
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             pass  # sent by another version; the message is still usable
         else:
             return error

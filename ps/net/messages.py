@@ -202,7 +202,7 @@ def decode_push_request(message: ArrayMessage) -> Push:
     begins = span_bounds[::2]
     ends = span_bounds[1::2]
     try:
-        spans = tuple(map(Span, message.labels, begins, ends))
+        spans = tuple(map(Span, message.labels, begins, ends, strict=False))
         layer_update = LayerUpdate(layers)
     except ValueError as error:
         raise CorruptMessageError(f"invalid push message: {error}") from error

@@ -10,7 +10,7 @@ import threading
 from collections import deque
 from contextlib import closing
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
@@ -23,11 +23,9 @@ if TYPE_CHECKING:
     from trilith.ps.net.channel import Channel
     from trilith.ps.net.wire import ArrayMessage, Packed
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True)
-class PendingRequest(Generic[T]):
+class PendingRequest[T]:
     """A queued or sent request. `outcome` is None until it gets a decoded response or an error."""
 
     stream: RequestStream
@@ -92,7 +90,7 @@ class RequestStream:
     def has_ended(self) -> bool:
         return self._error is not None
 
-    def add(self, request: Packed, decode: Callable[[ArrayMessage], T]) -> PendingRequest[T]:
+    def add[T](self, request: Packed, decode: Callable[[ArrayMessage], T]) -> PendingRequest[T]:
         """Queue a request for the next flush()."""
         pending = PendingRequest(self, decode)
         with self._lock:
@@ -115,7 +113,7 @@ class RequestStream:
             self._due_s = self._clock.monotonic_s() + self._deadline_s
         self._run_exclusively(lambda channel: channel.send(requests))
 
-    def wait_for(self, request: PendingRequest[T]) -> T:
+    def wait_for[T](self, request: PendingRequest[T]) -> T:
         """Send a request if it is still queued, and wait for its response. A timeout ends the whole stream."""
         while request.outcome is None:
             self._wait_or_receive(request)
@@ -124,7 +122,7 @@ class RequestStream:
             raise request.outcome
         return request.outcome
 
-    def _wait_or_receive(self, request: PendingRequest[T]) -> None:
+    def _wait_or_receive[T](self, request: PendingRequest[T]) -> None:
         """Wait for the thread that is using the connection, or else read the responses in flight.
 
         This returns at once if the stream is idle, and ends the stream if the deadline passes.

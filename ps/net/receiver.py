@@ -290,7 +290,7 @@ class LeaderReceiver:
             while blocks := leader.read(after, _NO_WAIT_S, self._selection):
                 merged = [merge_blocks([*merged, *blocks])]
                 after = merged[0].cursor
-        except (ShardUnavailableError, NotLeadingError):
+        except ShardUnavailableError, NotLeadingError:
             return []  # the blocks are still due, and the follower will poll again
 
         with self._lock:

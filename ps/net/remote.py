@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import threading
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import numpy as np
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
 
-T = TypeVar("T")
 
 # The transfer of a snapshot fails after this long without progress. That time includes the reader's work on a piece,
 # such as rebuilding a large index.
@@ -139,7 +138,7 @@ class RemoteShard(ShardHandle):
         for stream in list(self._streams.values()):
             stream.flush()
 
-    def _send_request(
+    def _send_request[T](
         self, stream_name: str, request: Packed, decode: Callable[[ArrayMessage], T]
     ) -> PendingRequest[T]:
         """Queue a request on a stream, and send it unless buffering. A missing or ended stream is opened first."""

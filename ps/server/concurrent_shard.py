@@ -21,7 +21,7 @@ import threading
 from collections import deque
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import ForeignBlockError, JobBusyError, NotLeadingError, SpecError
@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
 
-T = TypeVar("T")
 
 # The rows copied per lock acquisition, which takes a few milliseconds.
 _GATHER_ROWS = 32_768
@@ -527,7 +526,7 @@ class ConcurrentShard:
                 self._requested_epoch = epoch
                 self._aligner = SharedAligner()
 
-    def call_under_lock(self, function: Callable[[Shard], T]) -> T:
+    def call_under_lock[T](self, function: Callable[[Shard], T]) -> T:
         """Call a read-only function on the shard under the lock, and return its result."""
         with self._lock:
             return function(self._shard)

@@ -65,6 +65,6 @@ class StandbyBootstrap:
         """Return the shard's model version in the newest checkpoint, or None if there is no checkpoint."""
         try:
             manifest = newest_manifest(self.store(), self.shards)
-        except (NoCheckpointError, NoStoreError):
+        except NoCheckpointError, NoStoreError:
             return None
         return shard_cursor(manifest, self.spec.shard, self.shards)

@@ -36,5 +36,5 @@ class UnattendedEpochs:
         while not self._stopped.wait(min(self._every_s, _TIMEOUT_S)):
             try:
                 self._server.seal_unattended(after_s)
-            except (NotLeadingError, NonFiniteWeightsError):
+            except NotLeadingError, NonFiniteWeightsError:
                 continue  # the shard has just been replaced, or the next coordinator will end the job

@@ -178,7 +178,7 @@ class CheckpointCatalog:
         file = snapshot_file_name(name)
         try:
             decode_snapshot(self.location.read(file), file)
-        except (FileMissingError, CorruptFileError, ForeignFileError):
+        except FileMissingError, CorruptFileError, ForeignFileError:
             return False
         return True
 
@@ -264,7 +264,7 @@ class CheckpointCatalog:
                 return None
             try:
                 return replace(intact, worker=self.read(intact.at).worker)
-            except (NoCheckpointError, CorruptFileError):  # lost since the listing
+            except NoCheckpointError, CorruptFileError:  # lost since the listing
                 del candidates[intact.at]
 
     def _newest_if_complete(self) -> Manifest | None:
@@ -280,7 +280,7 @@ class CheckpointCatalog:
 
         try:
             manifest = self.read(newest)
-        except (NoCheckpointError, CorruptFileError):
+        except NoCheckpointError, CorruptFileError:
             return None
         return None if self.missing_files(manifest) else manifest
 
@@ -392,7 +392,7 @@ class CheckpointCatalog:
                 yield decode_snapshot(self.location.read(info.name), info.name)
             except FileMissingError:  # deleted since the listing
                 continue
-            except (CorruptFileError, ForeignFileError):
+            except CorruptFileError, ForeignFileError:
                 if parse_snapshot(info.name):
                     on_damaged(info.name)
 
@@ -501,7 +501,7 @@ class NewestCheckpointPoller:
 
         try:
             return self._catalog.read(newest)
-        except (NoCheckpointError, CorruptFileError):
+        except NoCheckpointError, CorruptFileError:
             return None
 
 

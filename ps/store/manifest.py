@@ -374,7 +374,7 @@ def _read_chains(fields: FieldReader) -> tuple[ShardChain, ...]:
         # Each file must have a higher epoch than the one before it. A chain can be long, so this avoids a Python loop.
         files = blocks if base is None else (base, *blocks)
         epochs = list(map(itemgetter(0), files))
-        is_increasing = all(map(lt, epochs, epochs[1:]))
+        is_increasing = all(map(lt, epochs, epochs[1:], strict=False))
         if not is_increasing:
             raise fields.corruption_error(
                 f"lists the checkpoint files of shard {shard} out of order"

@@ -23,7 +23,7 @@ def store_owner(location: Location) -> str | None:
     """
     try:
         name = json.loads(read_definition(location).text).get("job")
-    except (FileMissingError, CorruptFileError):
+    except FileMissingError, CorruptFileError:
         return None
     return None if name in (None, UNNAMED_MODEL) else str(name)
 

@@ -181,7 +181,7 @@ class ServingChild:
                         self._handle_command(message)
         except ServerStartError as error:
             channel.send(StartFailed(str(error)))
-        except (EOFError, OSError):  # the parent has died
+        except EOFError, OSError:  # the parent has died
             if self._replica.ready:
                 self._serve_after_parent_exit()
 

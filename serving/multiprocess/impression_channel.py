@@ -31,7 +31,7 @@ def send_impressions(channel: ProcessChannel, records: pa.RecordBatch) -> None:
     try:
         channel.send(sink.getvalue())
         error, _ = channel.receive()  # the parent replies with None or an exception
-    except (EOFError, OSError):
+    except EOFError, OSError:
         error = ServingError("the process that writes impressions has died")
     if error is not None:
         raise error

@@ -185,7 +185,7 @@ def set_filter_bounds(message: pb.Filter, at_least: Any, at_most: Any) -> None:
             bound = float(str(value) if isinstance(value, np.float32) else value)
         except OverflowError:
             bound = math.inf if value > 0 else -math.inf
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             why = f"the bound {value!r} is not a number; use an integer or a float"
             raise FeatureValueError(message.feature, why) from None
 

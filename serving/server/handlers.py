@@ -14,7 +14,7 @@ import logging
 import threading
 import uuid
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.rpc.undecodable import parse_message
@@ -67,8 +67,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_Response = TypeVar("_Response")
-_Arguments = TypeVarTuple("_Arguments")
 
 # The longest time that a request without a deadline waits for the compute lock.
 _LONGEST_WAIT_S = 60.0
@@ -494,9 +492,9 @@ class ModelHandlers:
         if requested and requested not in (self.name, self.fingerprint):
             raise WrongModelError(requested, self._served_names)
 
-    def _run_with_metrics(
-        self, method: str, handler: Callable[[*_Arguments], _Response], *arguments: *_Arguments
-    ) -> _Response:
+    def _run_with_metrics[*Arguments, Response](
+        self, method: str, handler: Callable[[*Arguments], Response], *arguments: *Arguments
+    ) -> Response:
         """Run a handler and record its metrics. Unexpected errors are logged and raised as IncidentError."""
         start_s = self._clock.monotonic_s()
         code = "OK"

@@ -70,7 +70,7 @@ class PredictDecoder:
                 return requested, request
         except BadRequestError:
             raise  # it is also a ValueError
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             return None
         return None
 

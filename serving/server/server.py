@@ -276,7 +276,7 @@ class PredictServer(ModelServer):
             return
         try:
             self._own_handlers.warm_up_model(once=self._is_warmed_up)
-        except (PartAwayError, PartBusyError):
+        except PartAwayError, PartBusyError:
             raise  # a part has just failed; the WeightSource will call this again
         except Exception:
             logger.exception("the model on %s failed to warm up; not serving", self.target)

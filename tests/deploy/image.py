@@ -61,14 +61,14 @@ def _wheel() -> Path:
 
 
 def _make_base() -> None:
-    """Debian with its Python, in place of the image that a registry has."""
+    """Debian's first release with Python 3.14, in place of the image that a registry has."""
     KEPT.mkdir(parents=True, exist_ok=True)
     if _BASE in output(*_BUILDAH, "images"):
         return
     container = output(*_BUILDAH, "from", "scratch")
     root = Path(output(*_BUILDAH, "mount", container))
     packages = "--include=python3-venv,ca-certificates"
-    output("unshare", "--mount", "debootstrap", "--variant=minbase", packages, "bookworm", root)
+    output("unshare", "--mount", "debootstrap", "--variant=minbase", packages, "forky", root)
     for unused in ("var/cache/apt", "var/lib/apt/lists", "usr/share/doc", "usr/share/locale"):
         shutil.rmtree(root / unused)
     output(*_BUILDAH, "commit", "--rm", container, _BASE)

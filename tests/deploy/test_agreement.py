@@ -225,4 +225,4 @@ def test_aws_has_the_python_of_the_image_which_make_smoke_tests() -> None:
     [version] = re.findall(r"ARG BASE=python:([\d.]+)", (DEPLOY / "Containerfile").read_text())
     config = (DEPLOY.parent / "config.yaml").read_text()
     [ubuntu] = re.findall(r"/ubuntu/server/([\d.]+)/", config)
-    assert {"24.04": "3.12"}[ubuntu] == version
+    assert {"26.04": "3.14"}[ubuntu] == version

@@ -63,7 +63,7 @@ def state_of(pid: int) -> str:
     """As ps has it: T where it is stopped, X where there is none."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "X"
 
 

@@ -132,7 +132,7 @@ class Callers:
         def post(path: str, body: dict) -> dict:
             try:
                 response = web.send(connection, path, body)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 self.retries["http"] += 1
                 connection.close()
                 response = web.send(connection, path, body)

@@ -1,12 +1,15 @@
 """An error about a source in `stages` points to that source's key, not to `source`."""
 
 import json
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 
 from trilith.job import parse_job, resolve_plan
 from trilith.job.errors import JobFileError
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 @pytest.mark.parametrize(

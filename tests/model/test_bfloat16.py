@@ -93,7 +93,7 @@ def test_matrix_products_of_any_shape_match_the_reference(products, shape):
 @pytest.mark.parametrize("scales", [(1e-38, 1e10, 1), (1e-19, 1e-19, 1e-19)])
 def test_the_emulation_flushes_subnormal_operands_and_sums(monkeypatch, scales):
     monkeypatch.setattr(bfloat16, "_LEAST_WORK", 0)
-    scaled = map(np.multiply, operands(33, 35, 37), np.float32(scales))
+    scaled = map(np.multiply, operands(33, 35, 37), np.float32(scales), strict=True)
     assert_matches_reference(Bfloat16Products(is_native=False), *scaled)
 
 
@@ -122,7 +122,7 @@ def test_small_products_use_float32(products, shape):
     products.forward(x, weight, out)
     products.input_gradient(dout, weight, dx)
     found = out, dx, products.weight_gradient(x, dout)
-    assert all(map(np.array_equal, found, (x @ weight, dout @ weight.T, x.T @ dout)))
+    assert all(map(np.array_equal, found, (x @ weight, dout @ weight.T, x.T @ dout), strict=True))
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the instruction is one of x86-64")

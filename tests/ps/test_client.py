@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pytest
@@ -29,13 +29,12 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.ps.shard.handle import PendingCall
 
-T = TypeVar("T")
 
 WIDTHS = {"items": 3, "users": 1}
 DENSE = ("bias", "mlp.0", "mlp.1", "scale")
 
 
-class Later(Generic[T]):
+class Later[T]:
     """A call that is carried out when it is collected, and remembers the order of things."""
 
     def __init__(self, log: list[str], name: str, call: Callable[[], T]) -> None:

@@ -75,7 +75,7 @@ def test_quantiles_have_the_right_ranks_in_any_order_and_batch_size(order, batch
     rng = np.random.default_rng(1)
     columns = np.stack([ORDERS[order](make(rng)) for make in COLUMNS.values()], axis=1)
     found = feed(DenseStore([spec_of(COLUMNS)], 1), columns, batch_size)
-    errors = dict(zip(COLUMNS, map(rank_error, found, columns.T), strict=True))
+    errors = dict(zip(COLUMNS, map(rank_error, found, columns.T, strict=True), strict=True))
     # Buffered values can be 1 / 128 of all values, which in a sorted stream is an error of 0.087.
     assert max(errors.values()) < (0.1 if batch_size < 64 else 0.06), errors
 

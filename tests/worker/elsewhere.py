@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import NotLeadingError, ShardUnavailableError
 from trilith.ps.messages import PulledWeights
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.shard import ShardSpec
     from trilith.ps.stream import Positions
 
-T = TypeVar("T")
 TIMEOUT_S = 60.0
 
 
@@ -43,7 +42,7 @@ class Process:
         self.on_push: Callable[[], None] = lambda: None
         self._rng = rng
 
-    def call(self, what: Callable[[Shard], T]) -> T:
+    def call[T](self, what: Callable[[Shard], T]) -> T:
         with self.lock:
             if not self.is_alive:
                 raise self._gone("dead")
@@ -137,7 +136,7 @@ class Connection:
         self._pushing.shutdown(wait=False)
         self._pulling.shutdown(wait=False)
 
-    def _begin(self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> PendingCall[T]:
+    def _begin[T](self, pool: ThreadPoolExecutor, call: Callable[[], T]) -> PendingCall[T]:
         if self.is_closed:
             raise ShardUnavailableError(self.process.leader.address, "closed")
         return pool.submit(call)

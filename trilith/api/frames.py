@@ -181,7 +181,7 @@ def _try_arrow_conversion(column: Any) -> Any:
     is_typed = str(getattr(column, "dtype", "object")).lower() != "object"
     try:
         array: Any = pa.array(column, from_pandas=True)
-    except (pa.ArrowException, OverflowError, TypeError, ValueError):
+    except pa.ArrowException, OverflowError, TypeError, ValueError:
         return None
 
     # Among Python objects, Arrow silently turns booleans into floats and numbers into times.

@@ -14,7 +14,7 @@ from copy import deepcopy
 from dataclasses import astuple
 from functools import wraps
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import numpy as np
 
@@ -63,10 +63,8 @@ if TYPE_CHECKING:
     from trilith.serving.requests import FeatureValue
     from trilith.tools.scoring.records import ExampleReader
 
-_Method = TypeVar("_Method", bound="Callable[..., Any]")
 
-
-def _with_lock(method: _Method) -> _Method:
+def _with_lock[T: Callable[..., Any], Method: "Callable[..., Any]"](method: T) -> T:
     """Make a method of Model wait for calls from other threads. Even predictions write to shared buffers."""
 
     @wraps(method)
@@ -74,7 +72,7 @@ def _with_lock(method: _Method) -> _Method:
         with self._lock:
             return method(self, *arguments, **options)
 
-    return cast("_Method", locked)
+    return cast("T", locked)
 
 
 class Model:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -19,19 +19,18 @@ Bool = npt.NDArray[np.bool_]
 
 # An integer in a kernel. Numba treats these two types as one, but the type checker does not.
 Int = int | np.int64
-_Array = TypeVar("_Array", bound=npt.NDArray[Any])
 
 
-def as_kernel_input(array: _Array) -> _Array:
+def as_kernel_input[T: npt.NDArray[Any], Array: npt.NDArray[Any]](array: T) -> T:
     """Prepare an array for kernels that only read it, copying it if it is strided or unaligned.
 
     Numba compiles each kernel again for strided, unaligned and read-only arrays. A read-only array is
     therefore passed as a writable alias of the same memory, which keeps the original alive.
     """
     if not array.flags.carray:
-        array = cast("_Array", np.require(array, requirements=("C", "A")))
+        array = cast("T", np.require(array, requirements=("C", "A")))
         if not array.flags.writeable:
-            return cast("_Array", np.asarray(_WritableAlias(array)))
+            return cast("T", np.asarray(_WritableAlias(array)))
     return array
 
 

@@ -1,14 +1,14 @@
 """Run a function in a daemon thread, so that a hung call does not keep the process alive."""
 
 import threading
-from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
+from typing import TYPE_CHECKING
 
-T = TypeVar("T")
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 
-def run_in_background(
+def run_in_background[T](
     function: Callable[[], T], name: str, future: Future[T] | None = None
 ) -> Future[T]:
     """Start `function` in a new thread with the given name, and return its result in `future` or a new one."""

@@ -5,7 +5,6 @@ The digest comes from the imported objects, because a notebook has no files, and
 
 from __future__ import annotations
 
-import dis
 import inspect
 import sys
 from contextlib import suppress
@@ -26,11 +25,8 @@ from trilith.base.contents_hash import (
     is_blank,
     is_constant,
 )
+from trilith.base.instructions import plain_instructions
 
-# Line breaks decide whether these instructions occur, so the digest omits them. It also omits the targets of jumps,
-# which they shift.
-_PADDING = ("NOP", "EXTENDED_ARG")
-_JUMPS = {*dis.hasjrel, *dis.hasjabs}
 _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR")
 
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
@@ -82,7 +78,7 @@ def _walk(name: str) -> _Walker:
     walker = _Walker(package=module.partition(".")[0])
     try:
         root = attrgetter(attribute)(sys.modules[module])
-    except (KeyError, AttributeError):
+    except KeyError, AttributeError:
         return walker
 
     walker.visit(attribute, root)
@@ -196,24 +192,19 @@ class _Walker:
     def _visit_code(self, code: CodeType) -> set[str]:
         """Record a function's instructions, and return the names that it and its inner functions use."""
         names = set(code.co_names)
-        instructions = list(dis.get_instructions(code))
+        instructions = list(plain_instructions(code))
         self._mutations.add(code, instructions)
 
-        for instruction in instructions:
-            operand = instruction.argval
-            if instruction.opname == "KW_NAMES":  # Python 3.11 does not resolve this operand
-                operand = code.co_consts[instruction.arg or 0]
-            if instruction.opname in _ASSIGNMENTS:
+        for name, operand, _ in instructions:
+            if name in _ASSIGNMENTS:
                 self._assigned.add(operand)
-            elif instruction.opname in _GLOBAL_LOADS:
+            elif name in _GLOBAL_LOADS:
                 self._global_names.add(operand)
 
             if isinstance(operand, CodeType):
                 names |= self._visit_code(operand)
-            elif instruction.opcode in _JUMPS:
-                self._instructions.append(instruction.opname)
-            elif instruction.opname not in _PADDING:
-                self._instructions.append(f"{instruction.opname} {_describe_constant(operand)}")
+            else:
+                self._instructions.append(f"{name} {_describe_constant(operand)}")
         return names
 
     def _is_own(self, module: str) -> bool:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import dis
 from collections import defaultdict
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from trilith.base.contents_hash import CONTAINERS
+from trilith.base.instructions import Place
 
 if TYPE_CHECKING:
     from types import CodeType
 
-_NAME_LOADS = ("LOAD_GLOBAL", "LOAD_ATTR", "LOAD_METHOD")
+    from trilith.base.instructions import Instruction
+
+_NAME_LOADS = ("LOAD_GLOBAL", "LOAD_ATTR")
 _LOCAL_LOADS = ("LOAD_FAST", "LOAD_DEREF")
 _LOCAL_STORES = ("STORE_FAST", "STORE_DEREF")
 _ITEM_ASSIGNMENTS = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
@@ -21,7 +23,7 @@ _CONTAINER_METHODS = {
     *("add", "discard", "update", "setdefault", "popitem"),
 }
 # The result of an instruction with one of these prefixes is usually a new object.
-_CREATIONS = ("BUILD_", "CALL", "BINARY_OP", "LIST_EXTEND", "LOAD_CONST")
+_CREATIONS = ("BUILD_", "CALL", "BINARY_OP", "LIST_EXTEND", "LOAD_CONST", "LOAD_SMALL_INT")
 
 
 class Mutations:
@@ -43,40 +45,41 @@ class Mutations:
         by_methods = self._changed_containers if is_container else self._changed_arrays
         return name in self._overwritten or name in by_methods
 
-    def add(self, code: CodeType, instructions: list[dis.Instruction]) -> None:
+    def add(self, code: CodeType, instructions: list[Instruction]) -> None:
         """Record the mutations of one function."""
         own_objects = _variables_with_new_objects(code, instructions)
         # The instructions that compute an expression's container all begin at the same place in the source text.
-        names_at: dict[object, set[str]] = defaultdict(set)
-        begins_with_alias: set[object] = set()
+        names_at: dict[Place, set[str]] = defaultdict(set)
+        begins_with_alias: set[Place] = set()
 
         for instruction in instructions:
-            positions = instruction.positions or dis.Positions()
-            place = positions.lineno, positions.col_offset
-            name = instruction.argval
+            place = instruction.place
+            name = instruction.operand
 
             if (changed := self._changed_by(instruction)) is not None:
                 changed |= names_at[place]
-                self.may_use_alias |= place in begins_with_alias
+                self.may_use_alias |= not begins_with_alias.isdisjoint(
+                    [place, Place(place.line, None)]
+                )
 
             is_in_closure = (
-                instruction.opname in ("LOAD_DEREF", "STORE_DEREF") and name in code.co_freevars
+                instruction.name in ("LOAD_DEREF", "STORE_DEREF") and name in code.co_freevars
             )
-            if is_in_closure and instruction.opname == "STORE_DEREF":
+            if is_in_closure and instruction.name == "STORE_DEREF":
                 self._overwritten.add(name)
-            elif is_in_closure or instruction.opname in _NAME_LOADS:
+            elif is_in_closure or instruction.name in _NAME_LOADS:
                 names_at[place].add(name)
-            elif instruction.opname.startswith(_LOCAL_LOADS) and name not in own_objects:
+            elif instruction.name.startswith(_LOCAL_LOADS) and name not in own_objects:
                 begins_with_alias.add(place)
 
-    def _changed_by(self, instruction: dis.Instruction) -> set[str] | None:
+    def _changed_by(self, instruction: Instruction) -> set[str] | None:
         """Return the set for the names whose value an instruction changes, or None if it changes none."""
-        if instruction.opname in _ITEM_ASSIGNMENTS:
+        if instruction.name in _ITEM_ASSIGNMENTS:
             return self._overwritten
-        if instruction.opname not in ("LOAD_ATTR", "LOAD_METHOD"):
+        if instruction.name != "LOAD_ATTR":
             return None
 
-        method = instruction.argval
+        method = instruction.operand
         if method in _CONTAINER_METHODS:
             return self._changed_containers
         # The in-place methods of a tensor end with one underscore.
@@ -84,13 +87,13 @@ class Mutations:
         return self._changed_arrays if is_in_place else None
 
 
-def _variables_with_new_objects(code: CodeType, instructions: list[dis.Instruction]) -> set[str]:
+def _variables_with_new_objects(code: CodeType, instructions: list[Instruction]) -> set[str]:
     """Return the local variables that only ever get objects which the function creates."""
     parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     created: set[str] = set()
     others = set(parameters)
     for previous, instruction in pairwise(instructions):
-        if instruction.opname in _LOCAL_STORES:
-            names = created if previous.opname.startswith(_CREATIONS) else others
-            names.add(instruction.argval)
+        if instruction.name in _LOCAL_STORES:
+            names = created if previous.name.startswith(_CREATIONS) else others
+            names.add(instruction.operand)
     return created - others

@@ -161,5 +161,5 @@ def _to_numpy(value: Any) -> Any:
             value = value.detach().to_dense().cpu()
             value = value.float() if value.dtype == torch.bfloat16 else value
         return np.asarray(value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         return np.empty(0)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @cache
 def code_fingerprint() -> str:
-    """Return the Trilith version, Python version and source hash, such as `0.2.0 py3.11 6f0e…`.
+    """Return the Trilith version, Python version and source hash, such as `0.2.0 py3.14 6f0e…`.
 
     The result is cached. Equal fingerprints mean identical Trilith sources under the same Python x.y.
     """

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-T = TypeVar("T")
 
 UNKNOWN = "–"
 # The most characters in a progress line.
@@ -114,7 +113,7 @@ def pack_lines(
     return lines
 
 
-def limit_similar(lines: Sequence[T], key: Callable[[T], object]) -> list[tuple[T, list[T]]]:
+def limit_similar[T](lines: Sequence[T], key: Callable[[T], object]) -> list[tuple[T, list[T]]]:
     """Return the lines to show, each with the omitted lines that would follow it.
 
     A list that is longer than a screen is grouped by key. A group of more than six lines shows only its first three,

@@ -10,15 +10,12 @@ from collections.abc import Mapping
 from dataclasses import MISSING, dataclass, field, fields
 from functools import cache, reduce
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar, dataclass_transform
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, dataclass_transform
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from _typeshed import DataclassInstance
-
-_Class = TypeVar("_Class")
-_Record = TypeVar("_Record", bound="DataclassInstance")
 
 
 class MetricSpec(NamedTuple):
@@ -64,7 +61,7 @@ def gauge(series: str, description: str, *, default: Any = MISSING, by: str | No
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(gauge, field))
-def status_record(cls: type[_Class]) -> type[_Class]:
+def status_record[T, Class](cls: type[T]) -> type[T]:
     """Turn a class into a frozen dataclass. Type checkers then know that a gauge may have no default."""
     return dataclass(frozen=True, slots=True)(cls)
 
@@ -81,7 +78,9 @@ def metric_values(record_type: type, record: object) -> dict[str, Any]:
     return {name: getattr(record, name) for name in declared_metrics(record_type)}
 
 
-def sum_records(record_type: type[_Record], records: Iterable[_Record]) -> _Record:
+def sum_records[RecordT: DataclassInstance, Record: "DataclassInstance"](
+    record_type: type[RecordT], records: Iterable[RecordT]
+) -> RecordT:
     """Add up records field by field. Mappings add up by key, and tuples by position."""
     addends = [record_type(), *records]
     return record_type(

@@ -13,16 +13,13 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
-from typing import TYPE_CHECKING, NamedTuple, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterator
     from contextlib import AbstractContextManager
 
     from trilith.base.module_process import ModuleProcess
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class _Call(NamedTuple):
@@ -100,7 +97,7 @@ def keeping_module_process() -> AbstractContextManager[None]:
     return nullcontext() if delegate is None else delegate.child.kept()
 
 
-def runs_module(function: Callable[P, R]) -> Callable[P, R]:
+def runs_module[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Mark a function that needs PyTorch. Its arguments, result and errors must be picklable.
 
     In a process that delegates, the function may also raise ModuleProcessError.
@@ -117,7 +114,7 @@ def runs_module(function: Callable[P, R]) -> Callable[P, R]:
     return call
 
 
-def describes_module(function: Callable[P, R]) -> Callable[P, R]:
+def describes_module[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Mark a function as runs_module() does, if only its hashable arguments and the job's code decide its result."""
     name = f"{function.__module__}.{function.__qualname__}"
 

@@ -9,7 +9,7 @@ import sys
 import threading
 import traceback
 from contextlib import contextmanager, suppress
-from typing import IO, TYPE_CHECKING, NamedTuple, ParamSpec, TypeVar, cast
+from typing import IO, TYPE_CHECKING, NamedTuple, cast
 
 from trilith.base.collector import skip_needless_collections
 from trilith.base.errors import OperationalError, TrilithError
@@ -19,8 +19,6 @@ from trilith.base.log_format import configure_logging
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 # The calls of one check follow each other within this time. A new child needs seconds to import PyTorch.
 _IDLE_S = 10.0
@@ -49,7 +47,7 @@ class ModuleProcess:
         self._keepers = 0
         self._timer: threading.Timer | None = None
 
-    def call(self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    def call[R, **P](self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Return a call's result, or raise its TrilithError. Raises ModuleProcessError for any other failure."""
         request = pickle.dumps((function, args, kwargs))
         with self.kept(), self._lock:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.base.machine import thread_names
 from trilith.base.system import lower_priority, set_batch_policy
@@ -12,7 +12,6 @@ from trilith.base.system import lower_priority, set_batch_policy
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-_T = TypeVar("_T")
 
 # High enough that a waking thread does not preempt training. It still gets a tenth of a busy core.
 _SAVING = 10
@@ -59,6 +58,6 @@ def renice_process_below_serving() -> None:
         set_batch_policy(thread, on=True)  # it then does not preempt a request when it wakes up
 
 
-def start_at_serving_priority(start: Callable[[], _T]) -> _T:
+def start_at_serving_priority[TT, T](start: Callable[[], TT]) -> TT:
     """Call a function that starts a process, so that the process inherits no lowered priority."""
     return _exempt[0].submit(start).result() if _exempt else start()

@@ -8,17 +8,18 @@ Import the types of keys at run time, not under TYPE_CHECKING, because pydantic 
 """
 
 import dataclasses
-from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from functools import cache
 from inspect import cleandoc
-from typing import Annotated, Any, Literal, TypeVar, dataclass_transform
+from typing import TYPE_CHECKING, Annotated, Any, Literal, dataclass_transform
 
 from trilith.base.errors import TrilithError
 from trilith.base.units import DURATION_PATTERN, SIZE_PATTERN, parse_duration, parse_size
 
-_S = TypeVar("_S")
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
 
 # A key's scope decides whether the key is part of the model's definition, which is the subset of the job file that
 # checkpoints store (job.recipe.definition).
@@ -72,7 +73,7 @@ def tag_key(value: str) -> Any:
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(key, dataclasses.field))
-def section(cls: type[_S]) -> type[_S]:
+def section[T, S](cls: type[T]) -> type[T]:
     """Turn a class into a frozen dataclass whose key() fields can be read from a job file.
 
     The optional class attribute `schema_name` overrides the section's name in the JSON schema. A
@@ -138,7 +139,7 @@ def declared_keys(cls: Any) -> dict[str, dataclasses.Field[Any]]:
     }
 
 
-def extend_section(keys: Any, subclass: type[_S]) -> _S:
+def extend_section[T, S](keys: Any, subclass: type[T]) -> T:
     """Copy a section's values into an instance of `subclass`. The fields that the subclass adds get their defaults."""
     return subclass(**{field.name: getattr(keys, field.name) for field in dataclasses.fields(keys)})
 

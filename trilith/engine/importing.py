@@ -15,22 +15,19 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
 from tempfile import TemporaryFile
-from typing import IO, Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from trilith.base.arrays import F32, I64, U64, Bool
 from trilith.base.errors import SpecError
 from trilith.base.units import RoutineMessage
 from trilith.engine.state_dict import read_state_dict
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.sources.file_access.files import READ_ERRORS, find_files
 from trilith.job.errors import JobFileError
-from trilith.job.model_spec import ModelSpec
-from trilith.job.plan import Plan
 from trilith.model.columns.arrow import as_lists, null_mask, to_simplest_type
 from trilith.model.columns.canonical import canonical_text
 from trilith.model.columns.values import to_identifiers
@@ -39,7 +36,6 @@ from trilith.model.features.id_names import extract_id_strings
 from trilith.model.fids import IDENTITY_BITS, MISSING_IDENTITY, column_fids, make_fid, slot_prefix
 from trilith.model.model import ModuleCore
 from trilith.model.pipeline import Pipeline
-from trilith.ps.block.block import Cursor, TableDelta
 from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.shard.shard import NOT_SEEN_S, Shard
 from trilith.ps.state.names import encode_names
@@ -47,11 +43,17 @@ from trilith.ps.store.description import describe_model
 from trilith.ps.store.formats.base_format import section_ends
 from trilith.ps.store.formats.base_writer import BaseWriter
 from trilith.ps.store.formats.rows import BUCKETS, bucket_ranges, empty_delta, row_buckets
-from trilith.ps.store.location import Location
 from trilith.ps.store.manifest import Manifest, ShardChain
 from trilith.ps.store.resume import ThrottledProgress
-from trilith.ps.store.settings import InitFromSection
-from trilith.ps.table.spec import TableSpec
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.job.model_spec import ModelSpec
+    from trilith.job.plan import Plan
+    from trilith.ps.block.block import Cursor, TableDelta
+    from trilith.ps.store.location import Location
+    from trilith.ps.store.settings import InitFromSection
+    from trilith.ps.table.spec import TableSpec
 
 Notify = Callable[[str], None]
 # A chunk has up to this many weights. Narrow rows count as _LEAST_ROW_FLOATS wide, which limits the number of rows.

@@ -1,19 +1,22 @@
 """Read the dense variables of a PyTorch module from a saved state dict (init_from.state_dict)."""
 
-from collections.abc import Sequence
 from pickle import UnpicklingError
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.base.arrays import F32
 from trilith.base.errors import SpecError
 from trilith.base.module_calls import runs_module
 from trilith.ingest.sources.file_access.files import READ_ERRORS, find_files
 from trilith.model.model import BUFFER
 from trilith.model.models.pytorch.buffers import BYTES
 from trilith.model.models.pytorch.module import import_torch
-from trilith.ps.dense.spec import DenseSpec
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import F32
+    from trilith.ps.dense.spec import DenseSpec
 
 # A dense variable's name is one of these prefixes, followed by its key in the state dict.
 _PREFIXES = ("module.", BUFFER)

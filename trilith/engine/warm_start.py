@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import (
     CorruptFileError,
@@ -17,7 +17,7 @@ from trilith.base.redaction import redact_url
 from trilith.ingest.sources.ordering.passes import LABELS, partition_name_in_pass
 from trilith.job.changes.review import Use, review_change
 from trilith.job.changes.unnamed_items import unnamed_item_warnings
-from trilith.job.model_spec import AnySpec, ModelSpec, TrainedModel
+from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.job.opening.removals import check_deletions_follow
 from trilith.job.recipe.negatives import trained_keep_of
 from trilith.job.recipe.trained_before import description_for_warm_start
@@ -73,10 +73,10 @@ class StoreStart:
     worker: bytes = b""
 
 
-WarmStart: TypeAlias = "StoreStart | FileImport"
+type WarmStart = "StoreStart | FileImport"
 
 
-def plan_warm_start(
+def plan_warm_start[AnySpec: ModelSpec](
     spec: AnySpec, wanted: InitFromSection, reset: Collection[str], *, accepts_change: bool = False
 ) -> tuple[AnySpec, WarmStart]:
     """Plan a warm start without reading any weights. The names in `reset` are never copied.

@@ -10,32 +10,32 @@ Example (grpcurl takes bytes as base64; if the service needs a token, add -H 'au
     127.0.0.1:8600 trilith.events.v1.Events/Append
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-@typing.final
-class AppendRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AppendRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     class _OnUnusable:
-        ValueType = typing.NewType("ValueType", builtins.int)
-        V: typing_extensions.TypeAlias = ValueType
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
 
-    class _OnUnusableEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[AppendRequest._OnUnusable.ValueType], builtins.type):
-        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    class _OnUnusableEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[AppendRequest._OnUnusable.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
         REJECT: AppendRequest._OnUnusable.ValueType  # 0
         """Reject the whole request. If some records are usable and the job quarantines the others, append all and warn."""
         SKIP: AppendRequest._OnUnusable.ValueType  # 1
@@ -53,416 +53,489 @@ class AppendRequest(google.protobuf.message.Message):
     APPEND: AppendRequest.OnUnusable.ValueType  # 2
     """Append all records without these checks."""
 
-    STREAM_FIELD_NUMBER: builtins.int
-    PRODUCER_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    JSON_LINES_FIELD_NUMBER: builtins.int
-    MSGPACK_FIELD_NUMBER: builtins.int
-    ARROW_FIELD_NUMBER: builtins.int
-    ON_UNUSABLE_FIELD_NUMBER: builtins.int
-    stream: builtins.str
+    STREAM_FIELD_NUMBER: _builtins.int
+    PRODUCER_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    JSON_LINES_FIELD_NUMBER: _builtins.int
+    MSGPACK_FIELD_NUMBER: _builtins.int
+    ARROW_FIELD_NUMBER: _builtins.int
+    ON_UNUSABLE_FIELD_NUMBER: _builtins.int
+    stream: _builtins.str
     """The stream's name: at most 200 letters, digits, '.', '-' and '_'. The first append creates the stream."""
-    producer: builtins.str
+    producer: _builtins.str
     """A unique name for the sender, at most 200 characters. If it is empty, retries are appended again."""
-    sequence: builtins.int
+    sequence: _builtins.int
     """The request's number, starting at 1 and increasing for each producer and stream. Wait for the response before
     sending the next request, because a request whose number is not above the last one is never stored. It succeeds if
     it has the same bytes as a recent request with that number, and is otherwise rejected.
     """
-    json_lines: builtins.bytes
+    json_lines: _builtins.bytes
     """One JSON object per line, in UTF-8."""
-    msgpack: builtins.bytes
+    msgpack: _builtins.bytes
     """A msgpack array of maps."""
-    arrow: builtins.bytes
+    arrow: _builtins.bytes
     """An Arrow IPC stream."""
     on_unusable: Global___AppendRequest.OnUnusable.ValueType
     def __init__(
         self,
         *,
-        stream: builtins.str = ...,
-        producer: builtins.str = ...,
-        sequence: builtins.int = ...,
-        json_lines: builtins.bytes = ...,
-        msgpack: builtins.bytes = ...,
-        arrow: builtins.bytes = ...,
+        stream: _builtins.str = ...,
+        producer: _builtins.str = ...,
+        sequence: _builtins.int = ...,
+        json_lines: _builtins.bytes = ...,
+        msgpack: _builtins.bytes = ...,
+        arrow: _builtins.bytes = ...,
         on_unusable: Global___AppendRequest.OnUnusable.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["arrow", b"arrow", "json_lines", b"json_lines", "msgpack", b"msgpack", "records", b"records"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["arrow", b"arrow", "json_lines", b"json_lines", "msgpack", b"msgpack", "on_unusable", b"on_unusable", "producer", b"producer", "records", b"records", "sequence", b"sequence", "stream", b"stream"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["records", b"records"]) -> typing.Literal["json_lines", "msgpack", "arrow"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["arrow", b"arrow", "json_lines", b"json_lines", "msgpack", b"msgpack", "records", b"records"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrow", b"arrow", "json_lines", b"json_lines", "msgpack", b"msgpack", "on_unusable", b"on_unusable", "producer", b"producer", "records", b"records", "sequence", b"sequence", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_records: _TypeAlias = _typing.Literal["json_lines", "msgpack", "arrow"]  # noqa: Y015
+    _WhichOneofArgType_records: _TypeAlias = _typing.Literal["records", b"records"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_records) -> _WhichOneofReturnType_records | None: ...
 
-Global___AppendRequest: typing_extensions.TypeAlias = AppendRequest
+Global___AppendRequest: _TypeAlias = AppendRequest  # noqa: Y015
 
-@typing.final
-class AppendResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AppendResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECORDS_FIELD_NUMBER: builtins.int
-    IS_REPEATED_FIELD_NUMBER: builtins.int
-    SKIPPED_FIELD_NUMBER: builtins.int
-    WARNING_FIELD_NUMBER: builtins.int
-    records: builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    IS_REPEATED_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    records: _builtins.int
     """The number of records in the request."""
-    is_repeated: builtins.bool
+    is_repeated: _builtins.bool
     """Whether the request was a retry whose records were already in the stream."""
-    skipped: builtins.int
+    skipped: _builtins.int
     """With SKIP, the number of records that were not appended."""
-    warning: builtins.str
+    warning: _builtins.str
     """Why records were skipped, or why the job will not train on some that were appended. Usually empty."""
     def __init__(
         self,
         *,
-        records: builtins.int = ...,
-        is_repeated: builtins.bool = ...,
-        skipped: builtins.int = ...,
-        warning: builtins.str = ...,
+        records: _builtins.int = ...,
+        is_repeated: _builtins.bool = ...,
+        skipped: _builtins.int = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_repeated", b"is_repeated", "records", b"records", "skipped", b"skipped", "warning", b"warning"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_repeated", b"is_repeated", "records", b"records", "skipped", b"skipped", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___AppendResponse: typing_extensions.TypeAlias = AppendResponse
+Global___AppendResponse: _TypeAlias = AppendResponse  # noqa: Y015
 
-@typing.final
-class DescribeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DescribeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STREAM_FIELD_NUMBER: builtins.int
-    SKIP_COLUMNS_FIELD_NUMBER: builtins.int
-    stream: builtins.str
-    skip_columns: builtins.bool
+    STREAM_FIELD_NUMBER: _builtins.int
+    SKIP_COLUMNS_FIELD_NUMBER: _builtins.int
+    stream: _builtins.str
+    skip_columns: _builtins.bool
     """Leave `columns` empty. To list them, the service must read the newest file of each log."""
     def __init__(
         self,
         *,
-        stream: builtins.str = ...,
-        skip_columns: builtins.bool = ...,
+        stream: _builtins.str = ...,
+        skip_columns: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["skip_columns", b"skip_columns", "stream", b"stream"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["skip_columns", b"skip_columns", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DescribeRequest: typing_extensions.TypeAlias = DescribeRequest
+Global___DescribeRequest: _TypeAlias = DescribeRequest  # noqa: Y015
 
-@typing.final
-class DescribeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DescribeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LOGS_FIELD_NUMBER: builtins.int
-    COLUMNS_FIELD_NUMBER: builtins.int
-    @property
-    def logs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[Global___Log]: ...
-    @property
-    def columns(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    LOGS_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def logs(self) -> _containers.RepeatedCompositeFieldContainer[Global___Log]: ...
+    @_builtins.property
+    def columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The columns of recent records. Empty if the stream has no records yet."""
 
     def __init__(
         self,
         *,
-        logs: collections.abc.Iterable[Global___Log] | None = ...,
-        columns: collections.abc.Iterable[builtins.str] | None = ...,
+        logs: _abc.Iterable[Global___Log] | None = ...,
+        columns: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["columns", b"columns", "logs", b"logs"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "logs", b"logs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___DescribeResponse: typing_extensions.TypeAlias = DescribeResponse
+Global___DescribeResponse: _TypeAlias = DescribeResponse  # noqa: Y015
 
-@typing.final
-class Log(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Log(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    IDENTITY_FIELD_NUMBER: builtins.int
-    FIRST_FIELD_NUMBER: builtins.int
-    NEXT_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The stream's name, or the partition's number."""
-    identity: builtins.str
+    identity: _builtins.str
     """The log's ID of 12 hexadecimal digits, which changes if the stream is deleted and recreated."""
-    first: builtins.int
+    first: _builtins.int
     """The offset of the oldest remaining record, and the offset that the next record will get."""
-    next: builtins.int
+    next: _builtins.int
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        identity: builtins.str = ...,
-        first: builtins.int = ...,
-        next: builtins.int = ...,
+        name: _builtins.str = ...,
+        identity: _builtins.str = ...,
+        first: _builtins.int = ...,
+        next: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "identity", b"identity", "name", b"name", "next", b"next"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "identity", b"identity", "name", b"name", "next", b"next"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Log: typing_extensions.TypeAlias = Log
+Global___Log: _TypeAlias = Log  # noqa: Y015
 
-@typing.final
-class ReadRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STREAM_FIELD_NUMBER: builtins.int
-    IDENTITY_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    COLUMNS_FIELD_NUMBER: builtins.int
-    SKIP_LOST_FIELD_NUMBER: builtins.int
-    stream: builtins.str
-    identity: builtins.str
-    offset: builtins.int
-    skip_lost: builtins.bool
+    STREAM_FIELD_NUMBER: _builtins.int
+    IDENTITY_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    SKIP_LOST_FIELD_NUMBER: _builtins.int
+    stream: _builtins.str
+    identity: _builtins.str
+    offset: _builtins.int
+    skip_lost: _builtins.bool
     """Skip deleted or corrupt records instead of failing with FAILED_PRECONDITION."""
-    @property
-    def columns(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The columns to send, or empty for all. Write nested members as user.id. A column that a record lacks is null."""
 
     def __init__(
         self,
         *,
-        stream: builtins.str = ...,
-        identity: builtins.str = ...,
-        offset: builtins.int = ...,
-        columns: collections.abc.Iterable[builtins.str] | None = ...,
-        skip_lost: builtins.bool = ...,
+        stream: _builtins.str = ...,
+        identity: _builtins.str = ...,
+        offset: _builtins.int = ...,
+        columns: _abc.Iterable[_builtins.str] | None = ...,
+        skip_lost: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["columns", b"columns", "identity", b"identity", "offset", b"offset", "skip_lost", b"skip_lost", "stream", b"stream"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["columns", b"columns", "identity", b"identity", "offset", b"offset", "skip_lost", b"skip_lost", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadRequest: typing_extensions.TypeAlias = ReadRequest
+Global___ReadRequest: _TypeAlias = ReadRequest  # noqa: Y015
 
-@typing.final
-class ReadResponse(google.protobuf.message.Message):
+@_typing.final
+class ReadResponse(_message.Message):
     """A batch of records, or the number of lost records. A response with neither means that the reader has caught up."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OFFSET_FIELD_NUMBER: builtins.int
-    ARROW_FIELD_NUMBER: builtins.int
-    LOST_FIELD_NUMBER: builtins.int
-    offset: builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    ARROW_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
     """The offset of the first record."""
-    arrow: builtins.bytes
+    arrow: _builtins.bytes
     """An Arrow IPC stream of one batch."""
-    lost: builtins.int
+    lost: _builtins.int
     def __init__(
         self,
         *,
-        offset: builtins.int = ...,
-        arrow: builtins.bytes = ...,
-        lost: builtins.int = ...,
+        offset: _builtins.int = ...,
+        arrow: _builtins.bytes = ...,
+        lost: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["arrow", b"arrow", "lost", b"lost", "offset", b"offset"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrow", b"arrow", "lost", b"lost", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ReadResponse: typing_extensions.TypeAlias = ReadResponse
+Global___ReadResponse: _TypeAlias = ReadResponse  # noqa: Y015
 
-@typing.final
-class KeepRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class KeepRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class OffsetsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class OffsetsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    STREAM_FIELD_NUMBER: builtins.int
-    CONSUMER_FIELD_NUMBER: builtins.int
-    OFFSETS_FIELD_NUMBER: builtins.int
-    stream: builtins.str
-    consumer: builtins.str
+    STREAM_FIELD_NUMBER: _builtins.int
+    CONSUMER_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    stream: _builtins.str
+    consumer: _builtins.str
     """The consumer's name: at most 200 letters, digits, '.', '-' and '_'."""
-    @property
-    def offsets(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def offsets(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The first offset to retain, by log identity."""
 
     def __init__(
         self,
         *,
-        stream: builtins.str = ...,
-        consumer: builtins.str = ...,
-        offsets: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        stream: _builtins.str = ...,
+        consumer: _builtins.str = ...,
+        offsets: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["consumer", b"consumer", "offsets", b"offsets", "stream", b"stream"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "offsets", b"offsets", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___KeepRequest: typing_extensions.TypeAlias = KeepRequest
+Global___KeepRequest: _TypeAlias = KeepRequest  # noqa: Y015
 
-@typing.final
-class KeepResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class KeepResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___KeepResponse: typing_extensions.TypeAlias = KeepResponse
+Global___KeepResponse: _TypeAlias = KeepResponse  # noqa: Y015
 
-@typing.final
-class ExchangeRemovalsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExchangeRemovalsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STREAM_FIELD_NUMBER: builtins.int
-    NOTICE_FIELD_NUMBER: builtins.int
-    KNOWN_DIGEST_FIELD_NUMBER: builtins.int
-    stream: builtins.str
-    notice: builtins.bytes
+    STREAM_FIELD_NUMBER: _builtins.int
+    NOTICE_FIELD_NUMBER: _builtins.int
+    KNOWN_DIGEST_FIELD_NUMBER: _builtins.int
+    stream: _builtins.str
+    notice: _builtins.bytes
     """A notice of removals to add, in Trilith's own format, or nothing."""
-    known_digest: builtins.str
+    known_digest: _builtins.str
     """The digest of the previous response."""
     def __init__(
         self,
         *,
-        stream: builtins.str = ...,
-        notice: builtins.bytes = ...,
-        known_digest: builtins.str = ...,
+        stream: _builtins.str = ...,
+        notice: _builtins.bytes = ...,
+        known_digest: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["known_digest", b"known_digest", "notice", b"notice", "stream", b"stream"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_digest", b"known_digest", "notice", b"notice", "stream", b"stream"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ExchangeRemovalsRequest: typing_extensions.TypeAlias = ExchangeRemovalsRequest
+Global___ExchangeRemovalsRequest: _TypeAlias = ExchangeRemovalsRequest  # noqa: Y015
 
-@typing.final
-class ExchangeRemovalsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExchangeRemovalsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DIGEST_FIELD_NUMBER: builtins.int
-    NOTICES_FIELD_NUMBER: builtins.int
-    digest: builtins.str
+    DIGEST_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
+    digest: _builtins.str
     """Identifies the stream's current notices."""
-    @property
-    def notices(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Those notices, unless the digest is the known one."""
 
     def __init__(
         self,
         *,
-        digest: builtins.str = ...,
-        notices: collections.abc.Iterable[builtins.bytes] | None = ...,
+        digest: _builtins.str = ...,
+        notices: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["digest", b"digest", "notices", b"notices"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "notices", b"notices"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ExchangeRemovalsResponse: typing_extensions.TypeAlias = ExchangeRemovalsResponse
+Global___ExchangeRemovalsResponse: _TypeAlias = ExchangeRemovalsResponse  # noqa: Y015
 
-@typing.final
-class UpdateItemsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UpdateItemsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    JSON_LINES_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    json_lines: builtins.bytes
+    JSON_LINES_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    json_lines: _builtins.bytes
     """One JSON object per line, with the item's column and any attributes. null clears an attribute."""
-    event_ts_us: builtins.int
+    event_ts_us: _builtins.int
     """The call's time in microseconds since the Unix epoch, within the last day. 0 means now. Requests with the same
     time and contents take effect once. An empty request returns the service's time.
     """
     def __init__(
         self,
         *,
-        json_lines: builtins.bytes = ...,
-        event_ts_us: builtins.int = ...,
+        json_lines: _builtins.bytes = ...,
+        event_ts_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "json_lines", b"json_lines"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_ts_us", b"event_ts_us", "json_lines", b"json_lines"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___UpdateItemsRequest: typing_extensions.TypeAlias = UpdateItemsRequest
+Global___UpdateItemsRequest: _TypeAlias = UpdateItemsRequest  # noqa: Y015
 
-@typing.final
-class WithdrawItemsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WithdrawItemsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    UNTIL_UPDATED_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    until_updated: builtins.bool
+    ITEMS_FIELD_NUMBER: _builtins.int
+    UNTIL_UPDATED_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    until_updated: _builtins.bool
     """Whether a catalog update also restores these items. This suits items that are missing from an export."""
-    event_ts_us: builtins.int
+    event_ts_us: _builtins.int
     """See UpdateItemsRequest."""
-    @property
-    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @_builtins.property
+    def items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        items: collections.abc.Iterable[builtins.str] | None = ...,
-        until_updated: builtins.bool = ...,
-        event_ts_us: builtins.int = ...,
+        items: _abc.Iterable[_builtins.str] | None = ...,
+        until_updated: _builtins.bool = ...,
+        event_ts_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "items", b"items", "until_updated", b"until_updated"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_ts_us", b"event_ts_us", "items", b"items", "until_updated", b"until_updated"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___WithdrawItemsRequest: typing_extensions.TypeAlias = WithdrawItemsRequest
+Global___WithdrawItemsRequest: _TypeAlias = WithdrawItemsRequest  # noqa: Y015
 
-@typing.final
-class RestoreItemsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RestoreItemsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    event_ts_us: builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    event_ts_us: _builtins.int
     """See UpdateItemsRequest."""
-    @property
-    def items(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @_builtins.property
+    def items(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        items: collections.abc.Iterable[builtins.str] | None = ...,
-        event_ts_us: builtins.int = ...,
+        items: _abc.Iterable[_builtins.str] | None = ...,
+        event_ts_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "items", b"items"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_ts_us", b"event_ts_us", "items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___RestoreItemsRequest: typing_extensions.TypeAlias = RestoreItemsRequest
+Global___RestoreItemsRequest: _TypeAlias = RestoreItemsRequest  # noqa: Y015
 
-@typing.final
-class ItemsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ItemsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ITEMS_FIELD_NUMBER: builtins.int
-    WARNING_FIELD_NUMBER: builtins.int
-    EVENT_TS_US_FIELD_NUMBER: builtins.int
-    items: builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    items: _builtins.int
     """The number of items in the request."""
-    warning: builtins.str
+    warning: _builtins.str
     """Why a value may not have the intended effect. Usually empty."""
-    event_ts_us: builtins.int
+    event_ts_us: _builtins.int
     """The service's time, if the request was an empty UpdateItemsRequest."""
     def __init__(
         self,
         *,
-        items: builtins.int = ...,
-        warning: builtins.str = ...,
-        event_ts_us: builtins.int = ...,
+        items: _builtins.int = ...,
+        warning: _builtins.str = ...,
+        event_ts_us: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["event_ts_us", b"event_ts_us", "items", b"items", "warning", b"warning"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_ts_us", b"event_ts_us", "items", b"items", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ItemsResponse: typing_extensions.TypeAlias = ItemsResponse
+Global___ItemsResponse: _TypeAlias = ItemsResponse  # noqa: Y015
 
-@typing.final
-class ForgetRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ForgetRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FEATURE_FIELD_NUMBER: builtins.int
-    IDS_FIELD_NUMBER: builtins.int
-    feature: builtins.str
+    FEATURE_FIELD_NUMBER: _builtins.int
+    IDS_FIELD_NUMBER: _builtins.int
+    feature: _builtins.str
     """A categorical feature, and up to 10,000 of its IDs as they appear in the data."""
-    @property
-    def ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        feature: builtins.str = ...,
-        ids: collections.abc.Iterable[builtins.str] | None = ...,
+        feature: _builtins.str = ...,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["feature", b"feature", "ids", b"ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature", b"feature", "ids", b"ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForgetRequest: typing_extensions.TypeAlias = ForgetRequest
+Global___ForgetRequest: _TypeAlias = ForgetRequest  # noqa: Y015
 
-@typing.final
-class ForgetResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ForgetResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    IS_COMPLETE_FIELD_NUMBER: builtins.int
-    is_complete: builtins.bool
+    IS_COMPLETE_FIELD_NUMBER: _builtins.int
+    is_complete: _builtins.bool
     """False if a shard or replica has yet to apply the deletion."""
     def __init__(
         self,
         *,
-        is_complete: builtins.bool = ...,
+        is_complete: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["is_complete", b"is_complete"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_complete", b"is_complete"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___ForgetResponse: typing_extensions.TypeAlias = ForgetResponse
+Global___ForgetResponse: _TypeAlias = ForgetResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from trilith.ingest import events_pb2 as trilith_dot_worker_dot_events__pb2
 
-GRPC_GENERATED_VERSION = '1.76.0'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -25,7 +25,7 @@ if _version_not_supported:
     )
 
 
-class EventsStub(object):
+class EventsStub:
     """Missing associated documentation comment in .proto file."""
 
     def __init__(self, channel):
@@ -81,7 +81,7 @@ class EventsStub(object):
                 _registered_method=True)
 
 
-class EventsServicer(object):
+class EventsServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Append(self, request, context):
@@ -229,7 +229,7 @@ def add_EventsServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class Events(object):
+class Events:
     """Missing associated documentation comment in .proto file."""
 
     @staticmethod

@@ -10,182 +10,35 @@ Example (grpcurl takes bytes as base64; if the service needs a token, add -H 'au
     127.0.0.1:8600 trilith.events.v1.Events/Append
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
+from collections import abc as _abc
+from grpc import aio as _aio
+from trilith.ingest import events_pb2 as _events_pb2
+import abc as _abc_1
+import grpc as _grpc
 import sys
-import trilith.ingest.events_pb2
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 13):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
 else:
-    import typing_extensions
+    from typing_extensions import Self as _Self
 
-_T = typing.TypeVar("_T")
+_T = _typing.TypeVar("_T")
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
 GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
-_EventsAppendType = typing_extensions.TypeVar(
-    '_EventsAppendType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.AppendRequest,
-        trilith.ingest.events_pb2.AppendResponse,
-    ],
-)
 
-_EventsUpdateItemsType = typing_extensions.TypeVar(
-    '_EventsUpdateItemsType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.UpdateItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-)
-
-_EventsWithdrawItemsType = typing_extensions.TypeVar(
-    '_EventsWithdrawItemsType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.WithdrawItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-)
-
-_EventsRestoreItemsType = typing_extensions.TypeVar(
-    '_EventsRestoreItemsType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.RestoreItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-)
-
-_EventsForgetType = typing_extensions.TypeVar(
-    '_EventsForgetType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.ForgetRequest,
-        trilith.ingest.events_pb2.ForgetResponse,
-    ],
-)
-
-_EventsDescribeType = typing_extensions.TypeVar(
-    '_EventsDescribeType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.DescribeRequest,
-        trilith.ingest.events_pb2.DescribeResponse,
-    ],
-)
-
-_EventsReadType = typing_extensions.TypeVar(
-    '_EventsReadType',
-    default=grpc.UnaryStreamMultiCallable[
-        trilith.ingest.events_pb2.ReadRequest,
-        trilith.ingest.events_pb2.ReadResponse,
-    ],
-)
-
-_EventsKeepType = typing_extensions.TypeVar(
-    '_EventsKeepType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.KeepRequest,
-        trilith.ingest.events_pb2.KeepResponse,
-    ],
-)
-
-_EventsExchangeRemovalsType = typing_extensions.TypeVar(
-    '_EventsExchangeRemovalsType',
-    default=grpc.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.ExchangeRemovalsRequest,
-        trilith.ingest.events_pb2.ExchangeRemovalsResponse,
-    ],
-)
-
-class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _EventsWithdrawItemsType, _EventsRestoreItemsType, _EventsForgetType, _EventsDescribeType, _EventsReadType, _EventsKeepType, _EventsExchangeRemovalsType]):
-    @typing.overload
-    def __init__(self: EventsStub[
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.AppendRequest,
-            trilith.ingest.events_pb2.AppendResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.UpdateItemsRequest,
-            trilith.ingest.events_pb2.ItemsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.WithdrawItemsRequest,
-            trilith.ingest.events_pb2.ItemsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.RestoreItemsRequest,
-            trilith.ingest.events_pb2.ItemsResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.ForgetRequest,
-            trilith.ingest.events_pb2.ForgetResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.DescribeRequest,
-            trilith.ingest.events_pb2.DescribeResponse,
-        ],
-        grpc.UnaryStreamMultiCallable[
-            trilith.ingest.events_pb2.ReadRequest,
-            trilith.ingest.events_pb2.ReadResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.KeepRequest,
-            trilith.ingest.events_pb2.KeepResponse,
-        ],
-        grpc.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.ExchangeRemovalsRequest,
-            trilith.ingest.events_pb2.ExchangeRemovalsResponse,
-        ],
-    ], channel: grpc.Channel) -> None: ...
-
-    @typing.overload
-    def __init__(self: EventsStub[
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.AppendRequest,
-            trilith.ingest.events_pb2.AppendResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.UpdateItemsRequest,
-            trilith.ingest.events_pb2.ItemsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.WithdrawItemsRequest,
-            trilith.ingest.events_pb2.ItemsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.RestoreItemsRequest,
-            trilith.ingest.events_pb2.ItemsResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.ForgetRequest,
-            trilith.ingest.events_pb2.ForgetResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.DescribeRequest,
-            trilith.ingest.events_pb2.DescribeResponse,
-        ],
-        grpc.aio.UnaryStreamMultiCallable[
-            trilith.ingest.events_pb2.ReadRequest,
-            trilith.ingest.events_pb2.ReadResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.KeepRequest,
-            trilith.ingest.events_pb2.KeepResponse,
-        ],
-        grpc.aio.UnaryUnaryMultiCallable[
-            trilith.ingest.events_pb2.ExchangeRemovalsRequest,
-            trilith.ingest.events_pb2.ExchangeRemovalsResponse,
-        ],
-    ], channel: grpc.aio.Channel) -> None: ...
-
-    Append: _EventsAppendType
+class EventsStub:
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> EventsAsyncStub: ...
+    Append: _grpc.UnaryUnaryMultiCallable[_events_pb2.AppendRequest, _events_pb2.AppendResponse]
     """Appends the records of a request atomically. They are durable when the response arrives.
 
     INVALID_ARGUMENT: the request is invalid, or the job can never train on its records (see `on_unusable`). The
@@ -200,34 +53,28 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
     After any error except INVALID_ARGUMENT, the records may still have been appended. Resend the same request:
     `producer` and `sequence` prevent duplicates.
     """
-
-    UpdateItems: _EventsUpdateItemsType
+    UpdateItems: _grpc.UnaryUnaryMultiCallable[_events_pb2.UpdateItemsRequest, _events_pb2.ItemsResponse]
     """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
     training has reached them. If one record is invalid, none is stored.
 
     The item calls use the same status codes as Append. Set `event_ts_us`, so that a retry cannot undo a later call.
     """
-
-    WithdrawItems: _EventsWithdrawItemsType
+    WithdrawItems: _grpc.UnaryUnaryMultiCallable[_events_pb2.WithdrawItemsRequest, _events_pb2.ItemsResponse]
     """Removes items from all recommendations of all models, whatever the state of training. The response arrives when
     that is durable, and the replicas have confirmed it or two seconds have passed.
     """
-
-    RestoreItems: _EventsRestoreItemsType
+    RestoreItems: _grpc.UnaryUnaryMultiCallable[_events_pb2.RestoreItemsRequest, _events_pb2.ItemsResponse]
     """Ends the withdrawal of items."""
-
-    Forget: _EventsForgetType
+    Forget: _grpc.UnaryUnaryMultiCallable[_events_pb2.ForgetRequest, _events_pb2.ForgetResponse]
     """Deletes users for good, like `ps-admin forget`. The response arrives when that is durable, and it is complete or
     two seconds have passed. It uses the same status codes as Append, and is safe to retry.
     """
-
-    Describe: _EventsDescribeType
+    Describe: _grpc.UnaryUnaryMultiCallable[_events_pb2.DescribeRequest, _events_pb2.DescribeResponse]
     """Lists the logs of a stream, one per partition. Creates the stream if it does not exist.
 
     Describe, Read and Keep use the same status codes as Append, and are safe to retry.
     """
-
-    Read: _EventsReadType
+    Read: _grpc.UnaryStreamMultiCallable[_events_pb2.ReadRequest, _events_pb2.ReadResponse]
     """Streams the records of a log from an offset: first the existing records, then new ones as they arrive.
 
     The call needs a deadline of at most 300 s, which limits how long a stalled client holds resources. When the
@@ -236,61 +83,75 @@ class EventsStub(typing.Generic[_EventsAppendType, _EventsUpdateItemsType, _Even
     FAILED_PRECONDITION: the next record was deleted, is corrupt, or never existed; the message says which.
     RESOURCE_EXHAUSTED: too many clients are reading; retry after grpc-retry-pushback-ms.
     """
-
-    Keep: _EventsKeepType
+    Keep: _grpc.UnaryUnaryMultiCallable[_events_pb2.KeepRequest, _events_pb2.KeepResponse]
     """Retains a stream's records from the given offsets on, until the same consumer sends new offsets."""
-
-    ExchangeRemovals: _EventsExchangeRemovalsType
+    ExchangeRemovals: _grpc.UnaryUnaryMultiCallable[_events_pb2.ExchangeRemovalsRequest, _events_pb2.ExchangeRemovalsResponse]
     """Reads and adds the removals that all readers of a stream share. A job on a cluster calls this on its own service.
     Applications use Forget and WithdrawItems instead.
     """
 
-EventsAsyncStub: typing_extensions.TypeAlias = EventsStub[
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.AppendRequest,
-        trilith.ingest.events_pb2.AppendResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.UpdateItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.WithdrawItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.RestoreItemsRequest,
-        trilith.ingest.events_pb2.ItemsResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.ForgetRequest,
-        trilith.ingest.events_pb2.ForgetResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.DescribeRequest,
-        trilith.ingest.events_pb2.DescribeResponse,
-    ],
-    grpc.aio.UnaryStreamMultiCallable[
-        trilith.ingest.events_pb2.ReadRequest,
-        trilith.ingest.events_pb2.ReadResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.KeepRequest,
-        trilith.ingest.events_pb2.KeepResponse,
-    ],
-    grpc.aio.UnaryUnaryMultiCallable[
-        trilith.ingest.events_pb2.ExchangeRemovalsRequest,
-        trilith.ingest.events_pb2.ExchangeRemovalsResponse,
-    ],
-]
+@_typing.type_check_only
+class EventsAsyncStub(EventsStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Append: _aio.UnaryUnaryMultiCallable[_events_pb2.AppendRequest, _events_pb2.AppendResponse]  # type: ignore[assignment]
+    """Appends the records of a request atomically. They are durable when the response arrives.
 
-class EventsServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+    INVALID_ARGUMENT: the request is invalid, or the job can never train on its records (see `on_unusable`). The
+      message names the field. Do not retry.
+    RESOURCE_EXHAUSTED: if the trailing metadata has grpc-retry-pushback-ms, the server is busy or its disk is
+      full; retry after that delay. Otherwise the request is too large, or too many calls are running.
+    UNAVAILABLE: the server is starting or stopping, or cannot write. Retry.
+    CANCELLED: the server stopped before it responded. Retry.
+    UNAUTHENTICATED: the token is missing or wrong.
+    INTERNAL: a server error. The server's log has the details under the incident ID in the message.
+
+    After any error except INVALID_ARGUMENT, the records may still have been appended. Resend the same request:
+    `producer` and `sequence` prevent duplicates.
+    """
+    UpdateItems: _aio.UnaryUnaryMultiCallable[_events_pb2.UpdateItemsRequest, _events_pb2.ItemsResponse]  # type: ignore[assignment]
+    """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
+    training has reached them. If one record is invalid, none is stored.
+
+    The item calls use the same status codes as Append. Set `event_ts_us`, so that a retry cannot undo a later call.
+    """
+    WithdrawItems: _aio.UnaryUnaryMultiCallable[_events_pb2.WithdrawItemsRequest, _events_pb2.ItemsResponse]  # type: ignore[assignment]
+    """Removes items from all recommendations of all models, whatever the state of training. The response arrives when
+    that is durable, and the replicas have confirmed it or two seconds have passed.
+    """
+    RestoreItems: _aio.UnaryUnaryMultiCallable[_events_pb2.RestoreItemsRequest, _events_pb2.ItemsResponse]  # type: ignore[assignment]
+    """Ends the withdrawal of items."""
+    Forget: _aio.UnaryUnaryMultiCallable[_events_pb2.ForgetRequest, _events_pb2.ForgetResponse]  # type: ignore[assignment]
+    """Deletes users for good, like `ps-admin forget`. The response arrives when that is durable, and it is complete or
+    two seconds have passed. It uses the same status codes as Append, and is safe to retry.
+    """
+    Describe: _aio.UnaryUnaryMultiCallable[_events_pb2.DescribeRequest, _events_pb2.DescribeResponse]  # type: ignore[assignment]
+    """Lists the logs of a stream, one per partition. Creates the stream if it does not exist.
+
+    Describe, Read and Keep use the same status codes as Append, and are safe to retry.
+    """
+    Read: _aio.UnaryStreamMultiCallable[_events_pb2.ReadRequest, _events_pb2.ReadResponse]  # type: ignore[assignment]
+    """Streams the records of a log from an offset: first the existing records, then new ones as they arrive.
+
+    The call needs a deadline of at most 300 s, which limits how long a stalled client holds resources. When the
+    call ends, resume with a new call at the offset after the last record received.
+
+    FAILED_PRECONDITION: the next record was deleted, is corrupt, or never existed; the message says which.
+    RESOURCE_EXHAUSTED: too many clients are reading; retry after grpc-retry-pushback-ms.
+    """
+    Keep: _aio.UnaryUnaryMultiCallable[_events_pb2.KeepRequest, _events_pb2.KeepResponse]  # type: ignore[assignment]
+    """Retains a stream's records from the given offsets on, until the same consumer sends new offsets."""
+    ExchangeRemovals: _aio.UnaryUnaryMultiCallable[_events_pb2.ExchangeRemovalsRequest, _events_pb2.ExchangeRemovalsResponse]  # type: ignore[assignment]
+    """Reads and adds the removals that all readers of a stream share. A job on a cluster calls this on its own service.
+    Applications use Forget and WithdrawItems instead.
+    """
+
+class EventsServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def Append(
         self,
-        request: trilith.ingest.events_pb2.AppendRequest,
+        request: _events_pb2.AppendRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.AppendResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.AppendResponse]]:
+    ) -> _typing.Union[_events_pb2.AppendResponse, _abc.Awaitable[_events_pb2.AppendResponse]]:
         """Appends the records of a request atomically. They are durable when the response arrives.
 
         INVALID_ARGUMENT: the request is invalid, or the job can never train on its records (see `on_unusable`). The
@@ -306,63 +167,63 @@ class EventsServicer(metaclass=abc.ABCMeta):
         `producer` and `sequence` prevent duplicates.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def UpdateItems(
         self,
-        request: trilith.ingest.events_pb2.UpdateItemsRequest,
+        request: _events_pb2.UpdateItemsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.ItemsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ItemsResponse]]:
+    ) -> _typing.Union[_events_pb2.ItemsResponse, _abc.Awaitable[_events_pb2.ItemsResponse]]:
         """Adds items or changes their attributes. The updates are durable when the response arrives, and are served once
         training has reached them. If one record is invalid, none is stored.
 
         The item calls use the same status codes as Append. Set `event_ts_us`, so that a retry cannot undo a later call.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WithdrawItems(
         self,
-        request: trilith.ingest.events_pb2.WithdrawItemsRequest,
+        request: _events_pb2.WithdrawItemsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.ItemsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ItemsResponse]]:
+    ) -> _typing.Union[_events_pb2.ItemsResponse, _abc.Awaitable[_events_pb2.ItemsResponse]]:
         """Removes items from all recommendations of all models, whatever the state of training. The response arrives when
         that is durable, and the replicas have confirmed it or two seconds have passed.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RestoreItems(
         self,
-        request: trilith.ingest.events_pb2.RestoreItemsRequest,
+        request: _events_pb2.RestoreItemsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.ItemsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ItemsResponse]]:
+    ) -> _typing.Union[_events_pb2.ItemsResponse, _abc.Awaitable[_events_pb2.ItemsResponse]]:
         """Ends the withdrawal of items."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Forget(
         self,
-        request: trilith.ingest.events_pb2.ForgetRequest,
+        request: _events_pb2.ForgetRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.ForgetResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ForgetResponse]]:
+    ) -> _typing.Union[_events_pb2.ForgetResponse, _abc.Awaitable[_events_pb2.ForgetResponse]]:
         """Deletes users for good, like `ps-admin forget`. The response arrives when that is durable, and it is complete or
         two seconds have passed. It uses the same status codes as Append, and is safe to retry.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Describe(
         self,
-        request: trilith.ingest.events_pb2.DescribeRequest,
+        request: _events_pb2.DescribeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.DescribeResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.DescribeResponse]]:
+    ) -> _typing.Union[_events_pb2.DescribeResponse, _abc.Awaitable[_events_pb2.DescribeResponse]]:
         """Lists the logs of a stream, one per partition. Creates the stream if it does not exist.
 
         Describe, Read and Keep use the same status codes as Append, and are safe to retry.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Read(
         self,
-        request: trilith.ingest.events_pb2.ReadRequest,
+        request: _events_pb2.ReadRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[trilith.ingest.events_pb2.ReadResponse], collections.abc.AsyncIterator[trilith.ingest.events_pb2.ReadResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_events_pb2.ReadResponse], _abc.AsyncIterator[_events_pb2.ReadResponse]]:
         """Streams the records of a log from an offset: first the existing records, then new ones as they arrive.
 
         The call needs a deadline of at most 300 s, which limits how long a stalled client holds resources. When the
@@ -372,22 +233,22 @@ class EventsServicer(metaclass=abc.ABCMeta):
         RESOURCE_EXHAUSTED: too many clients are reading; retry after grpc-retry-pushback-ms.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Keep(
         self,
-        request: trilith.ingest.events_pb2.KeepRequest,
+        request: _events_pb2.KeepRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.KeepResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.KeepResponse]]:
+    ) -> _typing.Union[_events_pb2.KeepResponse, _abc.Awaitable[_events_pb2.KeepResponse]]:
         """Retains a stream's records from the given offsets on, until the same consumer sends new offsets."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ExchangeRemovals(
         self,
-        request: trilith.ingest.events_pb2.ExchangeRemovalsRequest,
+        request: _events_pb2.ExchangeRemovalsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[trilith.ingest.events_pb2.ExchangeRemovalsResponse, collections.abc.Awaitable[trilith.ingest.events_pb2.ExchangeRemovalsResponse]]:
+    ) -> _typing.Union[_events_pb2.ExchangeRemovalsResponse, _abc.Awaitable[_events_pb2.ExchangeRemovalsResponse]]:
         """Reads and adds the removals that all readers of a stream share. A job on a cluster calls this on its own service.
         Applications use Forget and WithdrawItems instead.
         """
 
-def add_EventsServicer_to_server(servicer: EventsServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_EventsServicer_to_server(servicer: EventsServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

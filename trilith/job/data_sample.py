@@ -45,7 +45,7 @@ class DataSample:
 
     def first_chunks(
         self, columns: Sequence[str], most: int, *, is_unsorted: bool = False
-    ) -> Generator[pa.RecordBatch, None, None]:
+    ) -> Generator[pa.RecordBatch]:
         """Yield up to `most` chunks of each partition, until one is unreadable or lacks a column."""
         with suppress(SourceError):
             source = self.open_source(columns, is_unsorted)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, structs, to_builtins
 
-from trilith.model.features.slates import InferredSlates  # noqa: TC001  # msgspec reads it
-from trilith.ps.store.removals.inherited import InheritedRanges  # noqa: TC001  # msgspec reads it
-from trilith.worker.stream.known_records import TrainedRecords  # noqa: TC001  # msgspec reads it
+from trilith.model.features.slates import InferredSlates  # msgspec reads it
+from trilith.ps.store.removals.inherited import InheritedRanges  # msgspec reads it
+from trilith.worker.stream.known_records import TrainedRecords  # msgspec reads it
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -21,14 +21,13 @@ if TYPE_CHECKING:
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.batching import BatchSizeGrowth
 
-T = TypeVar("T")
 
 # The version of the rules that choose a model's defaults. LEGACY_VERSION applies to checkpoints without a recipe, and
 # VERSION to new models. A stored model keeps its version, so an upgrade does not change the model.
 LEGACY_VERSION, VERSION = 1, 2
 
 
-class Decision(Struct, Generic[T], frozen=True):
+class Decision[T](Struct, frozen=True):
     """A value that was chosen for a job, with an explanation for the user.
 
     reason: Why the value was chosen. A decision without a reason is not printed.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Protocol, Self
 
 from trilith.base.clock import Clock, SystemClock
 from trilith.job.model_recipe import ModelRecipe, TrainingMode
@@ -203,10 +203,6 @@ class ModelSpec:
 
         features = self.examples.features
         return Predictor(features, self.make_model, replica, clock, name=self.name, weights=weights)
-
-
-# A spec, or a job configuration that extends one.
-AnySpec = TypeVar("AnySpec", bound=ModelSpec)
 
 
 def source_columns(examples: ExampleSpec, train: TrainingSettings) -> tuple[str, ...]:

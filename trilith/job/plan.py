@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
-from trilith.job.model_spec import AnySpec, ModelSpec, TrainedModel
+from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.job.schema.operator_sections import AdminSection, ClusterSection, StatusPageSection
 from trilith.serving.config import ServingConfig
 
@@ -132,10 +132,9 @@ class Plan(JobConfig):
         return plan
 
 
-AnyConfig = TypeVar("AnyConfig", bound=JobConfig)
-
-
-def with_cli_overrides(spec: AnySpec, *, max_examples: int | None, keep_going: bool) -> AnySpec:
+def with_cli_overrides[AnySpec: ModelSpec](
+    spec: AnySpec, *, max_examples: int | None, keep_going: bool
+) -> AnySpec:
     """Apply command-line overrides to a job configuration. `keep_going` lifts the invalid-record limit."""
     train = spec.train
     if max_examples is not None:

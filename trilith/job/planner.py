@@ -25,7 +25,7 @@ from trilith.job.opening.runtime import (
     resolve_store_section,
 )
 from trilith.job.opening.source_search import SourceSearch
-from trilith.job.plan import AnyConfig, JobConfig, Plan
+from trilith.job.plan import JobConfig, Plan
 from trilith.job.recipe.delay import check_delay_folder
 from trilith.job.recipe.shuffle import shuffle_rule
 from trilith.job.schema.compatibility import require_compatible
@@ -221,7 +221,7 @@ def _build_job_config(
     )
 
 
-def _validate_config(
+def _validate_config[AnyConfig: JobConfig](
     config: AnyConfig, job: LoadedJob, options: RunOptions, *, is_live: bool
 ) -> AnyConfig:
     """Check that the model suits its deployment and its stream."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Self
 
 from trilith.job.model_recipe import RecipeInputs
-from trilith.job.model_spec import AnySpec, ModelSpec, TrainedModel
+from trilith.job.model_spec import ModelSpec, TrainedModel
 from trilith.job.opening.base import open_base_models
 from trilith.job.opening.guard import column_checks
 from trilith.job.opening.join import resolve_join_spec
@@ -74,7 +74,7 @@ def build_spec(job: LoadedJob, base: ModelSource | None = None) -> ModelSpec:
     return adapt_spec_to_stream(JobSpecBuilder.of(job, base=base).new_spec(None), job)
 
 
-def adapt_spec_to_stream(
+def adapt_spec_to_stream[AnySpec: ModelSpec](
     spec: AnySpec, job: LoadedJob, *, is_live: bool = False, on_cluster: bool = False
 ) -> AnySpec:
     """Return a copy of the spec with this run's warnings, and without the label delay if the stream is live."""

@@ -1,15 +1,18 @@
 """Compute a batch's factors for gradient clipping and warm-up (docs/design/parallel-training.md#clipping)."""
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import F32
-from trilith.model.batch import Gradients, Inputs
-from trilith.model.model import Model
 from trilith.ps.dense.spec import WARM_UP
 from trilith.ps.device_array import sum_of_squares
 from trilith.ps.messages import STEP_SCALES
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Gradients, Inputs
+    from trilith.model.model import Model
 
 # The entries of STEP_SCALES.
 _CLIPPING, _WARMING_UP = range(2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -13,7 +13,6 @@ import torch.distributed as dist
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-T = TypeVar("T")
 
 # A table can be larger than a GPU's memory, so it passes through the device in pieces of this size.
 _PIECE_BYTES = 1 << 26
@@ -40,7 +39,7 @@ class Ranks:
         """Whether this process has rank 0 within the group."""
         return self.group.rank() == 0
 
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Return the value of every rank, in the order of the ranks.
 
         PyTorch's all_gather_object() is not used, because it takes the current GPU, which may not be the model's.

@@ -10,14 +10,17 @@ import copy
 import dataclasses
 import operator
 from collections import OrderedDict
-from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
 
 from trilith.base.errors import SpecError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from torch.nn.parallel import DistributedDataParallel
 
 _DDP_APIS_OF_TORCH = (
     "_C._current_autograd_node",

@@ -253,7 +253,7 @@ class Quarantine:
             )
             if self._count_batch(spans, reason):
                 self._written.batches[partition] = spans[0].end
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             _log.warning("ignoring an incomplete line in the dead-letter file %s", self._path)
 
 

@@ -65,7 +65,7 @@ class WorkerKeeper(LayerKeeper):
 
         try:
             yield
-        except (ShardUnavailableError, NotLeadingError):
+        except ShardUnavailableError, NotLeadingError:
             raise  # a publication would only wait for the same shard
         except Exception:
             # The job may end with this error, and its last checkpoint needs the layers of the earlier batches.

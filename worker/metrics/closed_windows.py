@@ -81,7 +81,13 @@ class ClosedWindows:
             for name in _MAYBE_UNKNOWN:
                 columns[name] = [None if math.isnan(value) else value for value in columns[name]]
         kind = SettledNumbers if self.of_numbers else SettledSums
-        return dict(zip(self.numbers[first:].tolist(), map(kind, *columns.values()), strict=True))
+        return dict(
+            zip(
+                self.numbers[first:].tolist(),
+                map(kind, *columns.values(), strict=True),
+                strict=True,
+            )
+        )
 
     def newer_than(self, number: int) -> ClosedWindows:
         """Return the windows whose number is above `number`."""

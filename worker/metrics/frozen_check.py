@@ -50,7 +50,7 @@ class _LossSums(NamedTuple):
     weight: float = 0.0
 
     def plus(self, other: _LossSums) -> _LossSums:
-        return _LossSums(*map(operator.add, self, other))
+        return _LossSums(*map(operator.add, self, other, strict=True))
 
 
 class FrozenSums:

@@ -1,12 +1,14 @@
 """Compare a model with the running base rate, which predicts from earlier labels alone (docs/design/models.md#metrics)."""
 
 import math
-from typing import NamedTuple, Self
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64
 from trilith.worker.kernels.scores import add_running_rate
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64
 
 # With fewer examples, the labels may be in order by chance.
 _LEAST_EXAMPLES = 50

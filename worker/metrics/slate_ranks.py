@@ -3,9 +3,12 @@
 All arrays have shape [n]. If each example is alone in its slate, the examples count as one slate.
 """
 
+from typing import TYPE_CHECKING
+
 import numpy as np
 
-from trilith.base.arrays import F32, F64, I64, Bool
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, F64, I64, Bool
 
 
 def slate_ranks(scores: F32, slates: I64) -> F32:

@@ -1,11 +1,13 @@
 """The `train.metrics` section of a job file, and the settings that are derived from it."""
 
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
-from typing import Any, Literal, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Self
 
 from trilith.base.section import Duration, Text, key, section
 from trilith.worker.errors import MetricsError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
 
 # These settings do not change the saved sums, so they are not saved. Code that needs them reads the job's own spec.
 _UNSAVED = ("expects_repeats", "ranks_by_value", "takes_initial_bias", "checks_frozen", "unordered")

@@ -186,7 +186,9 @@ class MicroBatch:
         after = replace(
             self,
             begin=place,
-            offsets=tuple(map(add, self.offsets, self._partition_counts_before(place))),
+            offsets=tuple(
+                map(add, self.offsets, self._partition_counts_before(place), strict=True)
+            ),
             origins=None if self.origins is None else self.origins[cut:],
             places=self.places[row:],
             columns=self.columns.slice(row),

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import math
 import threading
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-T = TypeVar("T")
 
 # How often a waiting follower checks whether it should stop.
 _POLL_S = 0.05
@@ -22,7 +21,7 @@ _POLL_S = 0.05
 _TURN = 16
 
 
-class _Link(Generic[T]):
+class _Link[T]:
     """A node of the item list. The last node has `has_ended` set, and `failure` if reading failed.
 
     total_bytes: The size of all items up to this one.
@@ -38,7 +37,7 @@ class _Link(Generic[T]):
         self.failure: Exception | None = None
 
 
-class SharedStream(Generic[T]):
+class SharedStream[T]:
     """An iterator shared by a fixed number of consumer threads (followers), each of which gets every item.
 
     spent_s: The CPU seconds spent producing items so far.

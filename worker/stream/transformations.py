@@ -4,7 +4,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -12,15 +12,17 @@ from trilith.ingest.joiner.delayed import SHOWN_AT, delay_column
 from trilith.ingest.sources.ordering.passes import skipped_ranges_in_pass
 from trilith.ingest.stream.closing import map_stream
 from trilith.ingest.stream.events import replace_bad_times
-from trilith.model.assembly.assemble import ExampleSpec
-from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.columns.computed import nondeterminism_warning, nondeterministic_columns
-from trilith.model.features import FeatureSpec
-from trilith.ps.store.manifest import Skips
 from trilith.ps.stream import EVENT_TIME
-from trilith.worker.stream.micro_batch import MicroBatch
-from trilith.worker.stream.preparation import PreparedBatch
-from trilith.worker.stream.reader import StreamRequest
+
+if TYPE_CHECKING:
+    from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.model.assembly.catalog_updates import UpdateRule
+    from trilith.model.features import FeatureSpec
+    from trilith.ps.store.manifest import Skips
+    from trilith.worker.stream.micro_batch import MicroBatch
+    from trilith.worker.stream.preparation import PreparedBatch
+    from trilith.worker.stream.reader import StreamRequest
 
 logger = logging.getLogger(__name__)
 

@@ -180,7 +180,7 @@ class LastCheckpoint:
                 checkpoints.seal(layers=Layers.SAVED | Layers.SERVED)
             elif checkpoints.commit(whole=whole, is_served=whole) is None:
                 self._finish_without_changes()
-        except (ShardUnavailableError, NotLeadingError, BlockGapError):
+        except ShardUnavailableError, NotLeadingError, BlockGapError:
             if not whole:
                 raise
             job.lifecycle.woken.set()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING
 
 from trilith.base import phrases
 from trilith.base.errors import (
@@ -23,7 +23,7 @@ from trilith.cluster.coordinator.checkpointing.starting_removals import (
 )
 from trilith.job.changes.review import Review, Use, review_change
 from trilith.job.model_spec import ModelSpec, TrainedModel
-from trilith.job.plan import AnyConfig, Plan
+from trilith.job.plan import JobConfig, Plan
 from trilith.ps.features import describe_changes
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.reset_filter import build_reset_filter
@@ -74,7 +74,7 @@ class Recovery:
 
 
 @dataclass(frozen=True, slots=True)
-class FittedPlan(Generic[AnyConfig]):
+class FittedPlan[AnyConfig: JobConfig]:
     """A job configuration adapted to a checkpoint, with messages about changed features and any warm start."""
 
     plan: AnyConfig
@@ -84,7 +84,7 @@ class FittedPlan(Generic[AnyConfig]):
     partitions: tuple[str, ...] = ()  # those that have offsets in the checkpoint
 
 
-def adapt_plan_to_checkpoint(
+def adapt_plan_to_checkpoint[AnyConfig: JobConfig](
     plan: AnyConfig, catalog: CheckpointCatalog, wanted: ResumeSpec
 ) -> FittedPlan[AnyConfig]:
     """Adapt a job configuration to the checkpoint that the job resumes or warm-starts from.
@@ -134,7 +134,7 @@ def adapt_plan_to_checkpoint(
     return FittedPlan(fitted, changes, rows=stored.rows)
 
 
-def check_plan(
+def check_plan[AnyConfig: JobConfig](
     plan: AnyConfig, wanted: ResumeSpec, notify: Callable[[str], None] = lambda _: None
 ) -> FittedPlan[AnyConfig]:
     """Check that a job is compatible with its checkpoint store, without locking the store.

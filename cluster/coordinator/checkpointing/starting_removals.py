@@ -129,5 +129,5 @@ def _promoted_model(location: Location, record: ServingRecord) -> str | None:
 def _serving_record(location: Location) -> ServingRecord:
     try:
         return read_serving_record(location)
-    except (CorruptFileError, ForeignFileError):
+    except CorruptFileError, ForeignFileError:
         return ServingRecord()  # the job reports this, and serves its own model

@@ -275,5 +275,5 @@ def _read_stored_metrics(model: FollowedModel) -> ProgressiveMetrics:
             return ProgressiveMetrics()
         spec = MetricsSpec.from_dict(state.metrics["spec"])
         return ProgressiveMetrics.from_dict(state.metrics, spec)
-    except (PsError, MetricsError, KeyError, TypeError):
+    except PsError, MetricsError, KeyError, TypeError:
         return ProgressiveMetrics()

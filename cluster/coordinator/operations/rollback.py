@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import (
@@ -60,8 +60,6 @@ _ELECTIONS_TIMEOUT_S = 60.0
 # How long to retry the commit during a store outage.
 _COMMIT_S = 60.0
 _RETRY_S = 0.5
-
-T = TypeVar("T")
 
 
 class _ValidRollback(NamedTuple):
@@ -479,7 +477,7 @@ def _write_base_snapshots(
             source = intact
 
 
-def _commit(job: CoordinatorContext, commit: Callable[[], T]) -> T:
+def _commit[T](job: CoordinatorContext, commit: Callable[[], T]) -> T:
     """Commit the rollback, retrying through a brief store outage so that the work is not lost."""
     deadline_s = job.clock.monotonic_s() + _COMMIT_S
     while True:

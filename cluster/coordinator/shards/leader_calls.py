@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.base.errors import ShardUnavailableError
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
@@ -14,12 +14,11 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.server.port import ShardPort
 
-R = TypeVar("R")
 
 _CALL_TIMEOUT_S = 60.0
 
 
-def call_all_leaders(
+def call_all_leaders[R](
     job: CoordinatorContext,
     what: str,
     ask: Callable[[ShardPort], R],

@@ -32,7 +32,9 @@ class _MergedStateCache:
 
     def is_merged_from(self, states: list[WorkerState]) -> bool:
         """Return whether the states are the same objects as before. New reports replace them instead of changing them."""
-        return len(states) == len(self.states) and not any(map(is_not, states, self.states))
+        return len(states) == len(self.states) and not any(
+            map(is_not, states, self.states, strict=True)
+        )
 
 
 @dataclass(slots=True)

@@ -9,7 +9,7 @@ import socket
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 from trilith.base.errors import (
     CorruptFileError,
@@ -68,7 +68,6 @@ if TYPE_CHECKING:
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.serving.server.served_models import FollowedModel
 
-_Run = TypeVar("_Run")
 
 # How often to check a local lease, and for new checkpoints. A remote lease is checked with the latter.
 _LEASE_POLL_S = 0.2
@@ -142,9 +141,9 @@ class WaitingProcess:
         stop_replicas([*self.replicas, *self._outdated])
         self._stack.close()
 
-    def wait(
-        self, take: Callable[[], _Run], stop: threading.Event, on_serving: Callable[[], None]
-    ) -> _Run | None:
+    def wait[Run](
+        self, take: Callable[[], Run], stop: threading.Event, on_serving: Callable[[], None]
+    ) -> Run | None:
         """Serve until the store lock is free, then return take(). Return None if `stop` is set first.
 
         `on_serving` is called when the servers listen. Raises IncompatibleModelError, ServerStartError, and
@@ -172,7 +171,7 @@ class WaitingProcess:
                     )
             except StoreInUseError:
                 free_since_s = None  # another waiting process was faster
-            except (AdminStartError, ServerStartError):
+            except AdminStartError, ServerStartError:
                 # The previous process may still have its ports, so retry for a while after its lease is free.
                 if free_since_s is None or now_s - free_since_s > _PORTS_S:
                     raise

@@ -100,7 +100,7 @@ def _require_ray() -> None:
     if find_spec("ray") is None:
         raise RunError(
             "cluster mode needs Ray, which is not installed. Run `pip install ray`; if it finds no "
-            "version, use Python 3.11 to 3.14 on Linux or Apple silicon, or run without --cluster"
+            "version, use Python 3.14 on Linux or Apple silicon, or run without --cluster"
         )
 
 

@@ -36,7 +36,7 @@ def _private_attr(module: str, name: str, without: str) -> Any:
     """Return a private Ray attribute. If it is missing, log the consequence `without` and return None."""
     try:
         return getattr(import_module(module), name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         _warn_missing(f"{module}.{name}", without)
         return None
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Concatenate
 
 from trilith.cluster.fleet.ray.calls import submit_call, wait_for_result
 from trilith.ps.server.port import LOAD_S, Work, time_until_stall_s
@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 # A process that does not respond to hello() within this time counts as unavailable.
 _HELLO_S = 3.0
@@ -39,7 +37,7 @@ _WORK: dict[str, Work] = {
 }
 
 
-def _make_remote_method(
+def _make_remote_method[**P, R](
     method: Callable[Concatenate[ShardServer, P], R], deadline_s: float
 ) -> Callable[Concatenate[ActorPort, P], R]:
     """Return a method of ActorPort that calls the shard server's `method` with this deadline."""
@@ -98,7 +96,7 @@ class ActorPort:
         limit = self._rows_bytes.get(shards)
         return self.call(ShardServer.follow, _SLOW_S, term, spec, shards, manifest, leader, limit)
 
-    def call(
+    def call[R, **P](
         self,
         method: Callable[Concatenate[ShardServer, P], R],
         deadline_s: float,

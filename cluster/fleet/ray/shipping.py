@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from trilith.base.job_code.files import JobCode
     from trilith.cluster.fleet.ray.sharing import PathKind
-    from trilith.job.plan import AnyConfig, Plan
+    from trilith.job.plan import JobConfig, Plan
     from trilith.job.schema.job_file import LoadedJob
 
 # Ray keeps up to 10 MiB of an actor's arguments for its restarts (inline_arguments), and the code is not the only one.
@@ -167,7 +167,9 @@ class JobText:
             self.text, file=self.file, folder=Path(self.folder), environment=environment
         )
 
-    def _parse_and_resolve(self, resolver: Callable[..., AnyConfig]) -> AnyConfig:
+    def _parse_and_resolve[AnyConfig: JobConfig](
+        self, resolver: Callable[..., AnyConfig]
+    ) -> AnyConfig:
         if self.code is not None:
             pin_code(self.code)
 

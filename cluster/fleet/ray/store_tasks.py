@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
 from ray.exceptions import RayError, RayTaskError
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-R = TypeVar("R")
 
 _HEARTBEAT_S = 1.0
 # A task without a heartbeat for this long is lost. The time includes the start of its process on a busy machine.
@@ -69,7 +68,7 @@ class _Heartbeat(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Attempt(Generic[R]):
+class _Attempt[R]:
     """One attempt at a task.
 
     number: 1 for the first attempt. heartbeats: Ray's generator of the heartbeats. last: The latest heartbeat.
@@ -108,7 +107,7 @@ class RayTasks:
         self._is_closed = is_closed
         self._timeout_s = timeout_s
 
-    def __call__(
+    def __call__[R](
         self,
         location: Location,
         tasks: Sequence[StoreTask[R]],
@@ -149,7 +148,7 @@ class RayTasks:
             remove_marker(location, expected.marker)
         return [attempt.last.result for attempt in attempts]
 
-    def _start(
+    def _start[R](
         self,
         task: StoreTask[R],
         number: int,
@@ -165,7 +164,7 @@ class RayTasks:
         remote = _remote_task().options(name=f"{self._job}: {task}", scheduling_strategy=strategy)
         return _Attempt(task, number, remote.remote(expected, task), now_s)
 
-    def _poll(self, attempt: _Attempt[R], now_s: float, *, has_news: bool) -> None:
+    def _poll[R](self, attempt: _Attempt[R], now_s: float, *, has_news: bool) -> None:
         """Read a Ray task's next heartbeat. Raises the task's error, or _LostError if a retry may help."""
         if attempt.last.is_last:
             return
@@ -185,7 +184,9 @@ class RayTasks:
             raise _LostError(ray_error_reason(error)) from error
         attempt.heard_s = now_s
 
-    def _retry(self, lost: _Attempt[R], why: str, expected: _Expected, now_s: float) -> _Attempt[R]:
+    def _retry[R](
+        self, lost: _Attempt[R], why: str, expected: _Expected, now_s: float
+    ) -> _Attempt[R]:
         if lost.number == _ATTEMPTS:
             raise StoreUnavailableError(
                 f"{lost.task} failed {_ATTEMPTS} times, last with: {why}. Check that the cluster's machines "
@@ -196,7 +197,7 @@ class RayTasks:
         return self._start(lost.task, lost.number + 1, expected, now_s)
 
 
-def _cancel(attempt: _Attempt[R]) -> None:
+def _cancel[R](attempt: _Attempt[R]) -> None:
     """Cancel an unfinished attempt. Errors are ignored, because a leftover task is harmless."""
     if not attempt.last.is_last:
         with suppress(RayError):
@@ -209,7 +210,7 @@ def _remote_task() -> Any:
     return ray.remote(num_cpus=0, max_retries=0)(_run_with_heartbeats)
 
 
-def _run_with_heartbeats(expected: _Expected, task: StoreTask[R]) -> Iterator[_Heartbeat]:
+def _run_with_heartbeats[R](expected: _Expected, task: StoreTask[R]) -> Iterator[_Heartbeat]:
     """Run a task in a low-priority thread of this Ray worker, and yield heartbeats until it ends."""
     written_bytes = 0
 
@@ -227,7 +228,7 @@ def _run_with_heartbeats(expected: _Expected, task: StoreTask[R]) -> Iterator[_H
     yield _Heartbeat(written_bytes, is_last=True, result=future.result())
 
 
-def _open_verified_store(expected: _Expected, task: StoreTask[R]) -> Location:
+def _open_verified_store[R](expected: _Expected, task: StoreTask[R]) -> Location:
     """Open the store, after checking that this machine runs the job's code and sees the same store."""
     node = socket.gethostname()
     if code_fingerprint() != expected.fingerprint:

@@ -6,7 +6,7 @@ import inspect
 import os
 import re
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import fsspec
 
@@ -18,7 +18,6 @@ from trilith.ps.store.location import release_temporary_name, reserve_temporary_
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-T = TypeVar("T")
 
 # Protocols whose put replaces a file atomically.
 _ATOMIC = {"memory", "s3", "s3a", "gs", "gcs", "az", "abfs", "abfss"}
@@ -124,7 +123,7 @@ class BoundedFilesystem:
                 "check the URL, the network connection and the credentials"
             ) from error
 
-    def call(self, name: str, what: str, function: Callable[[], T], size: int = 0) -> T:
+    def call[T](self, name: str, what: str, function: Callable[[], T], size: int = 0) -> T:
         """Run a filesystem operation with a timeout. Raises FileMissingError or StoreUnavailableError.
 
         name: The file, for messages.
@@ -220,7 +219,7 @@ class _NoAnswerError(Exception):
     """A filesystem operation has timed out."""
 
 
-def _run_with_timeout(deadline_s: float, what: str, function: Callable[[], T]) -> T:
+def _run_with_timeout[T](deadline_s: float, what: str, function: Callable[[], T]) -> T:
     """Run a function in a thread, and raise _NoAnswerError if it exceeds the timeout."""
     outcome = run_in_background(function, f"store {what}")
     try:

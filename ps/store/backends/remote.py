@@ -13,7 +13,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import groupby
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import FileMissingError, StoreUnavailableError
 from trilith.ps.store.backends.creation import ExclusiveCreation
@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Buffer, FileWriter, Listing
 
-R = TypeVar("R")
 
 # Smaller files are uploaded in one request, and larger ones in parts of this size (at most 10,000 parts, or
 # 320 GB).
@@ -88,7 +87,7 @@ class RemoteLocation(Location):
         listed |= zip(unlisted, self._map_concurrently(self.size, unlisted), strict=True)
         return {name: listed[name] for name in names}
 
-    def _map_concurrently(self, call: Callable[[str], R], names: Collection[str]) -> list[R]:
+    def _map_concurrently[R](self, call: Callable[[str], R], names: Collection[str]) -> list[R]:
         if len(names) < 2 or self._remote.in_memory:
             return [call(name) for name in names]
         with ThreadPoolExecutor(_THREADS, thread_name_prefix="store") as threads:
@@ -305,7 +304,7 @@ class _Upload:
 
         try:
             self._remote.call(self._name, "discarded", discard)
-        except (StoreUnavailableError, FileMissingError):
+        except StoreUnavailableError, FileMissingError:
             return
         finally:
             release_temporary_name(self._temporary_name or "")

@@ -126,7 +126,7 @@ class DenseFit:
         axes = _axis_mappings(stored, spec, self._names)
         if axes is None:
             return
-        is_in_place = all(map(_is_identity_mapping, stored.shape, spec.shape, axes))
+        is_in_place = all(map(_is_identity_mapping, stored.shape, spec.shape, axes, strict=False))
         # The migration returns its argument if it has nothing to change.
         needs_migration = migrate_dense_description(spec.name, stored) is not stored
         if needs_migration or not is_in_place:

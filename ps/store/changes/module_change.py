@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
 
 # Maps the stored weights, by variable, to the values to add to some of them.
-Shifts: TypeAlias = "Callable[[Mapping[str, F32]], Mapping[str, F32]]"
+type Shifts = "Callable[[Mapping[str, F32]], Mapping[str, F32]]"
 
 
 class AxisMatch(NamedTuple):

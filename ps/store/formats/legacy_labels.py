@@ -68,6 +68,6 @@ def _labels_in_metrics(worker: bytes) -> dict[str, LabelTarget] | None:
     """Return the labels of a multi-task model, {} for a single label, or None if the state is unreadable."""
     try:
         heads = read_worker_fields(worker)["metrics"]["spec"].get("heads", ())
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         return None
     return {name: _NUMERIC if is_numeric else _BINARY for name, is_numeric in heads}

@@ -17,5 +17,5 @@ def read_worker_fields(worker: bytes) -> dict[str, Any]:
     try:
         state = zlib.decompressobj().decompress(worker[_HEADER_BYTES:], _MOST_STATE_BYTES)
         return dict(msgpack.unpackb(state))
-    except (zlib.error, ValueError, TypeError):
+    except zlib.error, ValueError, TypeError:
         return {}

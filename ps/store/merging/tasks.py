@@ -8,7 +8,7 @@ because a file has no effect until a manifest references it.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -18,11 +18,9 @@ if TYPE_CHECKING:
     # Receives the number of bytes written so far.
     OnWritten = Callable[[int], None]
 
-R = TypeVar("R")
-
 
 @dataclass(frozen=True, slots=True)
-class StoreTask(Generic[R]):
+class StoreTask[R]:
     """A unit of work on one shard's files. The function and its result must be picklable.
 
     action: A word for messages, such as "compacting".
@@ -39,7 +37,7 @@ class StoreTask(Generic[R]):
 class RunTasks(Protocol):
     """An executor of compaction and resharding tasks, either in this process or on a cluster."""
 
-    def __call__(
+    def __call__[R](
         self,
         location: Location,
         tasks: Sequence[StoreTask[R]],
@@ -53,7 +51,7 @@ class RunTasks(Protocol):
         ...
 
 
-def run_tasks_serially(
+def run_tasks_serially[R](
     location: Location, tasks: Sequence[StoreTask[R]], on_written: OnWritten | None = None
 ) -> list[R]:
     """Run the tasks one after another in the calling thread. See RunTasks."""

@@ -163,7 +163,7 @@ def read_lease(location: Location, fencing_token: int) -> LeaseRecord | None:
     name = lease_name(fencing_token)
     try:
         record = decode_lease(location.read(name), name)
-    except (CorruptFileError, FileMissingError):
+    except CorruptFileError, FileMissingError:
         return None
     return record if record.fencing_token == fencing_token else None
 

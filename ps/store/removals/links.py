@@ -66,7 +66,7 @@ def read_links(location: Location) -> Links | None:
     """
     try:
         return check_links(location)
-    except (CorruptFileError, FileMissingError):
+    except CorruptFileError, FileMissingError:
         return None
 
 

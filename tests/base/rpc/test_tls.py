@@ -97,7 +97,7 @@ def is_responding_over_http(address: str, tls: Tls) -> bool:
         try:
             connection.request("GET", "/")
             return connection.getresponse().status == 200
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return False
 
 

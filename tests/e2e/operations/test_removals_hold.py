@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import count
-from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -39,6 +39,9 @@ from trilith.model.fids import IDENTITY_MASK, value_identity
 from trilith.ps.store.records.serving_record import ModelSource
 from trilith.ps.store.resume import ResumeSpec
 from trilith.serving.client import PredictClient
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 pytestmark = pytest.mark.system
 

@@ -113,7 +113,7 @@ def have_all_loaded(shards: int) -> bool:
 
     try:
         statuses = [result_of(actor(name).hello.remote()) for name in instances(shards)]
-    except (RayActorError, ValueError):  # an actor is restarting, or does not exist yet
+    except RayActorError, ValueError:  # an actor is restarting, or does not exist yet
         return False
     return all(status.shards == shards for status in statuses)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from tests.faults.cluster.counting import BATCH, PARTITIONS, REPLICAS, SHARDS, WORKERS, write_job
 from tests.faults.cluster.load import Load
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.ps.stream import Positions
 
-T = TypeVar("T")
 
 # Of a push that was on its way at a kill: so many more positions are no sign of recovery.
 IN_FLIGHT = 3 * BATCH
@@ -153,7 +152,7 @@ class World:
             self._pause.wait(_POLL_S)
         return self.clock.monotonic_s() - began_s
 
-    def seen(self, look: Callable[[], T]) -> T:
+    def seen[T](self, look: Callable[[], T]) -> T:
         """What is seen once that is anything: whoever is busy does not always answer in time."""
         found: list[T] = []
 

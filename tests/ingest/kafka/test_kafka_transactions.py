@@ -60,7 +60,7 @@ class Forgetful:
         def call(*arguments):
             try:
                 return found(*arguments)
-            except (confluent_kafka.KafkaException, SystemError):
+            except confluent_kafka.KafkaException, SystemError:
                 raise SystemError("returned NULL without setting an exception") from None
 
         return call if name in ("flush", "commit_transaction") else found

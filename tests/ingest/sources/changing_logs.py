@@ -77,7 +77,7 @@ class ChangingLogs:
         """The records that nobody took away."""
         return {number for numbers in self._held.values() for number in numbers}
 
-    def _daemon(self, path: Path, rotated: Rotation) -> Generator[None, None, None]:
+    def _daemon(self, path: Path, rotated: Rotation) -> Generator[None]:
         log = self._begun(path)
         try:
             while not self._is_settling:
@@ -177,7 +177,7 @@ class ChangingLogs:
         del self._held[path]
         self.changes.append(f"{path.name}: deleted")
 
-    def _exports(self) -> Generator[None, None, None]:
+    def _exports(self) -> Generator[None]:
         """Files that come whole; later they are replaced, cut short, moved, compressed or deleted."""
         own: list[Path] = []
         while not self._is_settling:

@@ -92,7 +92,7 @@ def test_an_edit_keeps_the_predictions_or_is_measured_or_rejected(
             folder, expected = train(before)
             job = write_job(folder, after)
             predictions = trilith.load(job).predict(records())
-        except (trilith.IncompatibleModelError, trilith.JobFileError, SpecError):
+        except trilith.IncompatibleModelError, trilith.JobFileError, SpecError:
             return
 
     if not np.allclose(predictions, expected, atol=1e-6):

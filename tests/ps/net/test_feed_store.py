@@ -159,7 +159,7 @@ def test_a_standby_follows_through_the_store_and_a_leader(leaders: Leaders) -> N
             try:
                 for block in source.read(standby.cursor, 0.0):
                     standby.apply(block)
-            except (BlockGapError, ForeignBlockError):
+            except BlockGapError, ForeignBlockError:
                 standby = Shard(leaders.specs[0])
                 standby.apply(assemble_base(source.base()))
             except PsError as error:

@@ -107,7 +107,7 @@ def is_bit_identical(found: Any, expected: Any) -> bool:
         shaped = (found.dtype, found.shape) == (expected.dtype, expected.shape)
         return bool(shaped and found.tobytes() == expected.tobytes())
     if isinstance(expected, StateUpdate):
-        return all(map(is_bit_identical, found, expected))
+        return all(map(is_bit_identical, found, expected, strict=True))
     if hasattr(expected, "__slots__"):
         return all(
             is_bit_identical(getattr(found, k), getattr(expected, k)) for k in expected.__slots__

@@ -8,7 +8,7 @@ import socket
 import threading
 from contextlib import closing, suppress
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import pytest
 
@@ -43,10 +43,7 @@ if TYPE_CHECKING:
 pytestmark = pytest.mark.system
 
 
-T = TypeVar("T")
-
-
-def retry_until_available(call: Callable[[], T]) -> T:
+def retry_until_available[T](call: Callable[[], T]) -> T:
     """What it returns once somebody answers."""
     clock = SystemClock()
     until_s = clock.monotonic_s() + DEADLINE_S

@@ -3,11 +3,10 @@
 
 import math
 from collections import Counter
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, U64
 from trilith.model.batch import FidColumn
 from trilith.model.features.attribute_lists import AttributeLists, read_stored_lists
 from trilith.model.features.attributes import Attributes
@@ -53,6 +52,9 @@ from trilith.ps.messages import StateUpdate
 from trilith.serving.recommend import selection, sourced_filters
 from trilith.serving.recommend.factors import NO_VALUE, build_item_batch, extract_item_attributes
 from trilith.serving.recommend.filters import AttributeFilter
+
+if TYPE_CHECKING:
+    from trilith.base.arrays import F32, I64, U64
 
 RECENT, ALL = 1, 2
 _FADING = np.array([0, 0.7, 0.97], np.float32)

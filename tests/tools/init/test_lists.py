@@ -32,7 +32,7 @@ MAP = pa.map_(pa.string(), pa.float32())
 
 
 def paired(form, numbers=COUNTS):
-    return [[*map(form.format, *rows)] for rows in zip(IDS, numbers, strict=True)]
+    return [[*map(form.format, *rows, strict=True)] for rows in zip(IDS, numbers, strict=True)]
 
 
 def joined(lists, separator="|"):

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import numba
 
@@ -24,7 +24,6 @@ KERNELS: dict[str, Any] = {}
 # The keywords of each @with_signature, by the kernel's dispatcher.
 CALLS: dict[object, list[dict[str, str]]] = {}
 
-_Fn = TypeVar("_Fn", bound=Callable[..., Any])
 _njit: Any = partial(numba.njit, **OPTIONS)
 
 subscribe_to_numba_events()
@@ -42,7 +41,7 @@ def _folder_digest(folder: Path) -> str:
     return hashlib.blake2b(source + imported.encode(), digest_size=16).hexdigest()
 
 
-def kernel(fn: _Fn) -> _Fn:
+def kernel[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
     """Compile a function with numba on first use, and cache the result on disk.
 
     The kernel releases the GIL and cannot allocate. Division by zero follows IEEE 754, so it never raises.
@@ -50,7 +49,7 @@ def kernel(fn: _Fn) -> _Fn:
     return _compile_with_cache(fn, nogil=True)
 
 
-def _compile_with_cache(fn: _Fn, *, nogil: bool) -> _Fn:
+def _compile_with_cache[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T, *, nogil: bool) -> T:
     """Return a numba dispatcher whose disk cache is outdated by any change to the function's folder."""
     package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
     is_ours = package == "trilith"
@@ -66,24 +65,24 @@ def _compile_with_cache(fn: _Fn, *, nogil: bool) -> _Fn:
 
     if is_ours:
         KERNELS[name] = dispatcher
-    return cast("_Fn", dispatcher)
+    return cast("T", dispatcher)
 
 
-def with_signature(**arrays: str) -> Callable[[_Fn], _Fn]:
+def with_signature[T: Callable[..., Any]](**arrays: str) -> Callable[[T], T]:
     """Declare a kernel's array types for ahead-of-time compilation. Put this decorator above `@kernel`.
 
     Each keyword lists parameter names: `matrices` are 2-D, `cubes` are 3-D, and `read_only` arrays are not
     writable. All other arrays are 1-D and writable. Repeat the decorator for each signature.
     """
 
-    def declare(dispatcher: _Fn) -> _Fn:
+    def declare(dispatcher: T) -> T:
         CALLS.setdefault(dispatcher, []).append(arrays)
         return dispatcher
 
     return declare
 
 
-def gil_kernel(fn: _Fn) -> _Fn:
+def gil_kernel[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
     """Compile a function like `kernel`, but keep the GIL. Use this for calls with at most BRIEF elements.
 
     Releasing and reacquiring a contended GIL costs two thread switches, which takes longer than such a call.
@@ -92,18 +91,18 @@ def gil_kernel(fn: _Fn) -> _Fn:
     return _compile_with_cache(fn, nogil=False)
 
 
-def inlined(fn: _Fn) -> _Fn:
+def inlined[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
     """Compile a helper that only other kernels call. LLVM inlines it."""
     return _helper(fn, {**OPTIONS, "forceinline": True})
 
 
-def out_of_line(fn: _Fn) -> _Fn:
+def out_of_line[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
     """Compile a rarely called kernel helper without forcing inlining, so that its callers stay small."""
     return _helper(fn, OPTIONS)
 
 
-def _helper(fn: _Fn, options: dict[str, Any]) -> _Fn:
+def _helper[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T, options: dict[str, Any]) -> T:
     # A cache cannot tell apart two closures of one function.
     is_cached = fn.__module__.startswith("trilith.") and fn.__closure__ is None
     digest = _folder_digest(Path(inspect.getfile(fn)).parent) if is_cached else None
-    return cast("_Fn", KernelHelper(fn, options, digest))
+    return cast("T", KernelHelper(fn, options, digest))

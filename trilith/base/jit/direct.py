@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numba
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
-
-_Fn = TypeVar("_Fn", bound="Callable[..., Any]")
 
 
 def compiled_for(kernel: Any, arguments: Iterable[object]) -> Callable[..., Any]:
@@ -19,7 +17,7 @@ def compiled_for(kernel: Any, arguments: Iterable[object]) -> Callable[..., Any]
     return entry_point
 
 
-def bypass_dispatch(kernel: _Fn) -> _Fn:
+def bypass_dispatch[T: Callable[..., Any], Fn: "Callable[..., Any]"](kernel: T) -> T:
     """Return a function that skips a kernel's dispatch. All its calls must pass the same types."""
     compiled: Callable[..., Any] | None = None
 
@@ -29,4 +27,4 @@ def bypass_dispatch(kernel: _Fn) -> _Fn:
             compiled = compiled_for(kernel, arguments)
         return compiled(*arguments)
 
-    return cast("_Fn", call)
+    return cast("T", call)

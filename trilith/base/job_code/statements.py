@@ -24,7 +24,7 @@ def imported_modules(file: CodeFile) -> set[str]:
     """Return the absolute names that a file imports, also inside its functions. Some may name no module."""
     try:
         tree = ast.parse(file.source, file.path)
-    except (SyntaxError, ValueError):  # the import of the file reports this
+    except SyntaxError, ValueError:  # the import of the file reports this
         return set()
 
     package = file.module if file.directory else file.module.rpartition(".")[0]

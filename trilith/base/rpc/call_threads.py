@@ -12,14 +12,13 @@ import threading
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
 logger = logging.getLogger(__name__)
 
-_Handler = TypeVar("_Handler")
 
 # The attribute that marks a handler whose calls run outside the concurrency limit.
 ASIDE = "runs_aside"
@@ -27,7 +26,7 @@ ASIDE = "runs_aside"
 _IDLE_S = 10.0
 
 
-def use_dedicated_threads(handler: _Handler) -> _Handler:
+def use_dedicated_threads[T, Handler](handler: T) -> T:
     """Mark a slow handler, so that its calls get their own threads and do not delay other calls."""
     setattr(handler, ASIDE, True)
     return handler

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Protocol
 
 import msgspec
 
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
     from trilith.base.rpc.intake import Rejected
     from trilith.base.rpc.tokens import TokenChecker
-
-_Request = TypeVar("_Request")
 
 
 # Number types for requests and responses. Without a format, OpenAPI generators use 32 bits.
@@ -140,7 +138,7 @@ class HttpService:
     origins: Sequence[str] = ()
 
 
-def decode_json_body(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
+def decode_json_body[T, Request](decoder: msgspec.json.Decoder[T], body: bytes) -> T:
     """Decode a JSON request body (see json_bodies.decode_request). Raises HttpError."""
     with translate_decode_errors(body):
         return json_bodies.decode_request(decoder, body)

@@ -6,13 +6,11 @@ import codecs
 import json
 from contextlib import suppress
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
 from msgspec import inspect
-
-_Request = TypeVar("_Request")
 
 # An empty object takes 2 bytes in a body and about 70 in memory, so the size limit of a body does not bound memory.
 MOST_CONTAINERS = 1_000_000
@@ -84,7 +82,7 @@ def parse_json(body: bytes) -> Any:
     return value
 
 
-def decode_request(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Request:
+def decode_request[T, Request](decoder: msgspec.json.Decoder[T], body: bytes) -> T:
     """Decode a request. Raises ValueError and RecursionError.
 
     A body that does not match the type exactly is converted: null members are dropped, member names match in any case
@@ -96,7 +94,7 @@ def decode_request(decoder: msgspec.json.Decoder[_Request], body: bytes) -> _Req
 
     kind: Any = decoder.type
     value = _normalize(parse_json(body), _type_info(kind))
-    request: _Request = msgspec.convert(value, kind, strict=False)
+    request: T = msgspec.convert(value, kind, strict=False)
     return request
 
 

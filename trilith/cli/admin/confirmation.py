@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import typer
 
@@ -14,10 +14,8 @@ if TYPE_CHECKING:
 
     from trilith.cli.admin.session import Session
 
-Report = TypeVar("Report")
 
-
-def run_confirmed(
+def run_confirmed[Report](
     session: Session,
     change: Callable[[bool], Report],
     format_report: Callable[[Report], str],

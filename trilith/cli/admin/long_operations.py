@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import typer
 
@@ -21,14 +21,15 @@ if TYPE_CHECKING:
     from trilith.cli.admin.progress import ProgressText
     from trilith.cluster.admin.client import AdminClient
 
-T = TypeVar("T")
 
 # The status polling interval. Operations that finish sooner cause no poll.
 _POLL_S = 0.5
 _CALL_TIMEOUT_S = 1.0
 
 
-def run_operation(job: AdminClient, name: str, progress_text: str, operation: Callable[[], T]) -> T:
+def run_operation[T](
+    job: AdminClient, name: str, progress_text: str, operation: Callable[[], T]
+) -> T:
     """Run an admin operation on a job, and show its progress until it finishes.
 
     Ctrl-C offers to cancel the operation. If the user leaves it running, the command exits with 130. `name`
@@ -81,7 +82,7 @@ def _prompt_to_cancel(job: AdminClient, name: str) -> bool:
             with show_progress("cancelling"):
                 job.cancel(name)
             return True
-    except (typer.Abort, KeyboardInterrupt):
+    except typer.Abort, KeyboardInterrupt:
         pass
     except PsError as error:
         typer.echo(f"{error}; waiting for it to finish (press Ctrl-C again to exit)", err=True)

@@ -1,13 +1,15 @@
 """The help, exit codes and --version option that the console scripts share."""
 
 import inspect
-from collections.abc import Iterable
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperCommand, TyperGroup, TyperOption
 
 from trilith.base.terminal_text import escape_controls
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 
 class ConsoleCommand(TyperCommand):

@@ -204,7 +204,7 @@ class EventsClient(CloseOnExit):
         return response
 
 
-def _split_by_size(values: Iterable[AnyStr]) -> Iterator[list[AnyStr]]:
+def _split_by_size[AnyStr: (bytes, str)](values: Iterable[AnyStr]) -> Iterator[list[AnyStr]]:
     """Group values into lists that each end once they reach _REQUEST_BYTES, counting one separator per value."""
     part: list[AnyStr] = []
     size = 0

@@ -2,10 +2,9 @@
 
 import json
 import math
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
@@ -24,15 +23,19 @@ from trilith.base.rpc.http_calls import (
     translate_decode_errors,
 )
 from trilith.base.rpc.json_bodies import check_container_count, parse_json
-from trilith.base.rpc.tls import Tls
 from trilith.base.rpc.tokens import TokenChecker
 from trilith.ingest import events_pb2 as pb
 from trilith.ingest.events_service.redaction import without_paths
 from trilith.ingest.events_service.relay import EventsRelay, RelayError
 from trilith.ingest.events_service.server import EventsLimits
-from trilith.ingest.events_service.settings import EventsServiceSection
 from trilith.ingest.joiner.spec import ACTION, REPORT, UNUSED
 from trilith.model.columns.canonical import as_string
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from trilith.base.rpc.tls import Tls
+    from trilith.ingest.events_service.settings import EventsServiceSection
 
 # How long a request without a deadline waits for the service, such as during a handover.
 _TIMEOUT_S = 20.0
@@ -143,8 +146,8 @@ _Records = Annotated[
     dict[str, Any] | list[dict[str, Any]],
     Meta(description="A record, an array, or JSON lines. event_ts_us defaults to now."),
 ]
-_FEEDBACKS: "msgspec.json.Decoder[_Feedbacks]" = msgspec.json.Decoder(_Feedbacks)
-_REPORTS: "msgspec.json.Decoder[_Reports]" = msgspec.json.Decoder(_Reports)
+_FEEDBACKS: msgspec.json.Decoder[_Feedbacks] = msgspec.json.Decoder(_Feedbacks)
+_REPORTS: msgspec.json.Decoder[_Reports] = msgspec.json.Decoder(_Reports)
 _WITHDRAW = msgspec.json.Decoder(WithdrawItems)
 _RESTORE = msgspec.json.Decoder(RestoreItems)
 # The path, the type of the request's body and the summary of each item call, by gRPC method.
@@ -391,7 +394,7 @@ def _records_to_jsonl(body: bytes) -> bytes:
         else:
             try:
                 parse_json(body)
-            except (msgspec.MsgspecError, ValueError, RecursionError):
+            except msgspec.MsgspecError, ValueError, RecursionError:
                 return body  # JSON lines; the events service reports an invalid one
             records = [body]
     # JSON strings cannot contain raw newlines.

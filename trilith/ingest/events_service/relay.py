@@ -88,7 +88,7 @@ def publish_address(section: EventsServiceSection, address: str) -> None:
 def published_address(folder: Path) -> str | None:
     try:
         return (folder / ADDRESS_FILE).read_text().strip() or None
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
 
 

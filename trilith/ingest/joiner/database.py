@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import lmdb
 import pyarrow as pa
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-T = TypeVar("T")
 
 # LMDB maps its file into memory. The map grows with the data, since address space may be limited.
 _FIRST_MAP_BYTES = 64 << 20
@@ -67,7 +66,7 @@ class Database:
         ):
             yield transaction
 
-    def write(self, change: Callable[[Any], T]) -> T:
+    def write[T](self, change: Callable[[Any], T]) -> T:
         """Apply a change in one transaction, or not at all, and return its result.
 
         change: takes the transaction. It is called again if the map was too small.

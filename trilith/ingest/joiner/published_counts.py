@@ -36,5 +36,5 @@ def read_published_counts(folders: Sequence[Path]) -> JoinCounts | None:
         return sum_records(
             JoinCounts, [msgspec.json.decode(data, type=JoinCounts) for data in documents]
         )
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

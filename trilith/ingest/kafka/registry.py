@@ -203,7 +203,7 @@ class RegistryClient:
         except self._error_type as error:
             status = error.http_status_code
             code = error.error_code
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             raise self._unexpected_response(
                 "a response that is not from a schema registry"
             ) from None

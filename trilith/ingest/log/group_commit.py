@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-T = TypeVar("T")
 
-
-class _QueuedWork(Generic[T]):
+class _QueuedWork[T]:
     """One thread's queued work. `woken` is released when it is done or this thread must run the queue."""
 
     __slots__ = ("has_left", "is_done", "woken", "work")
@@ -28,7 +26,7 @@ class _QueuedWork(Generic[T]):
         self.has_left = False  # whether a signal interrupted the thread's wait
 
 
-class GroupCommitQueue(Generic[T]):
+class GroupCommitQueue[T]:
     """A queue that runs the work of several threads in arrival order, on one of them at a time.
 
     gather: Returns how many of the first waiting items to process together, which must be at least one.

@@ -67,7 +67,7 @@ def list_segments(folder: Path) -> list[Segment]:
     """Return a log's segments in order, or an empty list if the folder does not exist."""
     try:
         names = sorted(path.name for path in folder.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return [
         Segment(folder / name, int(name[:_DIGITS]))

@@ -7,7 +7,7 @@ import threading
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import ChangedFileError, CutShortError, MovedError, SourceError
 from trilith.ingest.sources.changes.changed_files import ChangeCheck
@@ -47,7 +47,6 @@ _MOST_EMPTY_BYTES = 4_096
 # The maximum number of attempts to identify the files while another program is renaming or deleting them.
 _MOST_SCANS = 50
 _DIGITS = re.compile(r"(\d+)")
-_Response = TypeVar("_Response")
 
 
 class FileSource(Source):
@@ -234,9 +233,9 @@ class FileSource(Source):
             self._rescan()
             yield from read(self._resolve_file(partition, begin))
 
-    def _call_with_file(
-        self, partition: str, function: Callable[[DataFile], _Response]
-    ) -> _Response:
+    def _call_with_file[Response](
+        self, partition: str, function: Callable[[DataFile], Response]
+    ) -> Response:
         try:
             return function(self._resolve_file(partition, 0))
         except MovedError:

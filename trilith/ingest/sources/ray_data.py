@@ -105,7 +105,7 @@ class _DistributedTable(ParquetTable):
 
 def _read_row_groups(
     file: DataFile, select: list[str] | None, groups: list[_RowGroup]
-) -> Generator[pa.Table, None, None]:
+) -> Generator[pa.Table]:
     """Yield the rows of the groups in order, in tables whose size Ray Data chooses."""
     if not groups:
         return

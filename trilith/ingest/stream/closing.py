@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
-
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 def close_stream(items: object) -> None:
@@ -19,7 +15,9 @@ def close_stream(items: object) -> None:
         close()
 
 
-def map_stream(function: Callable[[_Item], _Result], items: Iterable[_Item]) -> Iterator[_Result]:
+def map_stream[ResultT, T, Item, Result](
+    function: Callable[[T], ResultT], items: Iterable[T]
+) -> Iterator[ResultT]:
     """Yield `function` of each item. Unlike map(), this closes `items` if it is closed or if `function` raises."""
     try:
         for item in items:

@@ -7,7 +7,7 @@ import math
 import threading
 from collections import deque
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Generic, Literal, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, Self
 
 from trilith.base.contexts import CloseOnExit
 from trilith.base.jit.compilation import is_compiling, on_compile
@@ -16,7 +16,6 @@ from trilith.ingest.stream.closing import close_stream
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +32,7 @@ class Idle(Enum):
 IDLE: Final = Idle.IDLE
 
 
-class Prefetcher(CloseOnExit, Generic[T]):
+class Prefetcher[T](CloseOnExit):
     """An iterator that buffers up to `depth` items of another iterator, using a background thread.
 
     The buffer is also full once its items have `most_bytes`, as measured by `size_of`.

@@ -104,7 +104,7 @@ class SharedDecoding:
                     lease.size_bytes = table.nbytes
                     return table
                 threading.Event().wait(_POLL_S)
-        except (FileNotFoundError, pa.ArrowException):
+        except FileNotFoundError, pa.ArrowException:
             pass  # the folder was just released, or the data has a fault that the caller will report
         except OSError as error:
             self._has_failed = True

@@ -13,7 +13,7 @@ import tempfile
 import threading
 import weakref
 from dataclasses import dataclass, replace
-from typing import IO, TYPE_CHECKING, Any, Generic, TypeVar
+from typing import IO, TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk
 
-T = TypeVar("T")
 
 # Read-ahead records take at most this much disk space for each reader.
 MOST_SPILLED_BYTES = 4 << 30
@@ -75,7 +74,7 @@ class _File:
 
 
 @dataclass(frozen=True, slots=True)
-class Spilled(Generic[T]):
+class Spilled[T]:
     """A value in a temporary file. The file is freed together with the last of its values."""
 
     file: _File
@@ -94,7 +93,7 @@ class Spill:
         self._current = _File()
         self._files = weakref.WeakSet([self._current])
 
-    def put(self, value: T) -> Spilled[T] | None:
+    def put[T](self, value: T) -> Spilled[T] | None:
         """Store a value, which may contain record batches. Return None if there is no space for it."""
         if self._current.size_bytes >= _FILE_BYTES:
             self._current = _File()
@@ -106,7 +105,7 @@ class Spill:
         try:
             _Pickler(buffer, pickle.HIGHEST_PROTOCOL).dump(value)
             position = self._current.append(buffer.getvalue())
-        except (OSError, pa.ArrowInvalid):
+        except OSError, pa.ArrowInvalid:
             return None
         return Spilled(self._current, position, buffer.tell())
 
@@ -178,7 +177,7 @@ class LongRecords:
         if not positions:
             return rows
 
-        long_rows = map(_decode_rows, map(self._file.read, positions, stored_bytes))
+        long_rows = map(_decode_rows, map(self._file.read, positions, stored_bytes, strict=True))
         whole = concat_batches([filter_rows(rows, ~is_long), *long_rows])
         if is_long.all():
             return whole

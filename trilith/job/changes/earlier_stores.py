@@ -31,7 +31,7 @@ def with_stored_keys(
         return description
     try:
         keys = json.loads(read_definition(location).text)
-    except (FileMissingError, CorruptFileError):
+    except FileMissingError, CorruptFileError:
         return description
 
     # The job's folder may have moved, and these keys have only the absolute paths of a base model.

@@ -144,8 +144,8 @@ def _find_repeats(items: U64) -> _Repeats:
 def _is_determined(column: Column, repeats: _Repeats) -> bool:
     """Return whether a column differs among the repeated IDs, but hardly ever within one."""
     earlier, same_item, other_item = (column.take(indexes).to_pylist() for indexes in repeats)
-    differences = sum(map(_differs, earlier, other_item))
-    changes = sum(map(_differs, earlier, same_item))
+    differences = sum(map(_differs, earlier, other_item, strict=False))
+    changes = sum(map(_differs, earlier, same_item, strict=False))
     return differences >= _LEAST_DIFFERENCES and changes <= _MOST_CHANGES * differences
 
 
@@ -155,5 +155,5 @@ def _differs(first: object, second: object) -> bool:
         return False
     # Printing a whole vector is slow, so stop at its first difference.
     if isinstance(first, list) and isinstance(second, list):
-        return len(first) != len(second) or any(map(_differs, first, second))
+        return len(first) != len(second) or any(map(_differs, first, second, strict=True))
     return repr(first) != repr(second)

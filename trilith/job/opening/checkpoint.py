@@ -221,4 +221,8 @@ def _read_weights(
         )
         yield replace(head, dense={**head.dense, **initial.export()})
 
-    return list(map(read_pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs))
+    return list(
+        map(
+            read_pieces, sorted(manifest.shards, key=lambda chain: chain.shard), specs, strict=False
+        )
+    )

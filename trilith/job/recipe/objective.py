@@ -3,11 +3,11 @@
 from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
-from trilith.model.model import Model
 from trilith.model.pipeline import Pipeline
 from trilith.worker.metrics.spec import MetricsSpec
 
 if TYPE_CHECKING:
+    from trilith.model.model import Model
     from trilith.model.models.pytorch.model import ModuleModel
 
 

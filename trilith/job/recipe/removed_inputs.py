@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
     from trilith.job.model_recipe import ModelRecipe, RecipeInputs
-    from trilith.job.model_spec import AnySpec, ModelSpec
+    from trilith.job.model_spec import ModelSpec
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
     from trilith.ps.features import Features
@@ -55,7 +55,7 @@ def accepted_inputs(spec: ModelSpec) -> list[str]:
     return sorted(_current_inputs(features).union(features.removed_inputs))
 
 
-def with_earlier_inputs(spec: AnySpec, names: Collection[str]) -> AnySpec:
+def with_earlier_inputs[AnySpec: ModelSpec](spec: AnySpec, names: Collection[str]) -> AnySpec:
     """Return the spec of a new model that also accepts the inputs of the model whose clients it takes over."""
     missing = set(names).difference(accepted_inputs(spec))
     if not missing:
@@ -81,7 +81,7 @@ def _stored_inputs(stored: ModelDescription, job: LoadedJob, features: FeatureSp
         # This imports none of the stored job's code.
         settings = validate_job(Document("the stored job", job.code_folder, keys, {}), {}).settings
         listed = [section.to_feature() for section in settings.features]
-    except (JobFileError, ModelError):  # another release may have had other keys
+    except JobFileError, ModelError:  # another release may have had other keys
         return _guess_removed_inputs(described, features)
 
     computed = settings.computed or {}

@@ -107,7 +107,7 @@ class Document:
         for key in path:
             try:
                 value = value[key]
-            except (KeyError, IndexError, TypeError):
+            except KeyError, IndexError, TypeError:
                 return None
         return value
 

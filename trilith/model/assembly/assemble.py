@@ -8,7 +8,7 @@ record it in InputRows.rejections, and the rejected rows are dropped at the end.
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
     from trilith.model.labeling.sample_weights import WeightSpec
     from trilith.model.recommender.impressions import ImpressionReader
     from trilith.ps.stream import Spans
-
-_Scalar = TypeVar("_Scalar", bound=np.generic)
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,23 +428,25 @@ def concat_batches(batches: Sequence[Batch]) -> Batch:
     )
 
 
-def _concat_present(parts: Sequence[npt.NDArray[_Scalar] | None]) -> npt.NDArray[_Scalar] | None:
+def _concat_present[T: np.generic, Scalar: np.generic](
+    parts: Sequence[npt.NDArray[T] | None],
+) -> npt.NDArray[T] | None:
     """Concatenate the parts that are not None. Return None if all are."""
     present = [part for part in parts if part is not None]
     return np.concatenate(present) if present else None
 
 
-def _concat_if_complete(
-    parts: Sequence[npt.NDArray[_Scalar] | None],
-) -> npt.NDArray[_Scalar] | None:
+def _concat_if_complete[T: np.generic, Scalar: np.generic](
+    parts: Sequence[npt.NDArray[T] | None],
+) -> npt.NDArray[T] | None:
     """Concatenate the parts, or return None if any is None."""
     present = [part for part in parts if part is not None]
     return np.concatenate(present) if len(present) == len(parts) else None
 
 
-def _concat_with_zeros(
-    parts: Sequence[npt.NDArray[_Scalar] | None], sizes: Sequence[int]
-) -> npt.NDArray[_Scalar] | None:
+def _concat_with_zeros[T: np.generic, Scalar: np.generic](
+    parts: Sequence[npt.NDArray[T] | None], sizes: Sequence[int]
+) -> npt.NDArray[T] | None:
     """Concatenate the parts, with zeros in place of those that are None. Return None if all are."""
     dtypes = [part.dtype for part in parts if part is not None]
     if not dtypes:

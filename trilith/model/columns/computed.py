@@ -199,7 +199,7 @@ def nondeterminism_warning(name: str) -> str:
 def _are_close(first: Any, other: Any) -> bool:
     """Return whether two values are equal up to rounding, treating NaN as equal to NaN."""
     if isinstance(first, list) and isinstance(other, list):
-        return len(first) == len(other) and all(map(_are_close, first, other))
+        return len(first) == len(other) and all(map(_are_close, first, other, strict=True))
     if isinstance(first, float) and isinstance(other, float):
         return math.isclose(first, other, rel_tol=1e-6) or (first != first and other != other)
     return bool(first == other)

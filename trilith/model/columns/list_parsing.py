@@ -246,7 +246,7 @@ def _flatten_nested_lists(text: str) -> list[str | None] | None:
     python_text = _NULL.sub(lambda match: match[1] or "None", text)
     try:
         nested: Any = ast.literal_eval(python_text)
-    except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+    except ValueError, TypeError, SyntaxError, RecursionError, MemoryError:
         return None
 
     values: list[str | None] = []
@@ -260,7 +260,7 @@ def _flatten_nested_lists(text: str) -> list[str | None] | None:
         else:
             try:
                 values.append(as_string(item))
-            except (TypeError, ValueError):  # such as a map, or bytes that are not UTF-8
+            except TypeError, ValueError:  # such as a map, or bytes that are not UTF-8
                 return None
     return values
 
@@ -291,7 +291,7 @@ def _parse_quoted_values(inside: str) -> list[str | None] | None:
             try:
                 numbers = [int(number) for number in match["date"].split(",")]
                 values.append(as_string(datetime(*numbers, tzinfo=UTC)))  # type: ignore[misc, arg-type]
-            except (TypeError, ValueError, OverflowError):  # the numbers are no date
+            except TypeError, ValueError, OverflowError:  # the numbers are no date
                 return None
         position = match.end()
     return values
@@ -325,6 +325,6 @@ def _unquote(quoted: str) -> str:
     for read in (json.loads, ast.literal_eval):
         try:
             return str(read(quoted))
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             continue
     return re.sub(r"\\(.)", r"\1", quoted[1:-1])

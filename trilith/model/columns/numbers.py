@@ -124,7 +124,7 @@ def _parse_irregular_strings(column: Column, missing: MissingStrings) -> Numeric
     failed = None
     try:
         numbers: Column = empty_as_null(column).cast(pa.float64())
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+    except pa.ArrowInvalid, pa.ArrowNotImplementedError:
         column, undecodable = as_strings(column)
         numbers, failed = parse_float_strings(column, missing)
         if failed is not None:

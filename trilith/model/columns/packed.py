@@ -108,7 +108,7 @@ def coalesce_columns(columns: Iterable[Column | None]) -> Column:
 def _parse_member_names(name: str) -> tuple[str, ...]:
     try:
         members = json.loads(name.removeprefix(_PREFIX))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ()
     is_valid = isinstance(members, list) and all(isinstance(member, str) for member in members)
     return tuple(members) if is_valid else ()

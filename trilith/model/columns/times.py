@@ -383,7 +383,7 @@ def _parse_time_string(text: str, zone: Zone | None) -> int:
             parsedate_to_datetime(text) if _MAIL.fullmatch(text) else datetime.fromisoformat(text)
         )
         time = timestamp_us(when)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return NO_TIME
 
     if when.tzinfo is None and tz is not None:

@@ -221,7 +221,7 @@ def python_value(value: Any) -> Any:
     """
     try:
         return value.as_py()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         kind = value.type
     if pt.is_dictionary(kind):
         return python_value(value.value)

@@ -144,7 +144,7 @@ def _find_cached_revision(hub: Any, source: str, revision: str | None) -> Path |
     try:
         for file in (MODEL, TOKENIZER):
             local_file = hub.hf_hub_download(source, file, revision=revision, local_files_only=True)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return Path(local_file).parent
 

@@ -3,14 +3,13 @@
 Interface: `FeatureSpec`, `FeatureLayout`, `enricher.Enricher`, and the registries `KINDS` and `ENRICHERS`.
 """
 
-from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from trilith.model.features.attribute_lists import AttributeLists
 from trilith.model.features.attributes import Attributes
 from trilith.model.features.categorical import Categorical, IdSequence, MultiValued
 from trilith.model.features.clock import DayOfWeek, HourOfDay
 from trilith.model.features.cross import Cross
-from trilith.model.features.enricher import Enricher
 from trilith.model.features.feature import (
     DenseFeature,
     Feature,
@@ -27,6 +26,11 @@ from trilith.model.features.spec import (
     describe_features,
 )
 from trilith.model.features.vector import EncodedText, StoredVectors, Vector
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from trilith.model.features.enricher import Enricher
 
 __all__ = [
     "ENRICHERS",

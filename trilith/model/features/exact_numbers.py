@@ -7,7 +7,7 @@ A value is a complex128. The real part is the nearest float64, and the imaginary
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.model.columns.arrow import Column
     from trilith.model.columns.missing import MissingStrings
 
-Exact: TypeAlias = npt.NDArray[np.complex128]
+type Exact = npt.NDArray[np.complex128]
 
 # Integers of these magnitudes have a remainder.
 LEAST_ROUNDED = 2**53

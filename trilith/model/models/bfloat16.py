@@ -162,7 +162,7 @@ def _passes_self_test() -> bool:
     products.input_gradient(dout, weight, dx)
 
     results = out, dx, products.weight_gradient(x, dout)
-    if all(map(np.array_equal, results, (x @ weight, dout @ weight.T, x.T @ dout))):
+    if all(map(np.array_equal, results, (x @ weight, dout @ weight.T, x.T @ dout), strict=True)):
         logger.info("the layers train with bfloat16 matrix products")
         return True
     logger.warning(

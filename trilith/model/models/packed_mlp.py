@@ -57,7 +57,7 @@ class PackedMlp:
         variables = [dense[name] for name in self._names]
         # Dense variables are replaced, never modified in place.
         is_packed = len(self._variables) == len(variables) and all(
-            map(operator.is_, variables, self._variables)
+            map(operator.is_, variables, self._variables, strict=False)
         )
         if not is_packed:
             self._variables = []  # in case packing is interrupted

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -11,8 +11,6 @@ from trilith.model.errors import BackwardBeforeForwardError
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
-
-T = TypeVar("T")
 
 
 _LINE_BYTES = 64
@@ -44,7 +42,7 @@ def aligned_empty(floats: int) -> F32:
     return memory[begin : begin + floats]
 
 
-class SavedForward(Generic[T]):
+class SavedForward[T]:
     """The inputs and activations of the last forward pass, saved for the backward pass."""
 
     def __init__(self) -> None:

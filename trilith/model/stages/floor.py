@@ -1,19 +1,23 @@
 """The floor, which shrinks logits toward the running base rate while a model is losing to it (docs/design/optimizers.md#floor)."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base.arrays import F32
-from trilith.model.batch import Batch, Inputs
-from trilith.model.features.candidates import Candidates
-from trilith.model.graph import GraphInputs, Value
 from trilith.model.loss import LOGISTIC, sigmoid
 from trilith.model.model import DenseShape
 from trilith.model.stages.stage import OutputStage
 from trilith.ps.optimizers import SampleMerger
 from trilith.ps.optimizers.kernels import floor
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.base.arrays import F32
+    from trilith.model.batch import Batch, Inputs
+    from trilith.model.features.candidates import Candidates
+    from trilith.model.graph import GraphInputs, Value
 
 FLOOR = "floor"
 # A sample has a prediction, a label, a weight, and whether its batch was predicted at once.

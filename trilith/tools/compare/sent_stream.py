@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.clock import thread_cpu_s
 from trilith.base.process_channel import SharedPayload
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.source import Source
     from trilith.tools.compare.learner_messages import Opened
     from trilith.tools.compare.shared_batches import SharedTrialStream
-
-T = TypeVar("T")
 
 
 def is_shareable_source(source: Source) -> bool:
@@ -110,7 +108,7 @@ class SentStream:
             yield _SizedPayload(payload, sum(map(batch_bytes, group)))
 
 
-def iter_groups(
+def iter_groups[T](
     items: Iterator[T], most: int, size_of: Callable[[T], float] = lambda _: 0
 ) -> Iterator[list[T]]:
     """Yield the items in lists of up to `most`, which end at CHUNK_BYTES. After an error, yield the earlier items first."""

@@ -97,6 +97,6 @@ def _find_absent_names(files: Sequence[DataFile], names: list[str], is_json: boo
                     if not names or searched > _SEARCHED_BYTES:
                         return []
                     before = text[-longest:]
-        except (SourceError, BrokenStreamError):  # reported when the file is read
+        except SourceError, BrokenStreamError:  # reported when the file is read
             continue
     return names

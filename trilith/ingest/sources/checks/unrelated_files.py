@@ -128,7 +128,7 @@ class RelatedFilesReader:
         """Return the next of `chunks`, or None if there is none or the file is skipped as unrelated."""
         try:
             first = next(chunks, None)
-        except (CutShortError, MovedError):
+        except CutShortError, MovedError:
             raise
         except SourceError:
             if not self._is_unrelated(file):

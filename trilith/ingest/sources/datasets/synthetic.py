@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import astuple
-from typing import TYPE_CHECKING, Annotated, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import numpy as np
 import pyarrow as pa
@@ -166,10 +166,7 @@ class WideStreamSpec(_StreamSpec):
         _check_stream_settings(self.records, self.malformed_share)
 
 
-SpecT = TypeVar("SpecT", ClickStreamSpec, WideStreamSpec)
-
-
-class SyntheticSource(Source, Generic[SpecT]):
+class SyntheticSource[SpecT: (ClickStreamSpec, WideStreamSpec)](Source):
     """The base class of synthetic sources, whose partitions are named synthetic-0, synthetic-1 and so on.
 
     Record k of partition p is record k * partitions + p of the whole stream. Its values depend only on the

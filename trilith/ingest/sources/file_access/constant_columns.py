@@ -107,7 +107,7 @@ def _fill_nulls(column: ArrowArray | None, value: Any, rows: int) -> ArrowArray:
         return column
     try:
         value = value.cast(column.type)
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+    except pa.ArrowInvalid, pa.ArrowNotImplementedError:
         return column  # the column has an incompatible type
     filled: ArrowArray = pc.fill_null(column, value)
     return filled

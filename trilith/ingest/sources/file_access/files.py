@@ -168,7 +168,7 @@ def find_files(url: str) -> Sequence[DataFile]:
     filesystem, root = resolve_filesystem(url)
     try:
         return _list_data_files(url, filesystem, root)
-    except (SourceError, SourceSpecError):
+    except SourceError, SourceSpecError:
         raise
     except Exception as error:
         # Object store clients raise many kinds of errors, which may contain the URL.

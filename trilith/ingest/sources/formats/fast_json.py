@@ -63,7 +63,7 @@ def _has_one_object_per_line(data: bytes) -> bool:
         if not data.isascii():
             data.decode()
         n_objects = len(_check_objects(data))
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         return False
 
     raw = np.frombuffer(data, np.uint8)

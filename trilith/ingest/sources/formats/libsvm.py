@@ -2,17 +2,14 @@
 
 import logging
 import re
-from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.base.arrays import I64, Bool
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.file_access.files import DataFile
 from trilith.ingest.sources.file_access.reader import Reader
 from trilith.ingest.sources.formats.sparse.column_choice import choose_entry_columns
 from trilith.ingest.sources.formats.sparse.column_names import WEIGHT, parse_columns
@@ -22,8 +19,6 @@ from trilith.ingest.sources.formats.sparse.companions import (
     read_companions,
 )
 from trilith.ingest.sources.formats.sparse.entries import Entries
-from trilith.ingest.sources.formats.sparse.unused import EntryUsage
-from trilith.ingest.sources.text.last_line import LastLinePolicy
 from trilith.ingest.sources.text.records import Framing, RecordScanner, RecordText, printable_text
 from trilith.ingest.stream.events import (
     DEFAULT_CHUNK_ROWS,
@@ -32,6 +27,14 @@ from trilith.ingest.stream.events import (
     RejectedRecord,
 )
 from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Sequence
+
+    from trilith.base.arrays import I64, Bool
+    from trilith.ingest.sources.file_access.files import DataFile
+    from trilith.ingest.sources.formats.sparse.unused import EntryUsage
+    from trilith.ingest.sources.text.last_line import LastLinePolicy
 
 logger = logging.getLogger(__name__)
 

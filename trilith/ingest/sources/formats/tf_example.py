@@ -9,9 +9,8 @@ cells: cells[column, message] is the position of the feature's list in `data`, o
 sizes: sizes[column, kind] is the total size in bytes of the lists of strings (1), floats (2) or integers (3).
 """
 
-from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
@@ -19,14 +18,18 @@ from google.protobuf.struct_pb2 import Struct, Value
 from google.protobuf.wrappers_pb2 import BytesValue
 
 from trilith.base import phrases
-from trilith.base.arrays import I64, U8
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.kernels.tf_example import FLOATS, INTS, find_features, read_values
 from trilith.ingest.sources.text.records import printable_text
 from trilith.ingest.stream.events import EventChunk, RejectedRecord
 from trilith.model.columns.arrow import take_rows
 from trilith.model.columns.values import unify_types
-from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import I64, U8
+    from trilith.ps.stream import Span
 
 # The message for each fault code of the kernels.
 REASONS = (

@@ -1,13 +1,11 @@
 """A reader for TFRecord files, in which each tf.train.Example has a length and two checksums."""
 
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.base import phrases
-from trilith.base.arrays import I64, U8
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.kernels.tf_example import find_records
 from trilith.ingest.record_sizes import MAX_RECORD_BYTES
@@ -28,6 +26,11 @@ from trilith.ingest.stream.events import (
 )
 from trilith.ingest.stream.source import PREVIEWED_RECORDS
 from trilith.ps.stream import Span
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from trilith.base.arrays import I64, U8
 
 # A chunk of long records ends early, so that memory is bounded in bytes as well.
 _CHUNK_BYTES = 8 << 20

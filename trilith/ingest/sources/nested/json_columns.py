@@ -34,7 +34,7 @@ def json_column(values: list[Any]) -> ArrowArray:
     """
     try:
         column: ArrowArray = pa.array(values)
-    except (pa.ArrowException, OverflowError, UnicodeEncodeError):
+    except pa.ArrowException, OverflowError, UnicodeEncodeError:
         return _mixed_column(values)
     return column if _has_kept_types(values, column.type) else _mixed_column(values)
 

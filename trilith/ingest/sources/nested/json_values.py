@@ -68,15 +68,15 @@ def parse_embedded_json(text: str) -> Any:
         return None
     try:
         return msgspec.json.decode(text)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         pass
     try:
         return json.loads(text)  # also accepts NaN
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass
     try:
         return ast.literal_eval(_NOT_A_NUMBER.sub("None", text.strip()))
-    except (ValueError, SyntaxError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, RecursionError, MemoryError:
         return None
 
 

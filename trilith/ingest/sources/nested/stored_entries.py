@@ -56,7 +56,7 @@ def extract_map_value(column: ArrowArray, name: str) -> ArrowArray:
     maps: Any = column if pt.is_map(column.type) else _as_maps(column)
     try:
         key: Any = pa.scalar(name).cast(maps.type.key_type)
-    except (pa.ArrowInvalid, pa.ArrowNotImplementedError):
+    except pa.ArrowInvalid, pa.ArrowNotImplementedError:
         return pa.nulls(len(column))
     values: ArrowArray = pc.map_lookup(maps, key, "last")
     return values

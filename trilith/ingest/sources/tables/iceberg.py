@@ -377,7 +377,7 @@ class _IcebergTableAdapter:
                 try:
                     with self.new_input(earlier_files.pop()).open() as raw:
                         metadata = TableMetadataUtil.parse_raw(decode_metadata(raw.read()))
-                except (IndexError, FileNotFoundError):
+                except IndexError, FileNotFoundError:
                     return
                 known |= {snapshot.snapshot_id: snapshot for snapshot in metadata.snapshots}
             snapshot_id = known[snapshot_id].parent_snapshot_id

@@ -163,7 +163,7 @@ def _object_end(text: bytes) -> tuple[int | None, bool]:
     except json.JSONDecodeError as error:
         is_cut = error.pos >= len(decoded.rstrip()) - _LONGEST_WORD
         return None, is_cut or error.msg.startswith("Unterminated string")
-    except (ValueError, RecursionError):  # a number of too many digits, or nested too deeply
+    except ValueError, RecursionError:  # a number of too many digits, or nested too deeply
         return None, False
 
 

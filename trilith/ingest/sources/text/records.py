@@ -242,7 +242,7 @@ class RecordScanner:
         has_places = self._lines is None or self._lines.are_own
         return self._content.byte_position() if has_places else None
 
-    def _split_into_records(self, framing: Framing) -> Generator[_RecordSpans, None, None]:
+    def _split_into_records(self, framing: Framing) -> Generator[_RecordSpans]:
         """Yield the file's complete records in order, in pieces that always end with a newline."""
         rest = b""
         head: bytes | None = None  # the start of an overlong line, kept until its end is found

@@ -86,7 +86,7 @@ class _ServedModule:
         fcntl.lockf(self._file, fcntl.LOCK_EX)
         try:
             result = pickle.loads(os.pread(self._file, os.fstat(self._file).st_size, 0))  # noqa: S301
-        except (EOFError, pickle.UnpicklingError):  # no process has finished the export
+        except EOFError, pickle.UnpicklingError:  # no process has finished the export
             result = export_in_subprocess(self._spec, self._key)
             os.pwrite(self._file, pickle.dumps(result), 0)
         finally:

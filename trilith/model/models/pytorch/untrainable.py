@@ -248,7 +248,7 @@ def _unread_attributes(classes: frozenset[type]) -> set[str]:
     try:
         sources = {inspect.getsource(inspect.getmodule(base) or base) for base in own}
         nodes = [node for source in sources for node in ast.walk(ast.parse(source))]
-    except (OSError, TypeError, SyntaxError):  # a class from a notebook has no file
+    except OSError, TypeError, SyntaxError:  # a class from a notebook has no file
         return set()
 
     attributes = [node for node in nodes if isinstance(node, ast.Attribute)]

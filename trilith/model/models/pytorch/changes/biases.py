@@ -64,7 +64,7 @@ def bias_shifts(
 
     try:
         run_trace(trace, example_inputs(trace.inputs, silent), weights, observe)
-    except (RuntimeError, IndexError):
+    except RuntimeError, IndexError:
         # A shape depends on the weights, as with routed experts. The later layers keep their biases.
         return shifts
     return shifts

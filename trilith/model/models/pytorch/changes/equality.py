@@ -93,7 +93,7 @@ class _Comparer:
         self._sources = sources
 
     def are_same(self, old: Sequence[Step], new: Sequence[Step]) -> bool:
-        return len(old) == len(new) and all(map(self._is_same_step, old, new))
+        return len(old) == len(new) and all(map(self._is_same_step, old, new, strict=True))
 
     def _is_same_step(self, old: Step, new: Step) -> bool:
         if old.operator != new.operator or [*old.kwargs] != [*new.kwargs]:
@@ -102,7 +102,7 @@ class _Comparer:
 
     def _is_same(self, old: Argument, new: Argument) -> bool:
         if isinstance(old, list) and isinstance(new, list):
-            return len(old) == len(new) and all(map(self._is_same, old, new))
+            return len(old) == len(new) and all(map(self._is_same, old, new, strict=True))
 
         if isinstance(old, Constant) and isinstance(new, Constant):
             if (old.dtype, old.shape) != (new.dtype, new.shape):

@@ -19,7 +19,7 @@ import math
 import re
 from functools import cache, reduce
 from operator import and_, or_
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.changes.owner_sets import OwnerBits, OwnerSet, OwnerSets
     from trilith.model.models.pytorch.changes.trace import Trace
 
-ElementIds: TypeAlias = "NDArray[np.signedinteger[Any]]"
+type ElementIds = "NDArray[np.signedinteger[Any]]"
 
 # Apart from views, these operators only move the elements of the arguments below.
 _MOVING_OPERATORS = re.compile(

@@ -73,7 +73,7 @@ def run_trace(
         try:
             with torch.no_grad():
                 results = tensors_in(operator(*args, **kwargs))
-        except (RuntimeError, IndexError):
+        except RuntimeError, IndexError:
             if has_logits:  # a loss may have taken a branch for other values
                 break
             raise

@@ -8,7 +8,7 @@ price] and [item, brand, price] give the matches {0: 0, 2: 1}, from new index to
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
     from trilith.model.models.pytorch.changes.job_edit import JobEdit
     from trilith.model.models.pytorch.changes.owner_sets import OwnerSet, OwnerSets
-
-_Item = TypeVar("_Item")
 
 
 class VariableMatch(NamedTuple):
@@ -69,12 +67,12 @@ def whole_move(source: str, shape: Sequence[int]) -> Move:
     return Move(source, [AxisMatch(np.arange(size), np.arange(size)) for size in shape or (1,)])
 
 
-def match_equal_keys(
-    old: Mapping[_Item, Hashable], new: Mapping[_Item, Hashable], matches: Mapping[_Item, _Item]
-) -> dict[_Item, _Item]:
+def match_equal_keys[ItemT, Item](
+    old: Mapping[ItemT, Hashable], new: Mapping[ItemT, Hashable], matches: Mapping[ItemT, ItemT]
+) -> dict[ItemT, ItemT]:
     """Extend a map from new to old items by the unmatched items with equal keys, in order."""
     taken = set(matches.values())
-    free: dict[Hashable, deque[_Item]] = defaultdict(deque)
+    free: dict[Hashable, deque[ItemT]] = defaultdict(deque)
     for item, key in old.items():
         if item not in taken:
             free[key].append(item)
@@ -86,7 +84,7 @@ def match_equal_keys(
     return extended
 
 
-def with_counts(keys: Mapping[_Item, Hashable]) -> dict[_Item, Hashable]:
+def with_counts[ItemT, Item](keys: Mapping[ItemT, Hashable]) -> dict[ItemT, Hashable]:
     """Add its frequency to each key, so that only groups of equal size match."""
     counts = Counter(keys.values())
     return {item: (key, counts[key]) for item, key in keys.items()}
@@ -135,7 +133,7 @@ def _is_recomputed_in_place(before: OwnerSets, now: OwnerSets, edit: JobEdit) ->
     old_features = before & edit.features_and_labels
     new_features = now & edit.features_and_labels
     may_be_reordered = Counter(old_features) == Counter(new_features)
-    return not may_be_reordered and all(map(are_nested, old_features, new_features))
+    return not may_be_reordered and all(map(are_nested, old_features, new_features, strict=False))
 
 
 def _unmatched(owners: Mapping[int, OwnerSet], taken: Collection[int], edit: JobEdit) -> list[int]:

@@ -7,7 +7,7 @@ import sys
 from contextlib import contextmanager, nullcontext
 from functools import cache
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from trilith.model.models.pytorch.module import import_torch
 
@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
 # PyTorch is optional, so its classes cannot be named in annotations.
-Tensor: TypeAlias = Any
-Module: TypeAlias = Any
-Operator: TypeAlias = Any
+type Tensor = Any
+type Module = Any
+type Operator = Any
 
 # A trace comes from a store. Of the ATen operators that return tensors, only from_file does I/O.
 _SAFE_NAME = re.compile(r"aten\.(?!from_file)\w+\.(?!__)\w+")

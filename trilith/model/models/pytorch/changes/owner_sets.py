@@ -6,7 +6,7 @@ A set is a Python integer with one bit for each owner, so `|` is a union and `&`
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-OwnerSet: TypeAlias = int
+type OwnerSet = int
 # An array of sets. Its dtype is `object`, because a module can have more than 64 owners.
-OwnerSets: TypeAlias = "NDArray[Any]"
-OwnerKind: TypeAlias = Literal["feature", "label", "variable", "operator"]
+type OwnerSets = "NDArray[Any]"
+type OwnerKind = Literal["feature", "label", "variable", "operator"]
 
 # This bit marks a value that depends on some input, even if it belongs to no single feature.
 VARIES: OwnerSet = 1

@@ -6,7 +6,7 @@ import json
 import zlib
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from trilith.model.models.pytorch.changes.checksum import Checksum
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 # The batch size of every trace. The shapes in stored steps contain it, so it cannot change.
 EXAMPLES = 5
 
-Shape: TypeAlias = tuple[int, ...]
-InputKind: TypeAlias = Literal["signed", "flag", "positive", "sequence", "lengths", "weights"]
+type Shape = tuple[int, ...]
+type InputKind = Literal["signed", "flag", "positive", "sequence", "lengths", "weights"]
 # A buffer's initial values are all equal, are drawn at random, only look random, or follow some other rule.
-BufferOrigin: TypeAlias = Literal["filled", "random", "irregular", "computed"]
+type BufferOrigin = Literal["filled", "random", "irregular", "computed"]
 
 
 class VariableName(NamedTuple):
@@ -87,7 +87,7 @@ class Constant:
         return isinstance(self.values, list) or is_scalar or 0 in self.shape
 
 
-Argument: TypeAlias = "Reference | TorchName | Constant | float | str | list[Argument] | None"
+type Argument = "Reference | TorchName | Constant | float | str | list[Argument] | None"
 
 
 class Step(NamedTuple):
