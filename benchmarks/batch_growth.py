@@ -129,7 +129,7 @@ def _train(plan: Plan) -> Run:
 
 
 def _compare(growing: Run, fixed: Run) -> Figures:
-    metrics = {}
+    metrics: Figures = {}
     begin = _FIRST_GROWTH
     while begin < len(fixed.losses):
         ages = slice(begin, 2 * begin)

@@ -108,7 +108,7 @@ def run_trilith(job: Path) -> tuple[float, float]:
         raise RuntimeError(f"{plan.name} trained on no examples")
     half = done.examples // 2
     clicks, expected = np.concatenate(labels)[half:], np.concatenate(predicted)[half:]
-    return done.log_loss, float(expected.sum(dtype=np.float64) / max(clicks.sum(), 1))
+    return done.log_loss, float(expected.sum(dtype=np.float64) / max(float(clicks.sum()), 1))
 
 
 def measure(

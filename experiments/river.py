@@ -22,7 +22,8 @@ MODELS = (*PUBLISHED, "fm", "deepfm")
 
 def make_rating_model(kind: str, records: pa.RecordBatch, seed: int) -> OnlineModel:
     """One of our models of ratings, at its defaults."""
-    job = job_of(records, {"kind": kind}) | {"label": {"column": LABEL, "loss": "squared"}}
+    job = job_of(records, {"kind": kind})
+    job["label"] = {"column": LABEL, "loss": "squared"}
     return OnlineModel(**job, train={"seed": seed})
 
 

@@ -114,7 +114,7 @@ def _likes(name: str) -> pa.Table:
 
 def _sample_records(table: pa.Table, seed: int, part: int) -> pa.RecordBatch:
     table = _sample_users(table, "user", seed, max(1, part // 8))
-    return _timed(table.filter(pa.array(np.random.default_rng(seed).random(len(table)) < 0.9)))
+    return _timed(table.filter(np.random.default_rng(seed).random(len(table)) < 0.9))
 
 
 @cache

@@ -83,7 +83,8 @@ class Withdrawals:
         """The sorted identities of the items that are withdrawn whatever their attributes are."""
         causes = self.keys >> _IDENTITY_BITS
         keys = self.keys[self.is_withdrawn & (causes != Cause.UNAVAILABLE)]
-        return np.sort(keys & _IDENTITY_MASK)
+        identities: I64 = np.sort(keys & _IDENTITY_MASK)
+        return identities
 
     def restocked_items(self) -> I64:
         """Return the identities of the items that have become available again."""

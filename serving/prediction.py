@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass, field
 from statistics import NormalDist
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import numpy as np
 
@@ -137,7 +137,8 @@ class Prediction:
         odds = self.probabilities / np.maximum(1 - self.probabilities, np.float32(1e-7))
         low = odds * np.exp(-width)
         high = odds * np.exp(width)
-        return low / (1 + low), high / (1 + high)
+        bounds = low / (1 + low), high / (1 + high)
+        return cast("tuple[F32, F32]", bounds)  # NumPy's stubs infer float64
 
     @property
     def of_numbers(self) -> bool:

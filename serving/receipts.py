@@ -9,9 +9,7 @@ A receipt is a string that the client sends with its request, and again in its r
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import NamedTuple, TypeVar
-
-_Held = TypeVar("_Held")
+from typing import NamedTuple
 
 # The gRPC metadata key under which a request announces its receipt.
 RECEIPT_KEY = "trilith-receipt"
@@ -26,7 +24,7 @@ _MOST_REMEMBERED = 100_000
 
 class _Awaited[Held](NamedTuple):
     deadline_s: float
-    response: _Held
+    response: Held
 
 
 class AwaitedReceipts[Held]:
@@ -34,7 +32,7 @@ class AwaitedReceipts[Held]:
 
     def __init__(self) -> None:
         # The responses by receipt, oldest first.
-        self._held: OrderedDict[str, _Awaited[_Held]] = OrderedDict()
+        self._held: OrderedDict[str, _Awaited[Held]] = OrderedDict()
         # An ordered set of the receipts that were reported as unused before their response was ready, as happens on a slow
         # server.
         self._unused: OrderedDict[str, None] = OrderedDict()
@@ -42,7 +40,7 @@ class AwaitedReceipts[Held]:
     def __len__(self) -> int:
         return len(self._held)
 
-    def hold(self, receipt: str, response: _Held, now_s: float) -> list[_Held]:
+    def hold(self, receipt: str, response: Held, now_s: float) -> list[Held]:
         """Keep a response until the client reports whether it was used. Return any responses to discard.
 
         The new response is returned if the client already reported it as unused. If a proxy repeated the
@@ -55,7 +53,7 @@ class AwaitedReceipts[Held]:
         self._held[receipt] = _Awaited(now_s + RECEIPT_TIMEOUT_S, response)
         return earlier
 
-    def take(self, receipt: str, *, used: bool) -> list[_Held]:
+    def take(self, receipt: str, *, used: bool) -> list[Held]:
         """Record the client's report on a response, and remove and return the response if it is pending."""
         if receipt in self._held:
             return [self._held.pop(receipt).response]
@@ -70,7 +68,7 @@ class AwaitedReceipts[Held]:
         oldest = next(iter(self._held.values()), None)
         return oldest is not None and oldest.deadline_s <= now_s
 
-    def take_oldest(self) -> _Held:
+    def take_oldest(self) -> Held:
         """Remove and return the oldest response that the client has not confirmed."""
         _, oldest = self._held.popitem(last=False)
         return oldest.response

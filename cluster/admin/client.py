@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.records.serving_record import ModelSource
 
-
 # Deadlines for status calls, and for calls that wait for the store or for a batch boundary.
 QUICK_S = 20.0
 LONG_S = 600.0
@@ -308,7 +307,7 @@ class AdminClient(CloseOnExit):
         response = self._call(self._stub.ServeModels, request, LONG_S, changes_job=changes_job)
         return [report_from_proto(ServedModel, model) for model in response.models]
 
-    def _call[Response, Request](
+    def _call[Request, Response](
         self,
         call: grpc.UnaryUnaryMultiCallable[Request, Response],
         request: Request,

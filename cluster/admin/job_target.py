@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Skips
     from trilith.ps.store.records.serving_record import ModelSource
 
-
 # How long resharding waits for other operations once there is capacity for the new shards.
 _RESHARD_LOCK_TIMEOUT_S = 600.0
 # How long a deletion waits for the shards and replicas. It continues afterward.

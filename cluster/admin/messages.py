@@ -58,18 +58,18 @@ _PAUSABLE: dict[Pausable, pb.Pausable.ValueType] = {
 }
 
 
-def report_to_proto[M: "Message"](kind: type[M], report: object) -> M:
+def report_to_proto[M: Message](kind: type[M], report: object) -> M:
     """Convert a report to a protobuf message. Fields that are None stay unset."""
     message: M = kind(**PAIRS[kind.DESCRIPTOR.name].to_dict(report))
     return message
 
 
-def report_from_proto[T, Report](kind: type[T], message: Message) -> T:
+def report_from_proto[Report](kind: type[Report], message: Message) -> Report:
     """Convert a protobuf message to a report, with sequences as tuples and mappings sorted.
 
     Fields that an older sender omits are None or zero. Raises SpecError for an unknown Pausable value.
     """
-    report: T = PAIRS[kind.__name__].decode(message)
+    report: Report = PAIRS[kind.__name__].decode(message)
     return report
 
 

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-
 # The limit on inspected rows, so that they fit into one response.
 MOST_ROWS = 10_000
 # The limit on concurrent operations, including dry runs. It also sizes the server's thread pool.

@@ -39,7 +39,7 @@ _POLL_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class FanoutResults[K: "Hashable", R]:
+class FanoutResults[K: Hashable, R]:
     """The results and errors of parallel calls, by key."""
 
     results: dict[K, R] = field(default_factory=dict)
@@ -50,7 +50,7 @@ class FanoutResults[K: "Hashable", R]:
             raise error
 
 
-class _CallsInFlight[K: "Hashable", T: Callee]:
+class _CallsInFlight[K: Hashable, T: Callee]:
     """The unfinished calls of one Fanout.call_all(). See that method for the arguments.
 
     The calling thread adds a key to `keys` before it submits the call, and the call's completion removes it.
@@ -100,7 +100,7 @@ class Fanout:
         # Calls that outlasted their caller's wait, by name, key and process.
         self._overdue_calls: dict[tuple[str, Hashable, str | None], Future[Any]] = {}
 
-    def call_all[R, T: Callee, K: Hashable](
+    def call_all[K: Hashable, T: Callee, R](
         self,
         what: str,
         of: Mapping[K, T],

@@ -10,7 +10,6 @@ from trilith.ps.block.block import Cursor
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-
 _LEAST = -(1 << 63)
 _MOST = (1 << 63) - 1
 

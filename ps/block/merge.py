@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I32, I64, U8, U32, U64
     from trilith.ps.block.block import Block
 
-
 _FIRST_ENTRIES = 1024
 _MAX_ENTRIES = (1 << 31) - 1  # kernels number entries with int32
 _INDEX_BYTES_PER_ENTRY = 16  # 4 bytes per slot, 2 to 4 slots per entry

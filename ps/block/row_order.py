@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import I64
+    from trilith.base.arrays import F64, I64
     from trilith.ps.block.block import TableDelta
     from trilith.ps.status import InspectedRow
 
@@ -18,6 +18,7 @@ RowOrder = Literal["seen", "weight"]
 
 def top_row_indexes(rows: TableDelta, places: I64, order: RowOrder, count: int) -> I64:
     """Sort the row indexes `places` in the given order, and return the first `count`. Feature IDs break ties."""
+    key: I64 | F64
     if order == "seen":
         key = -rows.last_seen_s[places].astype(np.int64)
     else:

@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.recycling import RecycledMemory
 
-
 # 4 MiB. Smaller variables keep a single owner, which includes all layers of the default models.
 MIN_SLICED_SIZE = 1 << 20
 _KEY = re.compile(r"(.+)\[(\d+)/(\d+) of (\d+(?:x\d+)*)\]", re.DOTALL)

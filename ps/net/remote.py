@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
 
-
 # The transfer of a snapshot fails after this long without progress. That time includes the reader's work on a piece,
 # such as rebuilding a large index.
 _BASE_STALL_S = 120.0

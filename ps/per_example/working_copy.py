@@ -8,7 +8,7 @@ retention is the share of other workers' changes that would have survived traini
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -167,9 +167,9 @@ class WorkingCopy:
             # All fields correct the same error, so it shrinks as if each row had the sum of their gains.
             mean_curvature = _mean_curvature(examples, predictions, trained_dense)
             curvature_per_occurrence = _MARGIN * gains.sum() * mean_curvature
-            retentions[:] = _row_retentions(
-                pulled_rows, rows, width, curvature_per_occurrence * counts
-            )
+            # NumPy's stubs do not know that a float times uint32 is float64.
+            curvatures = cast("F64", curvature_per_occurrence * counts)
+            retentions[:] = _row_retentions(pulled_rows, rows, width, curvatures)
 
             # A retention of at most trained / pulled keeps the gains positive. All other dense retentions stay 0.
             pulled_gains = 1 + pulled_dense[GAINS][_FIELD_GAINS]

@@ -50,7 +50,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.weights import ShardWeights
     from trilith.ps.stream import Positions
 
-
 # The rows copied per lock acquisition, which takes a few milliseconds.
 _GATHER_ROWS = 32_768
 # The bytes copied while an epoch is cut, which takes about 10 ms. Otherwise the next push would copy the rows

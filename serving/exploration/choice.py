@@ -80,4 +80,5 @@ def _best_candidate_of_each_item(explore: Explore, items: U64, scores: F32, devi
     # This mask is in the order of `best_first`. It starts with the candidates that have no item.
     is_kept = (items[best_first] & np.uint64(IDENTITY_MASK)) == MISSING_IDENTITY
     is_kept[first_of_each_key] = True
-    return np.sort(best_first[is_kept])
+    kept: I64 = np.sort(best_first[is_kept])
+    return kept

@@ -129,7 +129,8 @@ def _is_in_sorted(values: Values, ascending: Values) -> Bool:
     if values.ndim > 1:
         return np.asarray(is_member.any(axis=1))
     lists_unknown = np.isnan(ascending[-1])  # NaN sorts last, and equals nothing
-    return is_member | np.isnan(values) if lists_unknown else is_member
+    is_listed: Bool = is_member | np.isnan(values) if lists_unknown else is_member
+    return is_listed
 
 
 def parse_filters(messages: Sequence[pb.Filter], spec: FeatureSpec) -> list[AttributeFilter]:

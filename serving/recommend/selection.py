@@ -178,7 +178,8 @@ def select_items(
     best = np.concatenate([allowed[slate.candidates], trials])
     trial_scores = scores[trials]
     if shortlist.are_logits:
-        trial_scores = 0.5 + 0.5 * np.tanh(0.5 * trial_scores)  # the sigmoid
+        half = np.float32(0.5)
+        trial_scores = half + half * np.tanh(half * trial_scores)  # the sigmoid
     slate = Slate(
         candidates=np.arange(len(best)),
         scores=np.concatenate([slate.scores, trial_scores]),

@@ -67,7 +67,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-
 # The longest time that a request without a deadline waits for the compute lock.
 _LONGEST_WAIT_S = 60.0
 # How long a request waits for the item catalog to load before the client must try another server.

@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.ps.shard.handle import PendingCall
 
-
 WIDTHS = {"items": 3, "users": 1}
 DENSE = ("bias", "mlp.0", "mlp.1", "scale")
 

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from trilith.tools.scoring.records import ExampleReader
 
 
-def _with_lock[T: Callable[..., Any], Method: "Callable[..., Any]"](method: T) -> T:
+def _with_lock[Method: Callable[..., Any]](method: Method) -> Method:
     """Make a method of Model wait for calls from other threads. Even predictions write to shared buffers."""
 
     @wraps(method)
@@ -72,7 +72,7 @@ def _with_lock[T: Callable[..., Any], Method: "Callable[..., Any]"](method: T) -
         with self._lock:
             return method(self, *arguments, **options)
 
-    return cast("T", locked)
+    return cast("Method", locked)
 
 
 class Model:

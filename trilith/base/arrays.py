@@ -21,16 +21,16 @@ Bool = npt.NDArray[np.bool_]
 Int = int | np.int64
 
 
-def as_kernel_input[T: npt.NDArray[Any], Array: npt.NDArray[Any]](array: T) -> T:
+def as_kernel_input[Array: npt.NDArray[Any]](array: Array) -> Array:
     """Prepare an array for kernels that only read it, copying it if it is strided or unaligned.
 
     Numba compiles each kernel again for strided, unaligned and read-only arrays. A read-only array is
     therefore passed as a writable alias of the same memory, which keeps the original alive.
     """
     if not array.flags.carray:
-        array = cast("T", np.require(array, requirements=("C", "A")))
+        array = cast("Array", np.require(array, requirements=("C", "A")))
         if not array.flags.writeable:
-            return cast("T", np.asarray(_WritableAlias(array)))
+            return cast("Array", np.asarray(_WritableAlias(array)))
     return array
 
 

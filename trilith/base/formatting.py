@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
 
-
 UNKNOWN = "–"
 # The most characters in a progress line.
 LINE_COLUMNS = 100

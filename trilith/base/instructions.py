@@ -43,7 +43,7 @@ def plain_instructions(code: CodeType) -> Iterator[Instruction]:
             first, second = _PAIRS[name]
             yield Instruction(first, instruction.argval[0], place)
             yield Instruction(second, instruction.argval[1], Place(place.line, None))
-        elif instruction.jump_target is not None:
+        elif instruction.opcode in dis.hasjump:
             yield Instruction(name, None, place)
         elif name == "BINARY_OP" and instruction.argrepr == "[]":
             yield Instruction("SUBSCRIPT", None, place)

@@ -30,7 +30,7 @@ class JsonFormatter(logging.Formatter):
     """A log formatter that writes JSON objects with at, level, logger, message and optionally exception."""
 
     def format(self, record: logging.LogRecord) -> str:
-        error = None if record.exc_info is None else self.formatException(record.exc_info)
+        error = self.formatException(record.exc_info) if record.exc_info else None
         return format_json_line(
             record.levelname.lower(),
             record.getMessage(),

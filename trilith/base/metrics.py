@@ -61,7 +61,7 @@ def gauge(series: str, description: str, *, default: Any = MISSING, by: str | No
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(gauge, field))
-def status_record[T, Class](cls: type[T]) -> type[T]:
+def status_record[T](cls: type[T]) -> type[T]:
     """Turn a class into a frozen dataclass. Type checkers then know that a gauge may have no default."""
     return dataclass(frozen=True, slots=True)(cls)
 
@@ -78,9 +78,9 @@ def metric_values(record_type: type, record: object) -> dict[str, Any]:
     return {name: getattr(record, name) for name in declared_metrics(record_type)}
 
 
-def sum_records[RecordT: DataclassInstance, Record: "DataclassInstance"](
-    record_type: type[RecordT], records: Iterable[RecordT]
-) -> RecordT:
+def sum_records[Record: DataclassInstance](
+    record_type: type[Record], records: Iterable[Record]
+) -> Record:
     """Add up records field by field. Mappings add up by key, and tuples by position."""
     addends = [record_type(), *records]
     return record_type(

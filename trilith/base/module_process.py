@@ -19,7 +19,6 @@ from trilith.base.log_format import configure_logging
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-
 # The calls of one check follow each other within this time. A new child needs seconds to import PyTorch.
 _IDLE_S = 10.0
 
@@ -47,7 +46,7 @@ class ModuleProcess:
         self._keepers = 0
         self._timer: threading.Timer | None = None
 
-    def call[R, **P](self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+    def call[**P, R](self, function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Return a call's result, or raise its TrilithError. Raises ModuleProcessError for any other failure."""
         request = pickle.dumps((function, args, kwargs))
         with self.kept(), self._lock:

@@ -12,7 +12,6 @@ from trilith.base.system import lower_priority, set_batch_policy
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-
 # High enough that a waking thread does not preempt training. It still gets a tenth of a busy core.
 _SAVING = 10
 # Training gets a third of the CPU share of a thread that serves requests.
@@ -58,6 +57,6 @@ def renice_process_below_serving() -> None:
         set_batch_policy(thread, on=True)  # it then does not preempt a request when it wakes up
 
 
-def start_at_serving_priority[TT, T](start: Callable[[], TT]) -> TT:
+def start_at_serving_priority[T](start: Callable[[], T]) -> T:
     """Call a function that starts a process, so that the process inherits no lowered priority."""
     return _exempt[0].submit(start).result() if _exempt else start()

@@ -20,7 +20,6 @@ from trilith.base.units import DURATION_PATTERN, SIZE_PATTERN, parse_duration, p
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-
 # A key's scope decides whether the key is part of the model's definition, which is the subset of the job file that
 # checkpoints store (job.recipe.definition).
 #   model: The key defines the model. It is stored, so it must hold no secret.
@@ -73,7 +72,7 @@ def tag_key(value: str) -> Any:
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(key, dataclasses.field))
-def section[T, S](cls: type[T]) -> type[T]:
+def section[T](cls: type[T]) -> type[T]:
     """Turn a class into a frozen dataclass whose key() fields can be read from a job file.
 
     The optional class attribute `schema_name` overrides the section's name in the JSON schema. A
@@ -139,7 +138,7 @@ def declared_keys(cls: Any) -> dict[str, dataclasses.Field[Any]]:
     }
 
 
-def extend_section[T, S](keys: Any, subclass: type[T]) -> T:
+def extend_section[T](keys: Any, subclass: type[T]) -> T:
     """Copy a section's values into an instance of `subclass`. The fields that the subclass adds get their defaults."""
     return subclass(**{field.name: getattr(keys, field.name) for field in dataclasses.fields(keys)})
 

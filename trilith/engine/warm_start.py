@@ -73,7 +73,7 @@ class StoreStart:
     worker: bytes = b""
 
 
-type WarmStart = "StoreStart | FileImport"
+type WarmStart = StoreStart | FileImport
 
 
 def plan_warm_start[AnySpec: ModelSpec](

@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from trilith.model.columns.arrow import to_simplest_type
 from trilith.model.columns.values import unify_types
@@ -65,6 +66,11 @@ def list_array(offsets: I32, values: npt.NDArray[np.generic]) -> ArrowArray:
     """Build an Arrow list array whose element i is values[offsets[i]:offsets[i + 1]]."""
     arrays = cast("Any", (pa.array(cast("Any", offsets)), pa.array(cast("Any", values))))
     return cast("ArrowArray", pa.ListArray.from_arrays(*arrays))
+
+
+def join_strings(*parts: ArrowArray | str, separator: str = "") -> ArrowArray:
+    """Join string columns row by row. A `str` is the same in every row, and a null makes the result null."""
+    return cast("ArrowArray", pc.call_function("binary_join_element_wise", [*parts, separator]))
 
 
 def filter_rows(batch: pa.RecordBatch, mask: Bool) -> pa.RecordBatch:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, structs, to_builtins
 
-from trilith.model.features.slates import InferredSlates  # msgspec reads it
-from trilith.ps.store.removals.inherited import InheritedRanges  # msgspec reads it
-from trilith.worker.stream.known_records import TrainedRecords  # msgspec reads it
+from trilith.model.features.slates import InferredSlates
+from trilith.ps.store.removals.inherited import InheritedRanges
+from trilith.worker.stream.known_records import TrainedRecords
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from trilith.worker.learning.grain import Grain
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.batching import BatchSizeGrowth
-
 
 # The version of the rules that choose a model's defaults. LEGACY_VERSION applies to checkpoints without a recipe, and
 # VERSION to new models. A stored model keeps its version, so an upgrade does not change the model.

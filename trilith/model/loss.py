@@ -163,7 +163,8 @@ class FakeNegativeWeighted(Loss):
     name = "fake_negative_weighted"
 
     def label_weights(self, predictions: F32, labels: F32) -> F32:
-        return (_ONE + predictions) * np.where(labels > 0, _ONE, _ONE - predictions)
+        weights: F32 = (_ONE + predictions) * np.where(labels > 0, _ONE, _ONE - predictions)
+        return weights
 
     def logit_gradients(self, logits: F32, predictions: F32, labels: F32) -> F32:  # noqa: ARG002
         return self.label_weights(predictions, labels) * (predictions - labels)

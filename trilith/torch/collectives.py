@@ -13,7 +13,6 @@ import torch.distributed as dist
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-
 # A table can be larger than a GPU's memory, so it passes through the device in pieces of this size.
 _PIECE_BYTES = 1 << 26
 

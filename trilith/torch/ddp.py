@@ -175,7 +175,7 @@ class _Synchronizer:
             return output
 
         def attach(tensor: torch.Tensor) -> Any:
-            return DependOnHandles.apply(tensor, *skipped) if tensor.requires_grad else tensor  # type: ignore[no-untyped-call]
+            return DependOnHandles.apply(tensor, *skipped) if tensor.requires_grad else tensor
 
         with torch_private.as_plain_tensors():
             return torch_private.map_tensors(attach, output)

@@ -305,7 +305,7 @@ class _TableModule(nn.Module):
                 rows = rows.to(handle.device, handle.dtype)
             if not needs_gradient:
                 return rows
-            return Lookup.apply(handle, (accumulator, lookup, rows))  # type: ignore[no-untyped-call, no-any-return]
+            return Lookup.apply(handle, (accumulator, lookup, rows))  # type: ignore[no-any-return]
 
     def _save_to_state_dict(self, destination: Any, prefix: str, keep_vars: bool) -> None:
         accumulator = self._accumulator

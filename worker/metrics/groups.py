@@ -9,7 +9,13 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.model.columns.arrow import ListColumn, as_lists, is_list, to_simplest_type
+from trilith.model.columns.arrow import (
+    ListColumn,
+    as_lists,
+    is_list,
+    to_simplest_type,
+    to_string_list,
+)
 from trilith.model.columns.values import as_strings
 from trilith.model.fids import text_identities
 from trilith.worker.errors import MetricsError
@@ -152,7 +158,8 @@ def encode_group_keys(keys: GroupKeys) -> tuple[list[str], I64]:
 
         encoded: Any = column.dictionary_encode()
         names = [
-            NONE if name is None else name for name in as_strings(encoded.dictionary)[0].to_pylist()
+            NONE if name is None else name
+            for name in to_string_list(as_strings(encoded.dictionary)[0])
         ]
         # A null gets the index of the NONE that is appended to the names.
         codes = encoded.indices.fill_null(len(names)).to_numpy(zero_copy_only=False)

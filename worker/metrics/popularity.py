@@ -9,6 +9,7 @@ row's word LAST holds the tick of its latest event, or 0 if it has none. `groups
 
 from __future__ import annotations
 
+from functools import reduce
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -202,8 +203,12 @@ class Popularity:
         if len(self._previous_rows):
             tables.append(self._previous_rows[: self._item_count])
         now = max(int(table[0, LAST]) for table in tables)
-        clicks = sum(table[:, _CLICKS].sum(axis=1) * _is_recent(table, now) for table in tables)
-        views = sum(table[:, _VIEWS].sum(axis=1) * _is_recent(table, now) for table in tables)
+        clicks = reduce(
+            np.add, (table[:, _CLICKS].sum(axis=1) * _is_recent(table, now) for table in tables)
+        )
+        views = reduce(
+            np.add, (table[:, _VIEWS].sum(axis=1) * _is_recent(table, now) for table in tables)
+        )
 
         # Row 0 has the total, and always stays. The items are ranked by clicks, then by views, and then by ID.
         keys = self._keys[: self._item_count]

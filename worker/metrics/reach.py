@@ -15,7 +15,7 @@ import numpy as np
 from trilith.ingest.joiner.keys import hash_column
 from trilith.ingest.joiner.records import AFTER_ALL, event_times
 from trilith.ingest.joiner.spec import ITEM
-from trilith.model.columns.arrow import dictionary_encode
+from trilith.model.columns.arrow import dictionary_encode, to_string_list
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
 from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
@@ -110,7 +110,9 @@ class Reach:
         shown_counts = np.bincount(codes + 1, is_shown, n_bins)[1:].tolist()
         click_counts = np.bincount(codes + 1, clicks, n_bins)[1:].tolist()
 
-        for name, shown, clicked in zip(names.to_pylist(), shown_counts, click_counts, strict=True):
+        for name, shown, clicked in zip(
+            to_string_list(names), shown_counts, click_counts, strict=True
+        ):
             if name and (shown or clicked):
                 metric_name = re.sub(r"[^a-z0-9]+", "_", name[:_MOST_NAME_CHARACTERS].lower())
                 self._add_source_counts(metric_name, shown, clicked)

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, cast
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-
 # How often a waiting follower checks whether it should stop.
 _POLL_S = 0.05
 # The number of items that a follower processes before it yields to others.

@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.ps.server.port import ShardPort
 
-
 _CALL_TIMEOUT_S = 60.0
 
 

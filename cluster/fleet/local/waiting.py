@@ -68,7 +68,6 @@ if TYPE_CHECKING:
     from trilith.serving.replica_process import ReplicaProcess
     from trilith.serving.server.served_models import FollowedModel
 
-
 # How often to check a local lease, and for new checkpoints. A remote lease is checked with the latter.
 _LEASE_POLL_S = 0.2
 _CHECKPOINT_POLL_S = 1.0

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
-
 # A process that does not respond to hello() within this time counts as unavailable.
 _HELLO_S = 3.0
 # The deadline of quick queries and commands.
@@ -96,7 +95,7 @@ class ActorPort:
         limit = self._rows_bytes.get(shards)
         return self.call(ShardServer.follow, _SLOW_S, term, spec, shards, manifest, leader, limit)
 
-    def call[R, **P](
+    def call[**P, R](
         self,
         method: Callable[Concatenate[ShardServer, P], R],
         deadline_s: float,

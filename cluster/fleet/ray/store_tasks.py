@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-
 _HEARTBEAT_S = 1.0
 # A task without a heartbeat for this long is lost. The time includes the start of its process on a busy machine.
 _TIMEOUT_S = 60.0

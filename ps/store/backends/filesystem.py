@@ -18,7 +18,6 @@ from trilith.ps.store.location import release_temporary_name, reserve_temporary_
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-
 # Protocols whose put replaces a file atomically.
 _ATOMIC = {"memory", "s3", "s3a", "gs", "gcs", "az", "abfs", "abfss"}
 # A transfer's timeout is extended by its size at this rate.

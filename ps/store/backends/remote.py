@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from trilith.ps.store.location import Buffer, FileWriter, Listing
 
-
 # Smaller files are uploaded in one request, and larger ones in parts of this size (at most 10,000 parts, or
 # 320 GB).
 _PART_BYTES = 32 << 20

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.description import ModelDescription
 
 # Maps the stored weights, by variable, to the values to add to some of them.
-type Shifts = "Callable[[Mapping[str, F32]], Mapping[str, F32]]"
+type Shifts = Callable[[Mapping[str, F32]], Mapping[str, F32]]
 
 
 class AxisMatch(NamedTuple):

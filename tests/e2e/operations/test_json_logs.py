@@ -52,3 +52,10 @@ def test_log_record_is_always_one_line() -> None:
         "saving failed",
     )
     assert "ValueError: invalid literal" in reported["exception"]
+
+
+def test_a_record_that_declines_its_exception_is_logged() -> None:
+    record = logging.makeLogRecord({"msg": "retrying", "exc_info": False})
+    [reported] = objects(JsonFormatter().format(record))
+    assert reported["message"] == "retrying"
+    assert "exception" not in reported

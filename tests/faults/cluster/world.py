@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import JobStatus
     from trilith.ps.stream import Positions
 
-
 # Of a push that was on its way at a kill: so many more positions are no sign of recovery.
 IN_FLIGHT = 3 * BATCH
 # For everything that must happen; on a machine with much else to do, it takes its time.

@@ -140,4 +140,5 @@ class InlineRecommender:
         [name_table, *_] = filter_name_tables(table.name for table in shards[0].spec.tables)
         fids = np.concatenate([shard.table(name_table).export().fids for shard in shards])
         # The high bits of a feature ID are the slot of its feature.
-        return np.sort(fids[fids >> np.uint64(IDENTITY_BITS) == slot])
+        items: U64 = np.sort(fids[fids >> np.uint64(IDENTITY_BITS) == slot])
+        return items

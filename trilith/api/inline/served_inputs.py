@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.model.columns.arrow import nullify_where
+from trilith.model.columns.arrow import nullify_where, to_string_list
 from trilith.model.columns.packed import pack_column
 from trilith.model.columns.values import as_strings
 
@@ -55,7 +55,9 @@ class ServedInputs:
         values = np.zeros((len(items), self._width), np.float32)
         is_lacking = np.ones(len(items), np.bool_)
         pairs = zip(
-            as_strings(request_ids)[0].to_pylist(), as_strings(items)[0].to_pylist(), strict=True
+            to_string_list(as_strings(request_ids)[0]),
+            to_string_list(as_strings(items)[0]),
+            strict=True,
         )
         for row, (request_id, item) in enumerate(pairs):
             response = self._requests.get(request_id or "")

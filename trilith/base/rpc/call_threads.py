@@ -19,14 +19,13 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-
 # The attribute that marks a handler whose calls run outside the concurrency limit.
 ASIDE = "runs_aside"
 # How long an idle thread waits for a call before it exits.
 _IDLE_S = 10.0
 
 
-def use_dedicated_threads[T, Handler](handler: T) -> T:
+def use_dedicated_threads[Handler](handler: Handler) -> Handler:
     """Mark a slow handler, so that its calls get their own threads and do not delay other calls."""
     setattr(handler, ASIDE, True)
     return handler

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from trilith.base.rpc.intake import Rejected
     from trilith.base.rpc.tokens import TokenChecker
 
-
 # Number types for requests and responses. Without a format, OpenAPI generators use 32 bits.
 Int64 = Annotated[int, msgspec.Meta(extra_json_schema={"format": "int64"})]
 Double = Annotated[float, msgspec.Meta(extra_json_schema={"format": "double"})]
@@ -138,7 +137,7 @@ class HttpService:
     origins: Sequence[str] = ()
 
 
-def decode_json_body[T, Request](decoder: msgspec.json.Decoder[T], body: bytes) -> T:
+def decode_json_body[Request](decoder: msgspec.json.Decoder[Request], body: bytes) -> Request:
     """Decode a JSON request body (see json_bodies.decode_request). Raises HttpError."""
     with translate_decode_errors(body):
         return json_bodies.decode_request(decoder, body)

@@ -82,7 +82,7 @@ def parse_json(body: bytes) -> Any:
     return value
 
 
-def decode_request[T, Request](decoder: msgspec.json.Decoder[T], body: bytes) -> T:
+def decode_request[Request](decoder: msgspec.json.Decoder[Request], body: bytes) -> Request:
     """Decode a request. Raises ValueError and RecursionError.
 
     A body that does not match the type exactly is converted: null members are dropped, member names match in any case
@@ -94,7 +94,7 @@ def decode_request[T, Request](decoder: msgspec.json.Decoder[T], body: bytes) ->
 
     kind: Any = decoder.type
     value = _normalize(parse_json(body), _type_info(kind))
-    request: T = msgspec.convert(value, kind, strict=False)
+    request: Request = msgspec.convert(value, kind, strict=False)
     return request
 
 

@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from google.protobuf.descriptor import Descriptor
     from google.protobuf.message import Message
 
-
 # Protobuf's wire types. A field's tag is its number << 3 | its wire type.
 _VARINT, _EIGHT_BYTES, _LENGTH, _GROUP, _GROUP_END, _FOUR_BYTES = range(6)
 _SIZES = {_EIGHT_BYTES: 8, _FOUR_BYTES: 4}
@@ -43,7 +42,7 @@ def is_repeated(field: Any) -> bool:
     return bool(field.is_repeated if is_new else field.label == field.LABEL_REPEATED)
 
 
-def parse_message[M: "Message"](kind: type[M], data: bytes) -> M:
+def parse_message[M: Message](kind: type[M], data: bytes) -> M:
     """Parse a protobuf message. Raises DecodeError with the name of the invalid field."""
     try:
         return kind.FromString(data)

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from trilith.cli.admin.progress import ProgressText
     from trilith.cluster.admin.client import AdminClient
 
-
 # The status polling interval. Operations that finish sooner cause no poll.
 _POLL_S = 0.5
 _CALL_TIMEOUT_S = 1.0

@@ -90,7 +90,7 @@ def _value_lengths(values: Column) -> np.ndarray[Any, np.dtype[np.int64]]:
     if pt.is_nested(kind) or pt.is_dictionary(kind) or pt.is_run_end_encoded(kind):
         raise RecordsError(f"arrow: cannot read dictionary- or run-encoded {kind}; decode it first")
     if pt.is_string_view(kind) or pt.is_binary_view(kind):
-        return np.frombuffer(values.buffers()[1] or b"", np.int32)[::4].astype(np.int64)  # type: ignore[arg-type]
+        return np.frombuffer(values.buffers()[1] or b"", np.int32)[::4].astype(np.int64)
     if pt.is_primitive(kind) or pt.is_null(kind):
         return np.full(len(values), 8, np.int64)
     lengths: Any = pc.call_function("binary_length", [values])

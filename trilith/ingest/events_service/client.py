@@ -6,7 +6,7 @@ import logging
 import threading
 import uuid
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, AnyStr
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import msgspec
@@ -204,9 +204,9 @@ class EventsClient(CloseOnExit):
         return response
 
 
-def _split_by_size[AnyStr: (bytes, str)](values: Iterable[AnyStr]) -> Iterator[list[AnyStr]]:
+def _split_by_size[Text: (bytes, str)](values: Iterable[Text]) -> Iterator[list[Text]]:
     """Group values into lists that each end once they reach _REQUEST_BYTES, counting one separator per value."""
-    part: list[AnyStr] = []
+    part: list[Text] = []
     size = 0
     for value in values:
         part.append(value)

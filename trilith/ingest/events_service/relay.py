@@ -122,10 +122,8 @@ class EventsRelay:
 
         `token` defaults to the job's own. Raises RelayError, or SpecError for unusable TLS or token files.
         """
-        response: pb.AppendResponse
         if request.producer:
-            response = self.call("Append", request, timeout_s, token)
-            return response
+            return self._send_append(request, timeout_s, token)
 
         try:
             producer, sequence = self._producers.pop()
@@ -135,11 +133,17 @@ class EventsRelay:
         request.producer = producer
         request.sequence = sequence + 1
         try:
-            response = self.call("Append", request, timeout_s, token)
+            response = self._send_append(request, timeout_s, token)
             response.is_repeated = False  # any retry was the relay's, not the caller's
             return response
         finally:
             self._producers.append((producer, sequence + 1))
+
+    def _send_append(
+        self, request: pb.AppendRequest, timeout_s: float, token: str | None
+    ) -> pb.AppendResponse:
+        response: pb.AppendResponse = self.call("Append", request, timeout_s, token)
+        return response
 
     def append_records(self, stream: str, records: pa.RecordBatch) -> None:
         """Append records that the job itself produced, such as impressions, and wait until they are durable.

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-
 # LMDB maps its file into memory. The map grows with the data, since address space may be limited.
 _FIRST_MAP_BYTES = 64 << 20
 # A scan prefetches the block around one in so many keys. A page holds at least two keys.

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import I32
+    from trilith.base.arrays import I32, I64
 
 # A segment is full at this many rows or bytes. At high rates, each step thus fills its own segment, which
 # is never merged or saved again.
@@ -46,7 +46,7 @@ class Segments:
     def __init__(
         self,
         load: Callable[[int], pa.RecordBatch] | None = None,
-        read: Callable[[int, I32], pa.RecordBatch] | None = None,
+        read: Callable[[int, I32 | I64], pa.RecordBatch] | None = None,
     ) -> None:
         """Create an empty store.
 
@@ -100,7 +100,7 @@ class Segments:
         self.newest = max(self.newest, number + 1)
         self._drop_if_unneeded(number)
 
-    def take(self, segments: I32, places: I32) -> pa.RecordBatch:
+    def take(self, segments: I32 | I64, places: I32 | I64) -> pa.RecordBatch:
         """Return row places[i] of segment segments[i], for each i. Columns that a segment lacks are null.
 
         At least one row must be requested.
@@ -126,7 +126,7 @@ class Segments:
         inverse_order[order] = np.arange(len(order))
         return taken.take(arrow_array(inverse_order))
 
-    def _read_rows(self, number: int, places: I32) -> pa.RecordBatch:
+    def _read_rows(self, number: int, places: I32 | I64) -> pa.RecordBatch:
         if self._read is not None and number not in self._loaded:
             rows = self._read(number, places)
             self._read_row_bytes = rows.get_total_buffer_size() // len(rows)
@@ -135,7 +135,7 @@ class Segments:
         self._read_row_bytes = self._segments[number].n_bytes // len(rows)
         return _take_rows(rows, places)
 
-    def release(self, segments: I32) -> None:
+    def release(self, segments: I32 | I64) -> None:
         """Mark rows as no longer needed, given each row's segment number. Unneeded segments are dropped."""
         numbers, counts = np.unique(segments, return_counts=True)
         for number, count in zip(numbers.tolist(), counts.tolist(), strict=True):
@@ -192,7 +192,7 @@ class Segments:
         return segment.parts[0]
 
 
-def _take_rows(rows: pa.RecordBatch, places: I32) -> pa.RecordBatch:
+def _take_rows(rows: pa.RecordBatch, places: I32 | I64) -> pa.RecordBatch:
     first = int(places[0])
     n = len(places)
     is_contiguous = places[-1] - first == n - 1 and (places[1:] > places[:-1]).all()

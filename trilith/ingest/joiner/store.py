@@ -310,7 +310,7 @@ class JoinStore:
         """Delete the saved copy of the last commit's examples, so that a restart does not append them again."""
         self._database.write(lambda transaction: transaction.delete(_EXAMPLES))
 
-    def load_columns(self, segment: int, places: I32) -> pa.RecordBatch:
+    def load_columns(self, segment: int, places: I32 | I64) -> pa.RecordBatch:
         """Load the columns of the impressions at these places of a segment, in this order."""
         wanted = np.sort(places)
         # The current slice starts at the segment's row `begin`, and holds wanted[first:end].

@@ -81,10 +81,10 @@ def corrected_times(offsets: I64, times: I64, jump_us: int, now_us: int) -> I64:
     return corrected
 
 
-def _is_more_precise(times: I64, neighbor_us: int) -> Bool:
+def _is_more_precise(times: I64, neighbor_us: np.int64) -> Bool:
     """Mark exact times, such as those of item calls, that are ahead only because a neighbor has just a date or an hour."""
     # In every time zone, hours begin on a quarter hour of UTC. The neighbor may be from the previous day.
-    is_coarse = neighbor_us % (15 * _MINUTE_US) == 0
+    is_coarse = bool(neighbor_us % (15 * _MINUTE_US) == 0)
     return (times < neighbor_us + 2 * _DAY_US) & (times % _MINUTE_US > 0) & is_coarse
 
 

@@ -15,9 +15,9 @@ def close_stream(items: object) -> None:
         close()
 
 
-def map_stream[ResultT, T, Item, Result](
-    function: Callable[[T], ResultT], items: Iterable[T]
-) -> Iterator[ResultT]:
+def map_stream[Item, Result](
+    function: Callable[[Item], Result], items: Iterable[Item]
+) -> Iterator[Result]:
     """Yield `function` of each item. Unlike map(), this closes `items` if it is closed or if `function` raises."""
     try:
         for item in items:

@@ -16,7 +16,6 @@ from trilith.ingest.stream.closing import close_stream
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-
 logger = logging.getLogger(__name__)
 
 # How long close() waits for the item in progress, because a source may block forever.

@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
     from trilith.ingest.stream.events import EventChunk
 
-
 # Read-ahead records take at most this much disk space for each reader.
 MOST_SPILLED_BYTES = 4 << 30
 # A file is freed only as a whole, so a Spill starts a new one at this size.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 
@@ -92,8 +92,8 @@ def compare_losses(
 
 def log_losses(probabilities: F64, labels: F32) -> F64:
     clipped = probabilities.clip(_LEAST_PROBABILITY, 1 - _LEAST_PROBABILITY)
-    losses: F64 = -(labels * np.log(clipped) + (1 - labels) * np.log1p(-clipped))
-    return losses
+    losses = -(labels * np.log(clipped) + (1 - labels) * np.log1p(-clipped))
+    return cast("F64", losses)  # NumPy's stubs do not know that float32 * float64 is float64
 
 
 def log_odds(probabilities: F32) -> F64:

@@ -111,7 +111,7 @@ def find_summary_leak(summarize: Callable[[F64], Iterable[Any]], labels: F64) ->
     summarize: Gets the centered labels, with 0 for the tested rows. Returns arrays of one number per row.
     """
     is_tested = (np.random.default_rng(0).random(len(labels)) >= 0.5) | np.isnan(labels)
-    fitted_mean = labels[~is_tested].sum() / max((~is_tested).sum(), 1)
+    fitted_mean = labels[~is_tested].sum() / max(int((~is_tested).sum()), 1)
     for summary in summarize(np.where(is_tested, 0, labels - fitted_mean)):
         leak = find_leak(summary[is_tested], labels[is_tested], is_number=True)
         if leak is not None:
@@ -216,7 +216,7 @@ def sorted_codes(values: F64 | I64) -> I64:
     return np.where(np.isnan(values), 0, np.unique(values, return_inverse=True)[1] + 1)
 
 
-def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
+def _one_sided_leak(positives: F64, negatives: F64) -> Leak | None:
     """Detect values that occur in only one class. The arguments count each value, the missing one first."""
     if len(positives) < 2:
         return None
@@ -234,7 +234,7 @@ def _one_sided_leak(positives: I64, negatives: I64) -> Leak | None:
     return None
 
 
-def _is_set_only_for(counts: I64, other_counts: I64) -> bool:
+def _is_set_only_for(counts: F64, other_counts: F64) -> bool:
     """Return whether only the class of `counts` has values, apart from a default such as 0 or "none"."""
     # The default is the other class's most frequent value. Adding 1 turns its index in the slice into a code.
     default = int(other_counts[_PRESENT].argmax()) + 1
@@ -245,14 +245,14 @@ def _is_set_only_for(counts: I64, other_counts: I64) -> bool:
     )
 
 
-def _has_pure_value(counts: I64, other_counts: I64) -> bool:
+def _has_pure_value(counts: F64, other_counts: F64) -> bool:
     """Return whether one value, which may be the missing one, occurs almost only in the class of `counts`."""
     # Among several values, one is often pure for honest reasons, so it must cover more of its class.
     purest = np.argmax(counts / (other_counts + 1), keepdims=True)
     return _are_pure(purest, counts, other_counts, coverage=0.2)
 
 
-def _are_pure(values: slice | I64, counts: I64, other_counts: I64, *, coverage: float) -> bool:
+def _are_pure(values: slice | I64, counts: F64, other_counts: F64, *, coverage: float) -> bool:
     """Return whether some values cover at least a share of one class, and hardly occur in the other class.
 
     values: The codes of these values.

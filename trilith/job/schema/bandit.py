@@ -15,7 +15,7 @@ from trilith.job.schema.parameters import TableSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.model.bandit.features import HEADS, Head
 from trilith.model.features import Cross
-from trilith.model.features.feature import Pooling  # pydantic reads it
+from trilith.model.features.feature import Pooling
 from trilith.model.loss import FakeNegativeWeighted
 
 if TYPE_CHECKING:

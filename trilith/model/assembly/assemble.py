@@ -16,7 +16,7 @@ import pyarrow as pa
 from trilith.model.assembly.catalog_updates import CLEARED, UpdateRule, read_cleared
 from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.batch import Batch, FidColumn
-from trilith.model.columns.arrow import is_list, null_mask, to_simplest_type
+from trilith.model.columns.arrow import is_list, null_mask, to_simplest_type, to_string_list
 from trilith.model.columns.values import as_strings, format_scalar
 from trilith.model.features.categorical import Categorical, MultiValued
 from trilith.model.features.entries import is_missing
@@ -359,7 +359,7 @@ def _list_row_mask(rows: InputRows, feature: MultiValued) -> Bool:
     column = to_simplest_type(rows.column(feature.name, feature.column))
     if is_list(column.type):
         return ~null_mask(column)
-    return np.array([text == "[]" for text in as_strings(column)[0].to_pylist()], np.bool_)
+    return np.array([text == "[]" for text in to_string_list(as_strings(column)[0])], np.bool_)
 
 
 def _drop_rejected(
@@ -428,25 +428,25 @@ def concat_batches(batches: Sequence[Batch]) -> Batch:
     )
 
 
-def _concat_present[T: np.generic, Scalar: np.generic](
-    parts: Sequence[npt.NDArray[T] | None],
-) -> npt.NDArray[T] | None:
+def _concat_present[Scalar: np.generic](
+    parts: Sequence[npt.NDArray[Scalar] | None],
+) -> npt.NDArray[Scalar] | None:
     """Concatenate the parts that are not None. Return None if all are."""
     present = [part for part in parts if part is not None]
     return np.concatenate(present) if present else None
 
 
-def _concat_if_complete[T: np.generic, Scalar: np.generic](
-    parts: Sequence[npt.NDArray[T] | None],
-) -> npt.NDArray[T] | None:
+def _concat_if_complete[Scalar: np.generic](
+    parts: Sequence[npt.NDArray[Scalar] | None],
+) -> npt.NDArray[Scalar] | None:
     """Concatenate the parts, or return None if any is None."""
     present = [part for part in parts if part is not None]
     return np.concatenate(present) if len(present) == len(parts) else None
 
 
-def _concat_with_zeros[T: np.generic, Scalar: np.generic](
-    parts: Sequence[npt.NDArray[T] | None], sizes: Sequence[int]
-) -> npt.NDArray[T] | None:
+def _concat_with_zeros[Scalar: np.generic](
+    parts: Sequence[npt.NDArray[Scalar] | None], sizes: Sequence[int]
+) -> npt.NDArray[Scalar] | None:
     """Concatenate the parts, with zeros in place of those that are None. Return None if all are."""
     dtypes = [part.dtype for part in parts if part is not None]
     if not dtypes:

@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import as_lists, is_list, null_mask, to_simplest_type
+from trilith.model.columns.arrow import (
+    as_lists,
+    is_list,
+    null_mask,
+    to_simplest_type,
+    to_string_list,
+)
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings, to_identifiers
 from trilith.model.fids import MISSING_IDENTITY, column_fids
@@ -40,7 +46,7 @@ def read_cleared(rows: InputRows, features: Iterable[Feature]) -> npt.NDArray[np
     """
     if not rows.has_typed_column(CLEARED):
         return None
-    texts = as_strings(rows.column(CLEARED, CLEARED))[0].to_pylist()
+    texts = to_string_list(as_strings(rows.column(CLEARED, CLEARED))[0])
     attributes = [feature for feature in features if feature.attribute_of]
     mask_by_text = {
         text: tuple(feature.columns[0] in (text or "").split("\t") for feature in attributes)

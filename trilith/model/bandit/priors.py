@@ -12,7 +12,7 @@ were added to the model in the same generation or earlier (model.bandit.generati
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
@@ -82,8 +82,8 @@ def weight_precisions(variable: F32, initial_variances: F32) -> F32:
 def head_precisions(variable: F32, initial_variances: F32) -> F32:
     """Return the current prior precisions of the heads' parts, as float32[fields, 3]."""
     steps = np.rint(_log_variances(variable) / _ROUNDING)
-    precisions: F32 = np.exp(-_ROUNDING * steps) / initial_variances
-    return precisions
+    precisions = np.exp(-_ROUNDING * steps) / initial_variances
+    return cast("F32", precisions)  # NumPy's stubs infer float64
 
 
 def prior_gradients(slopes: F64, variable: F32, *, has_fake_negatives: bool) -> F32:

@@ -64,6 +64,12 @@ def text_buffers(column: Column) -> tuple[I32, U8]:
     return starts, text
 
 
+def to_string_list(column: Column) -> list[str | None]:
+    """Return the values of a string column as Python objects."""
+    texts: list[Any] = column.to_pylist()
+    return texts
+
+
 def take_rows(column: Column, rows: I64) -> Column:
     """Select rows (int64[k]) from a column. The index -1 gives null."""
     absent = rows < 0

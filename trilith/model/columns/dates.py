@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from trilith.base.units import timestamp_us
+from trilith.model.columns.arrow import to_string_list
 from trilith.model.columns.values import as_strings
 
 if TYPE_CHECKING:
@@ -22,10 +23,10 @@ _EXCEL_DAY_OF_1970 = 25_569
 
 def dates_to_seconds(column: Column, pattern: str) -> Column:
     """Return a column as strings, in which each date is replaced with its seconds since 1970."""
-    texts = as_strings(column)[0].to_pylist()
+    texts = to_string_list(as_strings(column)[0])
     seconds = {text: date_seconds(text, pattern) for text in {*texts} if text}
     numbers = {text: str(number) for text, number in seconds.items() if number is not None}
-    return pa.array([numbers.get(text, text) for text in texts], pa.string())
+    return pa.array([numbers.get(text or "", text) for text in texts], pa.string())
 
 
 def date_seconds(text: str, pattern: str) -> int | None:

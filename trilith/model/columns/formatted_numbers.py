@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
+from trilith.model.columns.arrow import to_string_list
 from trilith.model.columns.values import as_strings, python_value
 
 if TYPE_CHECKING:
@@ -51,9 +52,9 @@ _NUMBER = re.compile(r"[-+]?(?:[1-9]\d{0,2}(?:[,'\s]\d{2,3})*[,'\s]\d{3}|\d+)(?:
 
 def parse_formatted_numbers(column: Column) -> F64:
     """Parse a string column of formatted numbers as float64[n], with NaN for invalid or ambiguous ones."""
-    texts = column.to_pylist()
+    texts = to_string_list(column)
     numbers = {text: parse_formatted_number(text) for text in set(texts) if text}
-    return np.array([numbers.get(text) for text in texts], np.float64)
+    return np.array([numbers.get(text or "") for text in texts], np.float64)
 
 
 def ambiguous_number_mask(column: Column, among: Bool) -> Bool:
@@ -107,7 +108,7 @@ def _to_ascii_digits(text: str) -> str:
 
 def remove_units(column: Column, number_format: str) -> Column:
     """Rewrite the strings that fit a format as plain numbers. Others, as with another unit, stay unchanged."""
-    texts = as_strings(column)[0].to_pylist()
+    texts = to_string_list(as_strings(column)[0])
     plain = {text: _remove_unit(text, number_format) for text in {*texts} if text}
     return pa.array([plain.get(text or "") or text for text in texts], pa.string())
 

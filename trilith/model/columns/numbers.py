@@ -165,7 +165,8 @@ def _missing_value_strings(missing: MissingStrings) -> Column:
 def missing_numbers(missing: MissingStrings) -> tuple[float, ...]:
     """Return the numbers configured as missing values. By default there are none."""
     numbers, _ = cast_or_null(_missing_value_strings(missing), pa.float64(), _NUMBER)
+    values: list[Any] = numbers.to_pylist()
     # `value == value` leaves out NaN.
-    markers = [value for value in numbers.to_pylist() if value is not None and value == value]
+    markers = [value for value in values if value is not None and value == value]
     # A marker that is a fraction must also match in a float32 column, if fractions are rounded.
     return tuple({*markers, *missing.round(markers)})

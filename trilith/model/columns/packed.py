@@ -100,7 +100,9 @@ def unpack_columns(records: pa.RecordBatch) -> pa.RecordBatch:
 def coalesce_columns(columns: Iterable[Column | None]) -> Column:
     """Return each row's first value that is not null. At least one column must be given."""
     present = [column for column in columns if column is not None]
-    merged: Column = present[0] if len(present) == 1 else pc.coalesce(*unify_types(present))
+    if len(present) == 1:
+        return present[0]
+    merged: Column = pc.call_function("coalesce", unify_types(present))
     return merged
 
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilith.base.units import timestamp_us
-from trilith.model.columns.arrow import null_mask, take_rows, to_int64_filled
+from trilith.model.columns.arrow import null_mask, take_rows, to_int64_filled, to_string_list
 from trilith.model.columns.zone_names import ZONE_NAME, find_zone
 
 if TYPE_CHECKING:
@@ -150,7 +150,9 @@ class TimePattern:
             if letter not in fields:
                 return np.full(len(texts), default, np.int64)
             digits: Any = pc.utf8_trim_whitespace(fields[letter])
-            return to_int64_filled(pc.if_else(pa.array(is_valid), digits, "0").cast(pa.int64()))
+            is_chosen: Any = pa.array(is_valid)
+            filled: Any = pc.if_else(is_chosen, digits, "0")
+            return to_int64_filled(filled.cast(pa.int64()))
 
         days, is_valid_date = self._days_since_epoch(field_values, fields)
         hours = field_values("H")
@@ -278,7 +280,7 @@ def _named_zones_to_utc(local_us: I64, names: Any, zone: Zone | None) -> I64:
 def _parse_each(texts: Column, read: Callable[[str], int]) -> I64:
     """Parse strings one by one with `read`, treating ValueError as UNREADABLE."""
     times = np.full(len(texts), UNREADABLE, np.int64)
-    for row, text in enumerate(texts.to_pylist()):
+    for row, text in enumerate(to_string_list(texts)):
         try:
             times[row] = UNREADABLE if text is None else read(text)
         except ValueError:

@@ -9,13 +9,12 @@ from trilith.model.columns.times import LIMIT_US
 if TYPE_CHECKING:
     from trilith.base.arrays import I64, Bool
 
-
 # The years 1990 to 2106 in seconds. As microseconds, these numbers and their thousandfold are two short periods in
 # early 1970. Other times of 1970 stay valid, for simulations that count from 0.
 _FIRST_S, _END_S = 631_152_000, LIMIT_US // 1_000_000
 
 
-def is_wrong_unit[T: (int, I64), Times: (int, "I64")](times_us: T) -> bool | Bool:
+def is_wrong_unit[Times: (int, I64)](times_us: Times) -> bool | Bool:
     """Return whether timestamps meant as microseconds look like seconds or milliseconds, or are out of range."""
     return (
         _is_plausible(times_us, 1)
@@ -38,5 +37,5 @@ def wrong_unit_message(time_us: int) -> str:
     return f"event_ts_us is {time_us}, which is not between 1970 and 2106; {wanted}"
 
 
-def _is_plausible[T: (int, I64), Times: (int, "I64")](times: T, per_s: int) -> bool | Bool:
+def _is_plausible[Times: (int, I64)](times: Times, per_s: int) -> bool | Bool:
     return (times >= _FIRST_S * per_s) & (times < _END_S * per_s)

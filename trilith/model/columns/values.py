@@ -260,7 +260,8 @@ def _decode_utf8_column(column: Column) -> tuple[Column, Bool | None]:
     try:
         text: Column = column.cast(pa.string())
     except pa.ArrowInvalid:
-        decoded = [_decode_or_none(value) for value in column.to_pylist()]
+        values: list[Any] = column.to_pylist()
+        decoded = [_decode_or_none(value) for value in values]
         failed = np.array([text is None for text in decoded]) & ~null_mask(column)
         return pa.array(decoded, pa.string()), failed
     return text, None

@@ -14,7 +14,7 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.types as pt
 
-from trilith.model.columns.arrow import take_rows, to_simplest_type
+from trilith.model.columns.arrow import take_rows, to_simplest_type, to_string_list
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
 
@@ -44,7 +44,7 @@ def read_exact_numbers(column: Column, missing: MissingStrings) -> Exact:
 
     rows = np.flatnonzero((np.abs(values) >= LEAST_ROUNDED) & (np.abs(values) <= MOST_ROUNDED))
     if len(rows):
-        texts = as_strings(take_rows(column, rows))[0].to_pylist()
+        texts = to_string_list(as_strings(take_rows(column, rows))[0])
         for row, text in zip(rows.tolist(), texts, strict=True):
             if digits := _INTEGER.fullmatch(text or ""):
                 exact.imag[row] = int(digits[1]) - int(values[row])

@@ -413,13 +413,14 @@ class Bucketised(FidFeature):
         values = rows.missing.round(values)
         if self.boundaries is not None:
             edges: F64 = _cached_boundaries(rows.missing, self.boundaries)
-            return edges.searchsorted(values, side="right")
+            indices: I64 = edges.searchsorted(values, side="right")
+            return indices
         if self.buckets == "log2":
             size = np.floor(np.log2(1.0 + np.abs(values)))
-            return np.copysign(size, values).astype(np.int64)
+            return np.asarray(np.copysign(size, values), np.int64)
         small = np.clip(np.floor(values), -_LARGEST_BUCKET, 2.0)
         large = np.floor(np.square(np.log(np.maximum(values, 1.0)))) + 3.0
-        return np.where(values > 2.0, large, small).astype(np.int64)
+        return np.asarray(np.where(values > 2.0, large, small), np.int64)
 
 
 def _reject_invalid_numbers(

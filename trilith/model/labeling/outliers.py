@@ -143,7 +143,7 @@ def neutralize_outliers(
         _warn_about_outliers(outliers, int(stored[0, _LIMITED]), low, high)
 
         # The sample has the layout of a row: SEEN, _LIMITED, and the extremes from _KEPT on.
-        sample = np.append((is_new.sum(), len(outliers)), new)
+        sample = np.append(np.array([is_new.sum(), len(outliers)]), new)
         updates[extremes_variable_name(label)] = sample.astype(np.float32)[None]
 
         # A model on top of a base model has no label statistics.
@@ -170,7 +170,7 @@ def neutralize_outliers(
     return batch, updates
 
 
-def _stats_include_outlier(stats: F32, seen: float, old: F32, low: float, high: float) -> bool:
+def _stats_include_outlier(stats: F32, seen: np.float32, old: F32, low: float, high: float) -> bool:
     """Return whether an earlier label passed as usual, but is an outlier by the new bounds `low` and `high`.
 
     seen, old: The number of earlier labels, and their sorted extremes.
@@ -180,7 +180,7 @@ def _stats_include_outlier(stats: F32, seen: float, old: F32, low: float, high: 
         return False
 
     # Column 0 of the statistics is their count. Mature ones restart only for a gross outlier.
-    is_mature = max(seen, stats[..., 0].max()) >= _YOUNG
+    is_mature = seen >= _YOUNG or stats[..., 0].max() >= _YOUNG
     margin = _GROSS * (high - low) if is_mature else 0.0
     accepted_low, accepted_high = _inlier_bounds(old)
     return accepted_low < low - margin or accepted_high > high + margin

@@ -175,10 +175,10 @@ class MultiHeadDeepFm:
 
             # Backpropagate through the gate's softmax.
             if self._has_gates:
-                scores = np.stack([bottom @ out for bottom in bottoms], axis=1)
+                scores: F32 = np.stack([bottom @ out for bottom in bottoms], axis=1)
                 gate = gates[number]
-                mean = (gate * scores).sum(axis=1, keepdims=True)
-                dscores = errors[:, None] * gate * (scores - mean)
+                mean: F32 = (gate * scores).sum(axis=1, keepdims=True)
+                dscores: F32 = errors[:, None] * gate * (scores - mean)
                 grads[f"{head}.gate"] = x.T @ dscores
                 dx += dscores @ inputs.dense[f"{head}.gate"].T
 

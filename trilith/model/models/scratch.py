@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32
     from trilith.model.batch import Inputs
 
-
 _LINE_BYTES = 64
 _FLOAT_BYTES = 4
 

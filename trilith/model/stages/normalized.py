@@ -187,7 +187,7 @@ class BaseRate:
         is_weighted = sampling is not None and sampling.negative_weight > 1
         # The class Loss itself, without its subclasses, is the plain logistic loss.
         if inputs.batch.weights is not None and type(self._loss) is Loss:
-            is_weighted |= inputs.batch.weights.max(initial=0) > _HEAVY_WEIGHT
+            is_weighted |= bool(inputs.batch.weights.max(initial=0) > _HEAVY_WEIGHT)
 
         if is_weighted and self._uses_observed_mean:
             labels_so_far = inputs.dense[self._loss.variable][0]

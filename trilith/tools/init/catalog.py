@@ -423,7 +423,8 @@ class CatalogDrafter(RecommenderDrafter):
         if _most_match(_OBJECTS, column.values[:_PROBED_VALUES]):
             return ExcludedColumn(name, Exclusion.UNREADABLE, "it holds objects")
 
-        is_unique = len(column.values) > UNIQUE_SHARE * max(described_items, column.present.sum())
+        described_rows = int(column.present.sum())
+        is_unique = len(column.values) > UNIQUE_SHARE * max(described_items, described_rows)
         if is_unique and kind == "categorical" and not column.has_name_in(GROUPS):
             return ExcludedColumn(name, Exclusion.UNINFORMATIVE, "few items share a value")
         return None

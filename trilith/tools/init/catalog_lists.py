@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from trilith.job.data_notes.note import Note, NoteKind
 from trilith.job.recipe.examples import FORMATS_WITHOUT_LISTS
-from trilith.model.columns.arrow import as_lists
+from trilith.model.columns.arrow import as_lists, to_string_list
 from trilith.model.columns.values import as_strings
 from trilith.tools.init.features import UNIT_SEPARATOR
 
@@ -89,4 +89,4 @@ def _list_elements(catalog: Draft, name: str) -> list[str]:
         return []
 
     elements, _ = as_strings(as_lists(column.column).values)
-    return [element for element in elements.unique().to_pylist() if element]
+    return [element for element in to_string_list(elements.unique()) if element]

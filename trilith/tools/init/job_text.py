@@ -72,7 +72,7 @@ def add_paths(draft: Draft, data: str, folder: Path, name: str) -> Draft:
         path = str(PurePosixPath(path, draft.sample.pattern))
 
     source = draft.sections["source"]
-    sections = draft.sections | {
+    sections: dict[str, Any] = draft.sections | {
         "source": {"format": source["format"], "path": path} | source,
         "store": {"url": store_path(name)},
     }

@@ -10,6 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.engine.engine import Engine
+from trilith.ingest.arrow import arrow_array
 from trilith.ingest.errors import UnusableDataError
 from trilith.ingest.sources.memory import MemorySource
 from trilith.job.data_notes.condense import relevant_notes
@@ -92,7 +93,7 @@ def try_draft(draft: Draft, job: LoadedJob, clock: Clock, *, keep_going: bool) -
     most_records = _record_limit(plan, sample)
     records = sample.records
     if draft.label is not None and draft.label.target is not None:
-        records = records.filter(pa.array(~np.isnan(draft.label.target)))
+        records = records.filter(arrow_array(~np.isnan(draft.label.target)))
     random_rows = np.random.default_rng(0).permutation(len(records))[:most_records]
     examples = records.take(np.sort(random_rows))
     if plan.examples.explode is not None:

@@ -34,7 +34,7 @@ def has_count_name(column: ColumnProfile) -> bool:
 def has_count_values(column: ColumnProfile) -> bool:
     """Return whether a column holds more than two different integers, none of them negative."""
     numbers = np.zeros(0) if column.numbers is None else column.numbers[~np.isnan(column.numbers)]
-    return len(np.unique(numbers)) > 2 and numbers.min() >= 0 and not (numbers % 1).any()
+    return len(np.unique(numbers)) > 2 and bool(numbers.min() >= 0) and not (numbers % 1).any()
 
 
 def counts_examples(column: ColumnProfile, label: Label, others: Iterable[ColumnProfile]) -> bool:

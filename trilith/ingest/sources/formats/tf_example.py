@@ -131,7 +131,7 @@ def _read_column(data: U8, cells: I64, sizes: I64, faults: U8) -> Any:
         records = np.tile(np.arange(len(faults)), len(kinds)).repeat(np.diff(ends).ravel())
         values = take_rows(pa.concat_arrays(unify_types(parts)), np.argsort(records, kind="stable"))
 
-    offsets = ends.sum(axis=0)
+    offsets: Any = ends.sum(axis=0)  # Arrow accepts a NumPy array, but its stubs do not
     lengths = np.diff(offsets)
     if lengths.max(initial=0) > 1:
         return pa.ListArray.from_arrays(offsets, values, mask=pa.array(lengths == 0))

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import yaml
 
-from trilith.model.columns.arrow import take_rows
+from trilith.model.columns.arrow import take_rows, to_string_list
 from trilith.model.columns.values import as_strings
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ def find_name(names: str, columns: Collection[str]) -> str:
 def cells_of(names: str, columns: Mapping[str, Column]) -> list[str]:
     """Return the cells of a column as strings, or none if the file lacks it."""
     name = find_name(names, columns)
-    return [cell or "" for cell in as_strings(columns[name])[0].to_pylist()] if name else []
+    return [cell or "" for cell in to_string_list(as_strings(columns[name])[0])] if name else []
 
 
 def match_rows(rules: Rules, columns: Mapping[str, Column]) -> Bool:

@@ -15,7 +15,7 @@ from trilith.ingest.sources.nested.json_values import (
     get_member,
     nested_field_names,
 )
-from trilith.model.columns.values import unify_types
+from trilith.model.columns.packed import coalesce_columns
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -105,5 +105,4 @@ def unwrap_typed_values(column: Any) -> ArrowArray:
     used = [array for array in typed if array.null_count < len(array)]
     if not used:
         used = [typed[0] if typed else column]
-    merged: ArrowArray = pc.coalesce(*unify_types(used)) if len(used) > 1 else used[0]
-    return merged
+    return coalesce_columns(used)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from dataclasses import dataclass, replace
 from tempfile import gettempdir
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 import numpy as np
@@ -190,7 +190,7 @@ class OrderedReader(Reader):
         usable = np.ones(len(keys), np.bool_)
         usable[list(unusable)] = False
         try:
-            order = pc.sort_indices(keys.filter(pa.array(usable)))
+            order = pc.sort_indices(keys.filter(arrow_array(usable)))
         except (pa.ArrowNotImplementedError, TypeError) as error:
             raise SourceError(
                 file.partition,
@@ -243,7 +243,7 @@ def _to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
 
 def _text_to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
     """Parse strings as numbers if at least half of them are, or else likewise as times. Otherwise keep them."""
-    numeric = pc.match_substring_regex(column, _NUMBER)
+    numeric: Any = pc.match_substring_regex(column, _NUMBER)
     are_numbers = _as_mask(numeric)
     if 2 * are_numbers.sum() < len(column):
         times = parse_times(column, ISO)
@@ -252,7 +252,7 @@ def _text_to_sortable(column: ArrowArray) -> tuple[ArrowArray, Bool]:
             return arrow_array(times), are_times
         return column, _as_mask(pc.not_equal(column, pa.scalar("")))
 
-    numbers = pc.if_else(numeric.fill_null(False), column, "0")
+    numbers: Any = pc.if_else(numeric.fill_null(False), column, "0")
     try:
         return numbers.cast(pa.int64()), are_numbers
     except pa.ArrowInvalid:  # fractions, or beyond 64 bits

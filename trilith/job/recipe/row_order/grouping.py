@@ -138,7 +138,7 @@ def _sample_with_ties(inputs: RecipeInputs, columns: Sequence[str]) -> pa.Record
 
 def _has_one_time(times: pa.Array[Any]) -> bool:
     """Return whether nearly all records have the same time."""
-    counts = times.value_counts().field("counts").to_numpy()  # type: ignore[attr-defined]
+    counts = times.value_counts().field("counts").to_numpy()
     return bool(counts.max() > _ONE_TIME_SHARE * len(times))
 
 

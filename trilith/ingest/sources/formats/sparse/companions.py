@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
+from trilith.ingest.arrow import join_strings
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.formats.sparse.column_names import FILE_WEIGHT
 from trilith.ingest.sources.text.records import Framing, RecordScanner
@@ -55,7 +55,7 @@ class Companion:
             return pa.array(self.numbers[lines])
         # Each file numbers its slates from 0, so the ID includes the file's name.
         slates: Any = pa.array(self.numbers.searchsorted(lines, "right")).cast(pa.string())
-        return pc.binary_join_element_wise(self.data.partition, slates, ":")
+        return join_strings(self.data.partition, slates, separator=":")
 
     def check_line_count(self, lines: int, offset: int, *, has_ended: bool) -> None:
         """Raise SourceError at `offset` if the data's `lines` so far show that the two files do not match."""

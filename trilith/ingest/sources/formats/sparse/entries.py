@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilith.ingest.arrow import arrow_array, join_strings
 from trilith.ingest.sources.formats.sparse.column_names import (
     MOST_DIGITS,
     FieldList,
@@ -86,7 +87,7 @@ class Entries:
         if not self.has_fields:
             return self.key_texts
         indices = _without_leading_zeros(self._spelled_indices)
-        return pc.binary_join_element_wise(self.key_texts, indices, "i")
+        return join_strings(self.key_texts, indices, separator="i")
 
     @cached_property
     def is_set(self) -> Bool:
@@ -234,13 +235,13 @@ def _is_closed_list(column: EntryColumn) -> bool:
 def _format_entries(ids: Any, values: F64, kind: str) -> Any:
     """Return the strings of nonzero entries in a list of this kind, such as f3, f3~5e-1 or f3:0.5."""
     if kind == "ids":
-        return pc.binary_join_element_wise("f", ids, "")
+        return join_strings("f", ids)
     if kind == "bins":
-        return pc.binary_join_element_wise("f", ids, _bin_suffixes(values), "")
+        return join_strings("f", ids, _bin_suffixes(values))
 
     if kind == "log_entries":
         values = np.sign(values) * np.log2(1 + np.abs(values))
-    texts = pc.binary_join_element_wise("f", ids, ":", pa.array(values).cast(pa.string()), "")
+    texts = join_strings("f", ids, ":", pa.array(values).cast(pa.string()))
     # Write f1:2.0, because f1:2 looks like one ID.
     return pc.replace_substring_regex(texts, r":-?\d+$", r"\0.0")
 
@@ -254,8 +255,8 @@ def _bin_suffixes(values: F64) -> Any:
 
     digit_texts = pa.array(digits.astype(np.int64)).cast(pa.string())
     exponent_texts = pa.array(exponents.astype(np.int64)).cast(pa.string())
-    suffixes = pc.binary_join_element_wise("~", digit_texts, "e", exponent_texts, "")
-    return pc.replace_substring(suffixes, "~1e0", "").take(pa.array(codes))
+    suffixes = join_strings("~", digit_texts, "e", exponent_texts)
+    return pc.replace_substring(suffixes, "~1e0", "").take(arrow_array(codes))
 
 
 def _is_in(texts: Any, wanted: Collection[str]) -> Bool:

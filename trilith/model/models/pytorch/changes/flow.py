@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.changes.owner_sets import OwnerBits, OwnerSet, OwnerSets
     from trilith.model.models.pytorch.changes.trace import Trace
 
-type ElementIds = "NDArray[np.signedinteger[Any]]"
+type ElementIds = NDArray[np.signedinteger[Any]]
 
 # Apart from views, these operators only move the elements of the arguments below.
 _MOVING_OPERATORS = re.compile(

@@ -67,12 +67,12 @@ def whole_move(source: str, shape: Sequence[int]) -> Move:
     return Move(source, [AxisMatch(np.arange(size), np.arange(size)) for size in shape or (1,)])
 
 
-def match_equal_keys[ItemT, Item](
-    old: Mapping[ItemT, Hashable], new: Mapping[ItemT, Hashable], matches: Mapping[ItemT, ItemT]
-) -> dict[ItemT, ItemT]:
+def match_equal_keys[Item](
+    old: Mapping[Item, Hashable], new: Mapping[Item, Hashable], matches: Mapping[Item, Item]
+) -> dict[Item, Item]:
     """Extend a map from new to old items by the unmatched items with equal keys, in order."""
     taken = set(matches.values())
-    free: dict[Hashable, deque[ItemT]] = defaultdict(deque)
+    free: dict[Hashable, deque[Item]] = defaultdict(deque)
     for item, key in old.items():
         if item not in taken:
             free[key].append(item)
@@ -84,7 +84,7 @@ def match_equal_keys[ItemT, Item](
     return extended
 
 
-def with_counts[ItemT, Item](keys: Mapping[ItemT, Hashable]) -> dict[ItemT, Hashable]:
+def with_counts[Item](keys: Mapping[Item, Hashable]) -> dict[Item, Hashable]:
     """Add its frequency to each key, so that only groups of equal size match."""
     counts = Counter(keys.values())
     return {item: (key, counts[key]) for item, key in keys.items()}

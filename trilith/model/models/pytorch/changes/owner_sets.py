@@ -6,7 +6,7 @@ A set is a Python integer with one bit for each owner, so `|` is a union and `&`
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 type OwnerSet = int
 # An array of sets. Its dtype is `object`, because a module can have more than 64 owners.
-type OwnerSets = "NDArray[Any]"
+type OwnerSets = NDArray[Any]
 type OwnerKind = Literal["feature", "label", "variable", "operator"]
 
 # This bit marks a value that depends on some input, even if it belongs to no single feature.
@@ -58,7 +58,8 @@ class OwnerBits:
         def rename(owners: OwnerSet) -> OwnerSet:
             return (owners & others) | sum(new for old, new in bits.items() if owners & old)
 
-        return np.frompyfunc(rename, 1, 1)
+        # NumPy's stubs do not show that the result is an array if the argument is one.
+        return cast("Callable[[OwnerSets], OwnerSets]", np.frompyfunc(rename, 1, 1))
 
 
 def intersection(sets: OwnerSets) -> OwnerSet:

@@ -87,7 +87,7 @@ class Constant:
         return isinstance(self.values, list) or is_scalar or 0 in self.shape
 
 
-type Argument = "Reference | TorchName | Constant | float | str | list[Argument] | None"
+type Argument = Reference | TorchName | Constant | float | str | list[Argument] | None
 
 
 class Step(NamedTuple):
