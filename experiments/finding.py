@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import re
 import sys
 from concurrent.futures import ProcessPoolExecutor
@@ -161,7 +162,8 @@ def each[T](run: Callable[..., T], *choices: Sequence[Any]) -> npt.NDArray[Any]:
         [options[i] for options, i in zip(choices, at, strict=True)] for at in np.ndindex(*shape)
     ]
     found: list[T] = []
-    with ProcessPoolExecutor(available_cpus()) as pool:
+    # Forked processes inherit the data that this one has loaded.
+    with ProcessPoolExecutor(available_cpus(), multiprocessing.get_context("fork")) as pool:
         for result in pool.map(run, *zip(*tasks, strict=True)):
             found.append(result)
             if len(found) * 10 // len(tasks) > (len(found) - 1) * 10 // len(tasks):

@@ -28,8 +28,6 @@ GENERATORS = ("grpcio-tools", "mypy-protobuf")
 
 # The generated code refuses to be imported under an older grpcio than this line states.
 GRPC_FLOOR = re.compile(r"^GRPC_GENERATED_VERSION = '([\d.]+)'$", re.MULTILINE)
-# protobuf 5 generates the same code, except for the version in this check (docs/design/rpc.md#transport).
-PROTOBUF_CHECK = re.compile(rb"from .* import runtime_version .*\n|_runtime_version\.Val[^)]*\)\n")
 # Each method has a type variable with two constraints, and mypy would check all their combinations.
 CONSTRAINTS = re.compile(rb"(?<=Type',\n)    grpc\..*?(?=    default=)", re.DOTALL)
 
@@ -53,7 +51,7 @@ def compile_stubs(out: Path) -> dict[str, bytes]:
         str(path.relative_to(out)).replace("worker/events", "ingest/events"): re.sub(
             rb"trilith\.worker(?=( import |\.)events_pb2)",
             b"trilith.ingest",
-            CONSTRAINTS.sub(b"", PROTOBUF_CHECK.sub(b"", path.read_bytes())),
+            CONSTRAINTS.sub(b"", path.read_bytes()),
         )
         for path in out.rglob("*_pb2*.py*")
     }

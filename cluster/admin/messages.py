@@ -13,7 +13,6 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
-from trilith.base.rpc.undecodable import is_repeated
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
@@ -145,7 +144,7 @@ def _field_converters(field: Any) -> tuple[_Converter | None, _Converter | None]
     kind = field.message_type or field.enum_type
     # A scalar field needs no conversion, but a repeated one is decoded to a tuple.
     if kind is None:
-        return None, tuple if is_repeated(field) else None
+        return None, tuple if field.is_repeated else None
     # Protobuf describes a map as repeated entries with a key and a value. Only the values are converted.
     if field.message_type and kind.GetOptions().map_entry:
         encode, decode = _field_converters(kind.fields_by_name["value"])
@@ -154,7 +153,7 @@ def _field_converters(field: Any) -> tuple[_Converter | None, _Converter | None]
 
     codec = PAIRS.get(kind.name)
     encode, decode = (codec.to_dict, codec.decode) if codec else _CUSTOM_CONVERTERS[kind.name]
-    if is_repeated(field):
+    if field.is_repeated:
         return partial(map, encode), lambda values: tuple(map(decode, values))
     return encode, decode
 
@@ -167,7 +166,6 @@ def _map_values(convert: _Converter | None, mapping: Mapping[Any, Any]) -> dict[
 
 # The (encode, decode) functions of the protobuf types that have no report class.
 _CUSTOM_CONVERTERS: dict[str, tuple[_Converter, _Converter]] = {
-    # protobuf 5 accepts no dict for a message in a map.
     "Metric": (lambda value: pb.Metric(value=value), _decode_metric),
     "Pausable": (encode_pause_target, decode_pause_target),
     "Ranges": (encode_ranges, decode_ranges),

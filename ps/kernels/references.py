@@ -26,7 +26,7 @@ types: Any = _types
 templates: Any = _templates
 
 
-def by_reference[T: type, Class: type](named_tuple: T) -> T:
+def by_reference[Class: type](named_tuple: Class) -> Class:
     """Make kernels receive a NamedTuple class by reference. They can read its fields, and pass it on."""
 
     def _infer_type(value: Any, context: Any) -> Any:
@@ -58,10 +58,7 @@ class _ReferenceModel(extending.models.PrimitiveModel):  # type: ignore[misc]
         """Tell LLVM that it may read fields before a loop, because no write to an array changes them."""
         value.attributes.dereferenceable = self._size_bytes
         value.attributes.align = 8
-        try:
-            value.add_attribute("captures(none)")
-        except ValueError:  # an older llvmlite
-            value.add_attribute("nocapture")
+        value.add_attribute("captures(none)")
         if "alwaysinline" not in builder.function.attributes:  # else the caller's promise holds
             value.add_attribute("noalias")
         return value

@@ -26,6 +26,11 @@ def helper(x, power=4):
 class Base:
     offset = 5
 
+    def limits(self):
+        class Limits:
+            most = 9
+        return Limits
+
 class Ranker(Base):
     def forward(self, values):
         return [helper(x) + self.offset for x in values]
@@ -48,7 +53,10 @@ def digest_of(code, monkeypatch, digest=code_digest):
         ("power=4", "power=7", True),
         ("offset = 5", "offset = 7", True),
         ("ndigits", "places", True),
+        ("most = 9", "most = 7", True),
         ("UNUSED = 3", "UNUSED = 7", False),
+        ("offset = 5", "offset: int = 5", False),
+        ("class Base:", "# a comment\nclass Base:", False),
         ("/srv/shop", "/home/shop", False),
         ("values):", "values):  # a comment\n        'A docstring.'\n", False),
         (" for x", "\n for x", False),

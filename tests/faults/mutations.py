@@ -9,7 +9,6 @@ import msgpack
 from google.protobuf.descriptor import FieldDescriptor
 
 from tests.ps.net.frames import described, with_checksum
-from trilith.base.rpc.undecodable import is_repeated
 from trilith.ps.net.wire import MessageKind, Packed, encode_message
 
 if TYPE_CHECKING:
@@ -71,7 +70,7 @@ def _change_one(message: Any, rng: random.Random) -> None:
         message.ClearField(field.name)
     elif field.message_type is not None and field.message_type.GetOptions().map_entry:
         _change_map(value, field.message_type.fields_by_name, rng)
-    elif is_repeated(field):
+    elif field.is_repeated:
         _change_list(value, field, rng)
     elif field.message_type is not None:
         value.SetInParent()

@@ -161,7 +161,8 @@ class _Walker:
         for base in cls.__bases__:
             self.visit("", base)
         for name, member in sorted(vars(cls).items()):
-            self.visit(name, member)
+            if name != "__annotate_func__":  # Python compiles a class's annotations into it
+                self.visit(name, member)
 
     def _visit_function(self, function: FunctionType) -> None:
         names = sorted(self._visit_code(function.__code__))
@@ -203,6 +204,8 @@ class _Walker:
 
             if isinstance(operand, CodeType):
                 names |= self._visit_code(operand)
+            elif (name, operand) == ("STORE_NAME", "__firstlineno__"):
+                self._instructions.pop()  # it loads the line number of an inner class
             else:
                 self._instructions.append(f"{name} {_describe_constant(operand)}")
         return names

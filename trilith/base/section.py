@@ -11,7 +11,6 @@ import dataclasses
 from contextlib import suppress
 from copy import copy
 from functools import cache
-from inspect import cleandoc
 from typing import TYPE_CHECKING, Annotated, Any, Literal, dataclass_transform
 
 from trilith.base.errors import TrilithError
@@ -120,9 +119,7 @@ def _build_keys_dataclass(cls: Any) -> Any:
     keys_class.__module__ = cls.__module__
     keys_class.__doc__ = cls.__doc__
 
-    # Some pydantic releases omit a dataclass's docstring from the schema.
-    schema_extra = {"description": cleandoc(cls.__doc__)}
-    config = {"extra": "forbid", "allow_inf_nan": False, "json_schema_extra": schema_extra}
+    config = {"extra": "forbid", "allow_inf_nan": False}
     keys_class.__pydantic_config__ = config  # type: ignore[attr-defined]
     return keys_class
 

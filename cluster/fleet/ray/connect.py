@@ -51,8 +51,6 @@ def connect_to_cluster(
     head = _resolve_address(address)
     _probe_address(head, deadline_s)
 
-    # Suppress Ray's warning about a future change in how it handles GPUs.
-    os.environ.setdefault("RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "0")
     import ray
     from ray.exceptions import GetTimeoutError, RpcError
 

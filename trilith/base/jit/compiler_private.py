@@ -69,7 +69,6 @@ _UNUSED_PASSES = frozenset({
     "inline_inlinables", "find_literally", "literal_unroll", "LiteralPropagation", "nopython_rewrites",
     "ir_legalization", "annotate_types",
 })  # fmt: skip
-_SETS_UP_PASSES_PER_FUNCTION = tuple(map(int, numba.__version__.split(".")[:2])) >= (0, 62)
 # The cache of _type_of_call(). It maps (function, *argument types) to the call's signature and its implementation's key.
 _call_types: dict[tuple[Any, ...], tuple[Any, Any]] = {}
 
@@ -181,9 +180,8 @@ def _optimize_definitions(optimize: Any, library: Any, module: Any) -> None:
     module.data_layout = library.codegen._data_layout
     if module.name == "wrapper":
         return
-    if _SETS_UP_PASSES_PER_FUNCTION:
-        module = SimpleNamespace(functions=[fn for fn in module.functions if not fn.is_declaration])
-    optimize(library, module)
+    definitions = [fn for fn in module.functions if not fn.is_declaration]
+    optimize(library, SimpleNamespace(functions=definitions))
 
 
 def _type_of_call(search: Any, function: Any, typing: Any, args: Any, named: Any) -> Any:

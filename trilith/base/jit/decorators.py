@@ -41,7 +41,7 @@ def _folder_digest(folder: Path) -> str:
     return hashlib.blake2b(source + imported.encode(), digest_size=16).hexdigest()
 
 
-def kernel[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
+def kernel[Fn: Callable[..., Any]](fn: Fn) -> Fn:
     """Compile a function with numba on first use, and cache the result on disk.
 
     The kernel releases the GIL and cannot allocate. Division by zero follows IEEE 754, so it never raises.
@@ -49,7 +49,7 @@ def kernel[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
     return _compile_with_cache(fn, nogil=True)
 
 
-def _compile_with_cache[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T, *, nogil: bool) -> T:
+def _compile_with_cache[Fn: Callable[..., Any]](fn: Fn, *, nogil: bool) -> Fn:
     """Return a numba dispatcher whose disk cache is outdated by any change to the function's folder."""
     package, _, name = f"{fn.__module__}.{fn.__qualname__}".partition(".")
     is_ours = package == "trilith"
@@ -65,24 +65,24 @@ def _compile_with_cache[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T, *,
 
     if is_ours:
         KERNELS[name] = dispatcher
-    return cast("T", dispatcher)
+    return cast("Fn", dispatcher)
 
 
-def with_signature[T: Callable[..., Any]](**arrays: str) -> Callable[[T], T]:
+def with_signature[Fn: Callable[..., Any]](**arrays: str) -> Callable[[Fn], Fn]:
     """Declare a kernel's array types for ahead-of-time compilation. Put this decorator above `@kernel`.
 
     Each keyword lists parameter names: `matrices` are 2-D, `cubes` are 3-D, and `read_only` arrays are not
     writable. All other arrays are 1-D and writable. Repeat the decorator for each signature.
     """
 
-    def declare(dispatcher: T) -> T:
+    def declare(dispatcher: Fn) -> Fn:
         CALLS.setdefault(dispatcher, []).append(arrays)
         return dispatcher
 
     return declare
 
 
-def gil_kernel[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
+def gil_kernel[Fn: Callable[..., Any]](fn: Fn) -> Fn:
     """Compile a function like `kernel`, but keep the GIL. Use this for calls with at most BRIEF elements.
 
     Releasing and reacquiring a contended GIL costs two thread switches, which takes longer than such a call.
@@ -91,18 +91,18 @@ def gil_kernel[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
     return _compile_with_cache(fn, nogil=False)
 
 
-def inlined[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
+def inlined[Fn: Callable[..., Any]](fn: Fn) -> Fn:
     """Compile a helper that only other kernels call. LLVM inlines it."""
     return _helper(fn, {**OPTIONS, "forceinline": True})
 
 
-def out_of_line[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T) -> T:
+def out_of_line[Fn: Callable[..., Any]](fn: Fn) -> Fn:
     """Compile a rarely called kernel helper without forcing inlining, so that its callers stay small."""
     return _helper(fn, OPTIONS)
 
 
-def _helper[T: Callable[..., Any], Fn: Callable[..., Any]](fn: T, options: dict[str, Any]) -> T:
+def _helper[Fn: Callable[..., Any]](fn: Fn, options: dict[str, Any]) -> Fn:
     # A cache cannot tell apart two closures of one function.
     is_cached = fn.__module__.startswith("trilith.") and fn.__closure__ is None
     digest = _folder_digest(Path(inspect.getfile(fn)).parent) if is_cached else None
-    return cast("T", KernelHelper(fn, options, digest))
+    return cast("Fn", KernelHelper(fn, options, digest))

@@ -17,7 +17,7 @@ def compiled_for(kernel: Any, arguments: Iterable[object]) -> Callable[..., Any]
     return entry_point
 
 
-def bypass_dispatch[T: Callable[..., Any], Fn: "Callable[..., Any]"](kernel: T) -> T:
+def bypass_dispatch[Fn: Callable[..., Any]](kernel: Fn) -> Fn:
     """Return a function that skips a kernel's dispatch. All its calls must pass the same types."""
     compiled: Callable[..., Any] | None = None
 
@@ -27,4 +27,4 @@ def bypass_dispatch[T: Callable[..., Any], Fn: "Callable[..., Any]"](kernel: T) 
             compiled = compiled_for(kernel, arguments)
         return compiled(*arguments)
 
-    return cast("T", call)
+    return cast("Fn", call)

@@ -129,7 +129,7 @@ def private_api_works() -> bool:
     logger.warning(
         "grpcio %s is not fully compatible with this version of Trilith (%s), so servers fall back to "
         "its public API. Under overload, far fewer calls then finish in "
-        "time. Install grpcio 1.76 to 1.86, or a newer Trilith",
+        "time. Install grpcio 1.86, or a newer Trilith",
         grpc.__version__,
         why,
     )

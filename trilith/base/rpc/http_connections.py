@@ -126,12 +126,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.state is not _State.SERVING:
             self.mark_request_started()
-        try:
-            self.inner.data_received(data)
-        except ValueError:  # aiohttp before 3.14.4 does not handle an invalid URL
-            if self._transport is not None and self.state is not _State.SERVING:
-                self._transport.write(b"HTTP/1.0 400 Bad Request\r\n\r\nThe URL is invalid.")
-            self.close()
+        self.inner.data_received(data)
 
     def eof_received(self) -> bool | None:
         return self.inner.eof_received()

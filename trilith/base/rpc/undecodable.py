@@ -36,12 +36,6 @@ class _BrokenError(Exception):
     """A decoding error at the current field."""
 
 
-def is_repeated(field: Any) -> bool:
-    """Return whether a field is repeated. protobuf 5 has only `label`, and 7 has only `is_repeated`."""
-    is_new = hasattr(field, "is_repeated")
-    return bool(field.is_repeated if is_new else field.label == field.LABEL_REPEATED)
-
-
 def parse_message[M: Message](kind: type[M], data: bytes) -> M:
     """Parse a protobuf message. Raises DecodeError with the name of the invalid field."""
     try:
@@ -80,7 +74,7 @@ class _WireWalker:
 
             field = kind.fields_by_number.get(number)
             name = f"field {number}" if field is None else field.name
-            if field is not None and is_repeated(field):
+            if field is not None and field.is_repeated:
                 name = f"{name}[{counts.get(number, 0)}]"
                 counts[number] = counts.get(number, 0) + 1
             self.path.append(name)
@@ -122,7 +116,7 @@ class _WireWalker:
                 self._data[offset:end].decode()
             except UnicodeDecodeError as error:
                 raise _BrokenError(f"invalid UTF-8: {error.reason}") from error
-        elif field.type == FieldDescriptor.TYPE_BYTES or not is_repeated(field):
+        elif field.type == FieldDescriptor.TYPE_BYTES or not field.is_repeated:
             return  # protobuf treats a length-delimited scalar as an unknown field
         # The remaining fields are packed lists, of fixed-width numbers or else of varints.
         elif field.type in _WIDTHS:

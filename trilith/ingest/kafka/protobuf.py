@@ -16,7 +16,6 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import DecodeError
 
-from trilith.base.rpc.undecodable import is_repeated
 from trilith.ingest.kafka import decoding
 from trilith.ingest.kafka.decoding import (
     MOST_DEPTH,
@@ -189,7 +188,7 @@ class ProtobufDecoder:
             }
 
         convert_item = self._value_converter(field)
-        if not is_repeated(field):
+        if not field.is_repeated:
             return convert_item
         if field.type == FieldDescriptor.TYPE_FLOAT:
             return _as_converter(decoding.shorten_float32_list)
@@ -245,9 +244,7 @@ class ProtobufDecoder:
         for field in kind.fields:
             inner = field.message_type
             may_hold_json = field.type == FieldDescriptor.TYPE_STRING
-            may_be_map = (
-                inner is not None and is_repeated(field) and "value" in inner.fields_by_name
-            )
+            may_be_map = inner is not None and field.is_repeated and "value" in inner.fields_by_name
             others = [] if inner is None else [self._message_shape(inner)]
             shape.members[field.name] = SchemaShape(
                 is_open=may_hold_json or may_be_map, others=others

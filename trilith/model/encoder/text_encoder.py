@@ -47,8 +47,7 @@ class TextEncoder:
         tokenizer = import_extra("tokenizers", "text", NEEDED_BY).Tokenizer.from_str(
             json.dumps(config)
         )
-        # The tokenizers library has compile() from version 1 on.
-        self._tokenizer = tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
+        self._tokenizer = tokenizer.compile()
 
         # `_end_tokens` has the token that ends every text, such as [SEP], or is empty if there is none.
         end = self._tokenize("")[-1:]

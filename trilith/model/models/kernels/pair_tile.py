@@ -25,12 +25,11 @@ _INT, _FLOAT = ir.IntType(64), ir.FloatType()
 _FLOATS, _WORDS = ir.VectorType(_FLOAT, LANES), ir.VectorType(ir.IntType(32), LANES)
 # Bit masks of a float32, as signed integers. Its high half is a bfloat16.
 _SIGN, _EXPONENT, _HIGH_HALF = -(1 << 31), 0x7F80_0000, -(1 << 16)
-# Some LLVM versions have a separate feature for 512-bit vectors.
-_FEATURES = "+avx512f,+avx512bw,+avx512bf16" + ",+evex512" * (18 <= llvm.llvm_version_info[0] <= 21)
+_FEATURES = "+avx512f,+avx512bw,+avx512bf16"
 
 
 def _native_dot(builder: Any, sums: Any, left: Any, right: Any) -> Any:
-    # Every LLVM version accepts integer operands. Only newer ones have bfloat operands too.
+    # LLVM also accepts the pairs of bfloat16 values as integers.
     function_type = ir.FunctionType(_FLOATS, [_FLOATS, _WORDS, _WORDS])
     dot = cgutils.get_or_insert_function(
         builder.module, function_type, "llvm.x86.avx512bf16.dpbf16ps.512"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.model.models.pytorch.inputs import ModuleItems
-from trilith.model.models.pytorch.module import import_torch, uncompiled
+from trilith.model.models.pytorch.module import import_torch, method_signature, uncompiled
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -43,7 +43,7 @@ def loss_arguments(module_class: Any) -> frozenset[str] | None:
     if not inspect.isroutine(method):
         return None
 
-    signature = inspect.signature(method)
+    signature = method_signature(method)
     names = OPTIONAL_ARGUMENTS.intersection(signature.parameters)
     takes_self = inspect.isfunction(inspect.getattr_static(module_class, "loss"))
     positional = ("self", "logits", "labels") if takes_self else ("logits", "labels")

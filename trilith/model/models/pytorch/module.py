@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 import traceback
+from annotationlib import Format
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
@@ -420,12 +421,17 @@ def uncompiled(module: Any) -> Any:
     return module._modules.get("_orig_mod", module)  # noqa: SLF001  # the prefix of its state_dict()
 
 
+def method_signature(method: Any) -> inspect.Signature:
+    """Return the signature of a user's method, whose annotations may use names that only a type checker imports."""
+    return inspect.signature(method, annotation_format=Format.FORWARDREF)
+
+
 def encodes_context(module: Any) -> bool:
     """Return whether a module has encode_context(), and a forward() that takes its result."""
     if not hasattr(module, "encode_context"):
         return False
 
-    parameters = [*inspect.signature(uncompiled(module).forward).parameters.values()]
+    parameters = [*method_signature(uncompiled(module).forward).parameters.values()]
     if len(parameters) < 2:
         return False
     # A second parameter with a default takes the context only if it is named `context`.
