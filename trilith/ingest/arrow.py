@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
 from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I32, Bool
 
     ArrowArray = pa.Array[Any]
+
+# The offsets of ordinary strings and lists have 32 bits.
+_MOST_OFFSET = 2**31 - 1
 
 
 def as_arrow_file(data: bytes) -> IO[Any]:
@@ -138,11 +142,40 @@ def _plain_type(kind: Any) -> Any:
 
 
 def table_to_batch(table: pa.Table) -> pa.RecordBatch:
-    """Combine a table's rows into a single record batch."""
-    batches = table.combine_chunks().to_batches()
-    if not batches:
+    """Combine a table's rows into a single record batch. A column above 2 GiB gets a type with 64-bit offsets."""
+    if not table.num_rows:
         return pa.RecordBatch.from_pylist([], schema=table.schema)
-    return batches[0]
+
+    # If offsets overflow, Arrow leaves a column of strings in several chunks, and rejects a nested column.
+    with suppress(pa.ArrowInvalid):
+        batches = table.combine_chunks().to_batches()
+        if len(batches) == 1:
+            return batches[0]
+    columns = [_concat_arrays(column.chunks) for column in table.columns]
+    return pa.RecordBatch.from_arrays(columns, names=table.schema.names)
+
+
+def _concat_arrays(arrays: Sequence[ArrowArray]) -> ArrowArray:
+    """Concatenate arrays of one type, with 64-bit offsets if they need them."""
+    try:
+        return pa.concat_arrays(arrays)
+    except pa.ArrowInvalid:
+        if sum(array.nbytes for array in arrays) <= _MOST_OFFSET:
+            raise
+    kind = _with_large_offsets(arrays[0].type)
+    return pa.concat_arrays([array.cast(kind) for array in arrays])
+
+
+def _with_large_offsets(kind: Any) -> Any:
+    if pa.types.is_list(kind) or pa.types.is_large_list(kind):
+        return pa.large_list(_with_large_offsets(kind.value_type))
+    if pa.types.is_map(kind):
+        return pa.map_(_with_large_offsets(kind.key_type), _with_large_offsets(kind.item_type))
+    if pa.types.is_struct(kind):
+        return pa.struct([field.with_type(_with_large_offsets(field.type)) for field in kind])
+    if pa.types.is_string(kind):
+        return pa.large_string()
+    return pa.large_binary() if pa.types.is_binary(kind) else kind
 
 
 def concat_batches(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
@@ -169,5 +202,5 @@ def concat_batches(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     for name, arrays in pieces.items():
         if filled_rows[name] < rows:
             arrays.append(pa.nulls(rows - filled_rows[name]))
-        columns.append(pa.concat_arrays(unify_types(arrays)))
+        columns.append(_concat_arrays(unify_types(arrays)))
     return pa.RecordBatch.from_arrays(columns, names=list(pieces))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import numpy as np
 import pyarrow as pa
 
-from trilith.ingest.arrow import concat_batches
+from trilith.ingest.arrow import concat_batches, table_to_batch
 from trilith.ingest.sources.formats.json_records import ObjectParser
 from trilith.ingest.sources.nested.stored_columns import ColumnSelector
 from trilith.ingest.stream.events import (
@@ -242,10 +242,7 @@ class _ArrowPayload:
         if table.num_rows > ROWS_A_MESSAGE:
             raise _TooManyRowsError(f"a message of more than {ROWS_A_MESSAGE} rows")
 
-        batches = table.combine_chunks().to_batches()
-        records: pa.RecordBatch = (
-            batches[0] if batches else pa.RecordBatch.from_pylist([], schema=table.schema)
-        )
+        records = table_to_batch(table)
         records.validate(full=True)
         return records if self._select is None else self._select(records)
 

@@ -112,12 +112,19 @@ def to_simplest_type(column: Column) -> Column:
     if isinstance(kind, pa.BaseExtensionType):
         return to_simplest_type(untyped.storage)
     if pt.is_large_string(kind) or pt.is_string_view(kind):
-        text: Column = column.cast(pa.string())
-        return text
+        return _to_small_offsets(column, pa.string())
     if pt.is_large_binary(kind) or pt.is_binary_view(kind) or pt.is_fixed_size_binary(kind):
-        data: Column = column.cast(pa.binary())
-        return data
+        return _to_small_offsets(column, pa.binary())
     return column
+
+
+def _to_small_offsets(column: Column, kind: pa.DataType) -> Column:
+    narrow: Column
+    try:
+        narrow = column.cast(kind)
+    except pa.ArrowInvalid:  # a slice may lie beyond 2 GiB in its buffer, but its copy starts at 0
+        narrow = pa.concat_arrays([column]).cast(kind)
+    return narrow
 
 
 def _storage_values(column: Any) -> list[Any]:
