@@ -132,7 +132,10 @@ def test_weights_of_xgboost_and_lightgbm_weight_the_examples(entry, is_inline):
     assert init("logs")["label"]["column"] == "label"
     assert train()["examples"] == 4_000
     line = entry.format(2)
-    probabilities = score(f"0 {line}", f"1:7 {line}" if is_inline else line)
+    if is_inline:
+        probabilities = score(f"0 {line}", f"1:7 {line}")
+    else:
+        probabilities = [score(f"0 {line}")[0], score(line, line)[0]]
     assert probabilities[0] == probabilities[1] == pytest.approx(0.9, abs=0.04)
 
     model = trilith.Model("logistic", label="label").fit("logs/train.txt")

@@ -10,6 +10,7 @@ import pytest
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.checks.missing_columns import find_missing_columns
 from trilith.ingest.sources.file_access.files import Bookmarks, find_files
+from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.job.opening.file import detect_format, source_section
 from trilith.job.opening.formats import ReadOptions, make_reader
 from trilith.tools.init.draft import draft_job
@@ -233,6 +234,8 @@ def test_followed_file_gives_an_idle_marker_at_its_end(tmp_path, entry):
     ("lines", "used", "advice"),
     [
         (b"1:5 1:-1 2:3\n0:2 1:4\n", [], "remove the weights"),  # a label repeats an index
+        (b"1:5 7:1\n0 8:1\n", [], "remove the weights"),  # other lines have a plain label
+        (b"0 1:5 7:1\n0 8:1\n", [], None),
         (b"1:5 2:3\n2:4\n", [], None),
         (b"9:1 3:1 2:1\n1:1 8:1 4:1\n", [], None),  # the indices are not sorted
         (b"1:-1 2:3\n", ["weight"], "begin each with 0"),
@@ -255,11 +258,12 @@ def test_scoring_fails_if_it_may_confuse_a_weighted_label_and_an_entry(
     assert list(replace(scoring, select=["f1", "label"]).read(file, 0))
 
 
-def test_scoring_warns_if_only_some_lines_have_a_plain_label(tmp_path, caplog):
-    file, reader = open_lines(tmp_path / "test.txt", b"1:5 7:1\n0 8:1\n", ["f1"])
-    [chunk] = replace(reader, is_scoring=True).read(file, 0)
-    assert chunk.columns["f1"].to_pylist() == [5, 0]
-    assert "remove the weights" in caplog.text
+@pytest.mark.parametrize(("first", "last"), [(b"0", b"1:5"), (b"1:5", b"0")])
+def test_scoring_fails_however_late_the_lines_change_their_form(tmp_path, first, last):
+    lines = (first + b" 7:1\n") * DEFAULT_CHUNK_ROWS + last + b" 7:1\n"
+    file, reader = open_lines(tmp_path / "test.txt", lines, ["f1"])
+    with pytest.raises(SourceError, match="begin each with 0"):
+        list(replace(reader, is_scoring=True).read(file, 0))
 
 
 @pytest.mark.parametrize("suffix", [".position", ".init", ".base_margin", ".bin"])

@@ -1,6 +1,5 @@
 """A reader for libsvm lines, such as `1 qid:7 3:0.5`, and libffm lines, such as `1 0:3:0.5`."""
 
-import logging
 import re
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -36,8 +35,6 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.formats.sparse.unused import EntryUsage
     from trilith.ingest.sources.text.last_line import LastLinePolicy
 
-logger = logging.getLogger(__name__)
-
 # The column with the text of each valid line, which may begin with LABEL:WEIGHT.
 LINE = "line"
 
@@ -65,6 +62,22 @@ class _Lines(NamedTuple):
     is_row: Bool
     is_comment: Bool
     rejected: list[RejectedRecord]
+
+
+class _LineStarts(NamedTuple):
+    """Whether any line so far has begun with a plain label, and whether any has begun with a pair of numbers."""
+
+    has_labels: bool = False
+    has_pairs: bool = False
+
+    def with_lines(self, lines: Any) -> _LineStarts:
+        def any_begins_with(start: str) -> bool:
+            return bool(np.any(pc.match_substring_regex(lines, rf"^{start}(?:\s|$)")))
+
+        return _LineStarts(
+            self.has_labels or any_begins_with(_NUMBER),
+            self.has_pairs or any_begins_with(f"{_NUMBER}:{_NUMBER}"),
+        )
 
 
 @dataclass(frozen=True)
@@ -118,6 +131,11 @@ class LibsvmReader(Reader):
         end = begin
         is_complete = True
 
+        # LABEL:WEIGHT and an entry look alike only in libsvm. Training quarantines a line without a label, but scoring
+        # would not notice a misread one.
+        may_confuse_starts = self.is_scoring and not self.has_fields and "label" not in names
+        starts = _LineStarts()
+
         with RecordScanner(file, Framing()) as records:
             for text in records.read(begin, DEFAULT_CHUNK_ROWS):
                 lines = self._split_lines(file.partition, text, has_weights=has_weights)
@@ -125,8 +143,9 @@ class LibsvmReader(Reader):
                 is_complete = self.last_lines.is_complete_chunk(file, text, chunk)
                 if not is_complete:
                     continue
-                if text.begin == 0:
-                    self._check_line_starts(file, lines.texts, names)
+                if may_confuse_starts:
+                    starts = starts.with_lines(lines.texts)
+                    self._check_line_starts(file, text.begin, lines.texts, starts)
 
                 line_numbers = text.offsets - comments - lines.is_comment.cumsum()
                 comments += chunk.skipped
@@ -164,36 +183,34 @@ class LibsvmReader(Reader):
         look_like_indices = distinct == 1 or are_one_hot
         return not (look_like_indices and self._are_valid_without_weights(lines))
 
-    def _check_line_starts(self, file: DataFile, lines: Any, names: Sequence[str]) -> None:
-        """Raise SourceError if LABEL:WEIGHT and a line's first entry may be confused. They look alike only in libsvm."""
-        # Training quarantines a line without a label, but scoring would not notice a misread one.
-        if self.has_fields or not self.is_scoring or "label" in names:
+    def _check_line_starts(
+        self, file: DataFile, offset: int, lines: Any, starts: _LineStarts
+    ) -> None:
+        """Raise SourceError if LABEL:WEIGHT and a line's first entry may be confused in the lines from `offset` on."""
+        if not starts.has_pairs:
             return
 
-        parts = _split_parts(lines, has_weights=True)
-        is_pair = np.asarray(parts[WEIGHT].is_valid())
-        if not is_pair.any():
-            return
-        has_plain_labels = (np.asarray(parts["label"].is_valid()) & ~is_pair).any()
-        are_weighted = self._prove_weights(lines)
-
+        is_first = offset == 0
         if self._reads_weights:
-            if not (are_weighted or has_plain_labels):
-                problem = (
-                    f"the job has weights, and the first pair in the lines of {file} may be LABEL:WEIGHT or an entry; "
-                    "if the lines have no label, begin each with 0. Otherwise remove their weights, or give --keep label"
-                )
-                raise SourceError(file.partition, 0, problem)
+            if starts.has_labels or not is_first or self._prove_weights(lines):
+                return
+            problem = (
+                f"the job has weights, and the first pair in the lines of {file} may be LABEL:WEIGHT or an entry; "
+                "if the lines have no label, begin each with 0. Otherwise remove their weights, or give --keep label"
+            )
+        elif starts.has_labels:
+            problem = (
+                f"some lines of {file} begin with a label, and others with a pair that may be LABEL:WEIGHT or an "
+                "entry; if those lines have no label, begin each with 0. Otherwise remove the weights from the file"
+            )
+        elif is_first and self._prove_weights(lines):
+            problem = (
+                f"lines of {file} seem to begin with LABEL:WEIGHT, but the job has no weights and reads that pair "
+                "as an entry; remove the weights from the file"
+            )
+        else:
             return
-
-        problem = (
-            f"lines of {file} seem to begin with LABEL:WEIGHT, but the job has no weights and reads that pair "
-            "as an entry; remove the weights from the file"
-        )
-        if are_weighted:
-            raise SourceError(file.partition, 0, problem)
-        if has_plain_labels:  # the label is optional in each line, so the file may be right
-            logger.warning("%s", problem)
+        raise SourceError(file.partition, offset, problem)
 
     def _prove_weights(self, lines: Any) -> bool:
         """Return whether some lines begin with a pair of numbers that is out of place as an entry."""
