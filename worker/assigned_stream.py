@@ -200,6 +200,7 @@ class AssignedStream:
         newest = self._max_shard_positions()
         self.reached = min_positions(self.states)
         self.ledger.files.resumed = max_positions(self.states)
+        self.ledger.files.event_ts_us = self.ledger.event_ts_us
         self.uneven = {
             name: offset for name, offset in newest.items() if offset > self.reached[name]
         }

@@ -22,6 +22,7 @@ class TrainedFiles:
     others: The marks that the coordinator already has.
     resumed: The shards' offsets when the worker claimed its partitions. After a failure, they may be ahead of the
         ledger's. They lack the retired offsets, so that the marks of deleted files do not pile up.
+    event_ts_us: The latest event time that had been trained on at that moment.
     """
 
     def __init__(
@@ -33,12 +34,14 @@ class TrainedFiles:
         self._others = others or {}
         self._source: Source | None = None
         self.resumed: Positions = {}
+        self.event_ts_us = 0
 
     def attach(self, source: Source) -> None:
         """Have a source check its files against the marks of the partitions that have offsets."""
         self._source = source
         marks = furthest_marks([self._others, self.marks({})])
-        source.check_files({name: mark for name, mark in marks.items() if self.resumed.get(name)})
+        trained = {name: mark for name, mark in marks.items() if self.resumed.get(name)}
+        source.check_files(trained, self.event_ts_us)
 
     def detach(self, positions: Positions) -> None:
         """Take the source's last marks, and release it."""

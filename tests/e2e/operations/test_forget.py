@@ -144,8 +144,9 @@ def test_a_store_keeps_the_rows_of_a_model_that_never_saw_the_user(tmp_path, kin
     assert ("bob" in text, ADA in text) == (True, False)
 
     assert user_keys(train(job)) == expected
-    later = pq.read_table(tmp_path / "data" / "1.parquet").slice(3)
-    pq.write_table(later, tmp_path / "data" / "2.parquet")
+    earlier = pq.read_table(tmp_path / "data" / "1.parquet").to_pylist()
+    later = [row | {"event_ts_us": row["event_ts_us"] + 30 * 10**6} for row in earlier[3:]]
+    pq.write_table(pa.Table.from_pylist(later), tmp_path / "data" / "2.parquet")
     resumed = train(job, epoch=epoch)
     assert user_keys(resumed) == expected
     assert restore_engine(resumed, SystemClock()).ledger.counters.passed_over == 29

@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 import trilith
-from tests.ingest.sources.test_changed_files import LONG, as_csv, events
+from tests.ingest.sources.test_changed_files import LONG, as_csv, events, users_on
 from tests.ingest.sources.tf_examples import tfrecords
 from trilith.cli.app import app
 from trilith.ingest.errors import SourceError
@@ -86,6 +86,29 @@ def test_exports_may_overlap_if_duplicates_are_dropped():
     train(source=source)
     write(events(100, 300))
     assert train(source=source) == 300
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_export_may_not_repeat_events_that_deduplication_has_forgotten(workers):
+    keys = {
+        "source": JOB["source"] | {"unique": {"column": "ts", "within": "150s"}},
+        "train": {"workers": workers, "active_workers": "all"},
+    }
+    write(events(0, 300))
+    train(**keys)
+    write(events(0, 400)[::-1])
+    assert "too old for source.unique.within" in train(**keys)
+    write(events(200, 400))
+    assert train(**keys) == 400
+
+
+def test_model_without_event_times_trains_on_similar_files_of_one_name():
+    model = trilith.Model("logistic", features=["item"], label="click")
+    for day in 1, 2:
+        Path(f"data/{day}").mkdir()
+        write(users_on(day), f"{day}/log.csv")
+        model.partial_fit(f"data/{day}/log.csv")
+    assert sum(model.history["examples"].to_pylist()) == 600
 
 
 def as_libsvm(rows):

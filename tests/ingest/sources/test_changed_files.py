@@ -15,6 +15,7 @@ import pytest
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import ChangedFileError, SourceError
 from trilith.ingest.sources.changes import read_progress
+from trilith.ingest.sources.changes.changed_files import ComparedColumns
 from trilith.ingest.sources.changes.repeated_records import TrainedSamples, record_hashes
 from trilith.ingest.sources.csv.delimited import DelimitedReader
 from trilith.ingest.sources.file_access.files import find_files
@@ -25,10 +26,12 @@ from trilith.ingest.sources.formats.jsonl import JsonLinesReader
 from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.sources.ordering.shuffled import ShuffleRule
 from trilith.ingest.stream.file_marks import FileMark
+from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.stream.trained_files import TrainedFiles
 
 COLUMNS = ["ts", "item", "click"]
+COMPARED = ComparedColumns(COLUMNS, EventTimeSpec("ts", "s"))
 # As text or as Arrow, this many records are longer than the bytes that a fingerprint covers.
 LONG = 8_000
 STOPS = "in the part that was already read|repeats records"
@@ -79,7 +82,7 @@ class Job:
         self.filesystem, self.folder = fsspec.core.url_to_fs(self.url)
         self.suffix = suffix
         self.order = order
-        self.compared = COLUMNS
+        self.compared = COMPARED
         self.positions = {}
         self.state = WorkerState({}).encode()
         self.trained = Counter()
@@ -284,12 +287,67 @@ def test_checkpoint_without_marks_reports_a_truncated_or_replaced_file(tmp_path,
 
 def test_files_may_overlap_if_no_columns_are_compared(tmp_path):
     job = Job(tmp_path)
-    job.compared = []
+    job.compared = ComparedColumns()
     job.write(events(0, 200))
     job.run()
     job.write(events(100, 300))
     job.run()
     assert job.trained.total() == 400
+
+
+def users_on(day, count=300):
+    """Return one row for each user, of which a tenth differ from the day before. `ts` only counts the rows."""
+    return [
+        {"item": f"user{n}", "click": int(n % 20 == day), "ts": 1_000 * day + n}
+        for n in range(count)
+    ]
+
+
+@pytest.fixture(params=["csv", "parquet"])
+def untimed(tmp_path, request):
+    """A job without event times that has trained on a file for day 1."""
+    job = Job(tmp_path, request.param)
+    job.compared = ComparedColumns(["click", "item"])
+    job.write(users_on(1))
+    job.run()
+    return job
+
+
+@pytest.mark.parametrize("first_day", ["kept", "deleted", "rotated"])
+def test_daily_files_without_event_times_may_have_mostly_equal_records(untimed, first_day):
+    if first_day == "deleted":
+        untimed.filesystem.rm(untimed.path())
+    if first_day == "rotated":
+        untimed.filesystem.mv(untimed.path(), untimed.path("log.1"))
+    untimed.write(users_on(2), "log" if first_day == "rotated" else "next")
+    untimed.run()
+    assert untimed.has_trained_once_on(users_on(1) + users_on(2))
+
+
+@pytest.mark.parametrize(
+    ("name", "rows"),
+    [("log", users_on(2)), ("export", users_on(1, 400)[::-1])],
+    ids=["most records under the same name", "all records under another name"],
+)
+def test_replacement_without_event_times_stops_the_job_until_it_is_in_a_partition(
+    untimed, name, rows
+):
+    untimed.filesystem.rm(untimed.path())
+    untimed.write(rows, name)
+    with pytest.raises(SourceError, match=r"repeats records .* such as day=2"):
+        untimed.run()
+
+    untimed.filesystem.mkdir(f"{untimed.folder}/day=2")
+    untimed.filesystem.mv(untimed.path(name), untimed.path(f"day=2/{name}"))
+    untimed.run()
+    assert untimed.has_trained_once_on(users_on(1) + rows)
+
+
+def test_event_time_that_is_added_later_makes_no_repeat_of_earlier_records(untimed):
+    untimed.compared = COMPARED
+    untimed.write(users_on(2), "next")
+    untimed.run()
+    assert untimed.has_trained_once_on(users_on(1) + users_on(2))
 
 
 def random_rows(rng, count, distinct):
@@ -317,7 +375,8 @@ def test_new_records_with_the_same_values_are_no_repeat(distinct, is_sorted):
 def test_repeat_is_found_even_among_few_distinct_records(distinct):
     rng = random.Random(distinct)  # noqa: S311
     files = [random_rows(rng, 5_000, distinct) for _ in range(4)]
-    assert samples_of(files[:3]).repeated_by([files[3], files[1]]) == {"1"}
+    repeats = samples_of(files[:3]).repeated_by([files[3], files[1]])
+    assert {repeat.name for repeat in repeats} == {"1"}
 
 
 class Follower:
@@ -326,8 +385,8 @@ class Follower:
     def __init__(self, folder):
         self.clock = ManualClock(0)
         find = partial(find_files, str(folder))
-        source = FollowedFiles(DelimitedReader(), find, clock=self.clock, compared=COLUMNS)
-        source.check_files({})
+        source = FollowedFiles(DelimitedReader(), find, clock=self.clock, compared=COMPARED)
+        source.check_files({}, 0)
         [self.name] = source.partitions()
         self.source = source
         self.chunks = source.read(self.name, 0)

@@ -14,6 +14,7 @@ from tests.ingest.sources.changing_logs import ChangingLogs
 from tests.more import extra_cases
 from tests.seeds import seed_of
 from trilith.ingest.errors import BrokenPartitionsError, SourceError
+from trilith.ingest.sources.changes.changed_files import ComparedColumns
 from trilith.ingest.sources.csv.delimited import DelimitedReader
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.file_source import FileSource
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 COLUMNS = ["ts", "id", "click"]
+COMPARED = ComparedColumns(COLUMNS, EventTimeSpec("ts", "s"))
 
 
 @dataclass
@@ -44,7 +46,7 @@ class Learner:
             find_files(str(self.folder)),
             DelimitedReader(select=COLUMNS, chunk_rows=self.chunk),
             lambda: find_files(str(self.folder)),
-            compared=COLUMNS,
+            compared=COMPARED,
         )
         source.match_partitions(self.positions)
         source.resume(self.positions, None)

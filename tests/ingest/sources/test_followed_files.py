@@ -17,6 +17,7 @@ from tests.ps.store.s3_server import BUCKET, s3_server
 from tests.seeds import seed_of
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import ListingError, SourceError
+from trilith.ingest.sources.changes.changed_files import ComparedColumns
 from trilith.ingest.sources.csv.delimited import DelimitedReader
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
 
 COLUMNS = ["ts", "id", "click"]
+COMPARED = ComparedColumns(COLUMNS, EventTimeSpec("ts", "s"))
 
 
 @dataclass
@@ -52,7 +54,10 @@ class Follower:
 
     def follow(self) -> None:
         source = FollowedFiles(
-            self.reader, partial(find_files, str(self.folder)), self._pause, compared=COLUMNS
+            self.reader,
+            partial(find_files, str(self.folder)),
+            self._pause,
+            compared=COMPARED,
         )
         files = TrainedFiles()
         while not self.is_over:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import ChangedFileError, CutShortError, MovedError, SourceError
-from trilith.ingest.sources.changes.changed_files import ChangeCheck
+from trilith.ingest.sources.changes.changed_files import NOT_COMPARED, ChangeCheck
 from trilith.ingest.sources.file_access.fingerprint import (
     HEAD_BYTES,
     parse_partition_name,
@@ -32,6 +32,7 @@ from trilith.ingest.stream.source import Source, count_records
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from trilith.ingest.sources.changes.changed_files import ComparedColumns
     from trilith.ingest.sources.changes.read_progress import ReadProgress
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.fingerprint import Fingerprint, KnownFile
@@ -65,12 +66,11 @@ class FileSource(Source):
         find_again: Callable[[], Sequence[DataFile]] | None = None,
         shuffle: ShuffleRule | None = None,
         *,
-        compared: Sequence[str] = (),
+        compared: ComparedColumns = NOT_COMPARED,
     ) -> None:
         """Create the source.
 
         find_again: Lists the files again to find renamed ones. Without it, they count as gone.
-        compared: The columns by which a new file is found to repeat trained records, the most telling first.
         """
         self._sorting_reader = reader if isinstance(reader, SortingReader) else None
         self.reader: Reader = self._sorting_reader or PartReader(reader)
@@ -128,8 +128,8 @@ class FileSource(Source):
             self._until_us = event_ts_us
             self._files = None  # divide the files into partitions again, with these offsets
 
-    def check_files(self, marks: Mapping[str, FileMark]) -> None:
-        self._changes.adopt(marks, self._trained_records, self._files or {})
+    def check_files(self, marks: Mapping[str, FileMark], event_ts_us: int) -> None:
+        self._changes.adopt(marks, self._trained_records, self._files or {}, event_ts_us)
 
     def file_marks(self, positions: Mapping[str, int]) -> Mapping[str, FileMark]:
         return self._changes.marks_at(positions)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
 from trilith.ingest.errors import ChangedFileError, ListingError, MovedError, SourceError
+from trilith.ingest.sources.changes.changed_files import NOT_COMPARED
 from trilith.ingest.sources.file_access.files import Bookmarks, is_local
 from trilith.ingest.sources.file_access.fingerprint import read_head
 from trilith.ingest.sources.file_access.parts import FilePart
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from trilith.base.clock import Clock
+    from trilith.ingest.sources.changes.changed_files import ComparedColumns
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.fingerprint import KnownFile
     from trilith.ingest.sources.file_access.reader import Reader
@@ -63,7 +65,7 @@ class FollowedFiles(FileSource):
         pause: Callable[[float], None] = time.sleep,
         clock: Clock | None = None,
         *,
-        compared: Sequence[str] = (),
+        compared: ComparedColumns = NOT_COMPARED,
     ) -> None:
         """Create the source. `find` lists the current files, and `pause` sleeps between polls. See FileSource."""
         super().__init__((), reader, find, compared=compared)

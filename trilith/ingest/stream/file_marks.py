@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from xxhash import xxh32_intdigest
+
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -17,6 +19,7 @@ class FileMark(NamedTuple):
     stamp: A hash of the file's metadata before it was read, or 0 if the metadata does not reveal changes.
     columns: The columns that the samples cover.
     head, tail: The samples, which are 32-bit hashes of the first and of the last records.
+    path: A hash of the path from which the records were read.
     """
 
     records: int
@@ -26,9 +29,15 @@ class FileMark(NamedTuple):
     columns: tuple[str, ...] = ()
     head: bytes = b""
     tail: bytes = b""
+    path: int = 0
 
     def without_samples(self) -> FileMark:
         return self._replace(columns=(), head=b"", tail=b"")
+
+
+def hash_path(path: str) -> int:
+    """Return the value of FileMark.path."""
+    return xxh32_intdigest(path.encode(errors="surrogateescape"))
 
 
 def furthest_marks(all_marks: Iterable[Mapping[str, FileMark]]) -> dict[str, FileMark]:

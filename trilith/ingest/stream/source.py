@@ -123,10 +123,11 @@ class Source(ABC):
         event_ts_us: The latest event time trained on. Workers pass None and read their assigned partitions.
         """
 
-    def check_files(self, marks: Mapping[str, FileMark]) -> None:
+    def check_files(self, marks: Mapping[str, FileMark], event_ts_us: int) -> None:
         """Check files from now on against the marks of the trained partitions. Call this after resume().
 
         read() then raises SourceError if a file has changed in the part that was read, or repeats trained records.
+        event_ts_us: The latest event time that was trained on.
         """
 
     def file_marks(self, positions: Mapping[str, int]) -> Mapping[str, FileMark]:
@@ -218,10 +219,10 @@ class WrappedSource(Source):
         for source in (*self._others, self._source):
             source.resume(self._offsets_in(source, learned), event_ts_us)
 
-    def check_files(self, marks: Mapping[str, FileMark]) -> None:
+    def check_files(self, marks: Mapping[str, FileMark], event_ts_us: int) -> None:
         for source in self._checked_sources():
             names = self._outer_names(source, marks)
-            source.check_files({name: marks[outer] for name, outer in names.items()})
+            source.check_files({name: marks[outer] for name, outer in names.items()}, event_ts_us)
 
     def file_marks(self, positions: Mapping[str, int]) -> Mapping[str, FileMark]:
         marks: dict[str, FileMark] = {}

@@ -13,6 +13,7 @@ from trilith.base.redaction import redact_url
 from trilith.ingest.errors import SourceError
 from trilith.ingest.joiner.spec import POSITION
 from trilith.ingest.kafka.payload import is_metadata_column
+from trilith.ingest.sources.changes.changed_files import NOT_COMPARED, ComparedColumns
 from trilith.ingest.sources.checks.missing_columns import find_missing_columns
 from trilith.ingest.sources.checks.unrelated_files import DataFileFinder, RelatedFilesReader
 from trilith.ingest.sources.datasets.movielens import open_movielens, open_movietweetings
@@ -42,7 +43,7 @@ from trilith.job.schema.columns import (
 )
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
-from trilith.job.schema.event_source import deduplication_column
+from trilith.job.schema.event_source import unique_section
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
@@ -170,9 +171,7 @@ def _open_files(
             optional=set(wanted).difference(_required_columns(job, wanted)),
         )
         reader = ConstantColumnsReader(reader, wanted)
-        # With source.unique, files may overlap, because training drops the duplicates.
-        has_duplicates = deduplication_column(job.settings.source) is not None
-        compared = [] if has_duplicates else list(dict.fromkeys([*essential, *wanted]))
+        compared = _compared_columns(job, wanted)
         live = FollowedFiles(reader, list_files, compared=compared) if section.follow else None
         files = live.files if live is not None else list_files()
 
@@ -325,6 +324,16 @@ def _essential_columns(job: LoadedJob, wanted: Sequence[str]) -> Sequence[str]:
     time = resolve_timestamps(job)
     names = {*task_of(job).target().columns, *([] if time is None else [time.column])}
     return [name for name in wanted if name in names] or wanted
+
+
+def _compared_columns(job: LoadedJob, wanted: Sequence[str]) -> ComparedColumns:
+    time = resolve_timestamps(job)
+    unique = unique_section(job.settings.source)
+    if unique is not None and time is None:
+        return NOT_COMPARED  # files may overlap, because training drops the duplicates
+
+    names = list(dict.fromkeys([*_essential_columns(job, wanted), *wanted]))
+    return ComparedColumns(names, time, None if unique is None else unique.within)
 
 
 def _check_no_output_overlap(job: LoadedJob, source: str) -> None:

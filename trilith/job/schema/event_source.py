@@ -49,8 +49,13 @@ class EventSource(PydanticSection):
     )
 
 
-def deduplication_column(source: object) -> str | None:
+def unique_section(source: object) -> UniqueSection | None:
     unique: UniqueSection | None = getattr(source, "unique", None)
+    return unique
+
+
+def deduplication_column(source: object) -> str | None:
+    unique = unique_section(source)
     return None if unique is None else unique.column
 
 

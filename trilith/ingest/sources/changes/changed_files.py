@@ -6,16 +6,23 @@ import logging
 import threading
 from collections import defaultdict
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+import numpy as np
+
+from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.changes.read_progress import ReadProgress
 from trilith.ingest.sources.changes.repeated_records import MOST_SAMPLED_COLUMNS, TrainedSamples
-from trilith.ingest.sources.file_access.constant_columns import hive_values_differ
+from trilith.ingest.sources.file_access.constant_columns import (
+    hive_partition_values,
+    hive_values_differ,
+)
 from trilith.ingest.sources.file_access.fingerprint import parse_partition_name
 from trilith.ingest.sources.file_access.parts import FilePart, in_file_order
 from trilith.ingest.stream.closing import close_stream
-from trilith.ingest.stream.file_marks import furthest_marks
+from trilith.ingest.stream.file_marks import furthest_marks, hash_path
+from trilith.model.features.rows import InputRows
 from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
@@ -26,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.stream.file_marks import FileMark
+    from trilith.model.assembly.event_time import EventTimeSpec
 
 logger = logging.getLogger(__name__)
 
@@ -34,16 +42,35 @@ logger = logging.getLogger(__name__)
 _SEARCHED_RECORDS = 1 << 15
 
 
+class ComparedColumns(NamedTuple):
+    """The columns by which a new file is found to repeat trained records.
+
+    names: The columns, the most telling first. Without any, a new file may repeat records.
+    time: The event time, if a column has it.
+    unique_within_s: If training drops duplicates, how long it remembers an event. Only older records are compared.
+    """
+
+    names: Sequence[str] = ()
+    time: EventTimeSpec | None = None
+    unique_within_s: float | None = None
+
+
+NOT_COMPARED = ComparedColumns()
+
+
 class ChangeCheck:
     """The checks of a source's files against the marks of training. Thread-safe.
 
     Files are named by the partition of the whole file (FilePart.file).
     """
 
-    def __init__(self, reader: Reader, columns: Sequence[str]) -> None:
-        """Create the check. `columns` tell records apart. Without any, a new file may repeat records."""
+    def __init__(self, reader: Reader, compared: ComparedColumns) -> None:
         self._reader = reader
-        self._columns = tuple(columns[:MOST_SAMPLED_COLUMNS])
+        self._columns = tuple(compared.names[:MOST_SAMPLED_COLUMNS])
+        self._time = compared.time
+        self._unique_within_s = compared.unique_within_s
+        # The latest event time that was trained on.
+        self._event_ts_us = 0
         # The marks of the trained files, or None if the source is not read for training.
         self._trained: Mapping[str, FileMark] | None = None
         self._samples: TrainedSamples | None = None
@@ -59,6 +86,7 @@ class ChangeCheck:
         marks: Mapping[str, FileMark],
         trained_files: Collection[str],
         existing: Collection[str],
+        event_ts_us: int,
     ) -> None:
         """Start checking against the marks of these partitions.
 
@@ -74,6 +102,7 @@ class ChangeCheck:
         with self._lock:
             self._trained = trained
             self._unmarked = unmarked
+            self._event_ts_us = event_ts_us
             self._samples = None
             for name, progress in list(self._progress.items()):
                 is_read_further_elsewhere = (
@@ -135,6 +164,10 @@ class ChangeCheck:
                 file,
             )
 
+        gone = trained.keys() - existing
+        if self._time is None and not gone:
+            return
+
         with self._lock:
             if self._samples is None:
                 self._samples = TrainedSamples(self._trained or {})
@@ -142,16 +175,37 @@ class ChangeCheck:
         if not samples:
             return
 
-        is_any_gone = any(name not in existing for name in trained)
-        rows = self._read_rows(file, None if is_any_gone else _SEARCHED_RECORDS)
-        for name in sorted(samples.repeated_by(rows)):
-            if not hive_values_differ(parse_partition_name(name)[0], file.path):
-                raise SourceError(
-                    file.partition,
-                    0,
-                    f"{file} repeats records that the model was trained on from {display_name(name)}, and none of "
-                    "it was read. Keep only the new records in it, or train a new model in another store",
-                )
+        rows = self._read_rows(file, None if gone else _SEARCHED_RECORDS)
+        for repeat in sorted(samples.repeated_by(map(self._without_remembered, rows))):
+            mark = samples.marks[repeat.name]
+            trained_title, _ = parse_partition_name(repeat.name)
+            if hive_values_differ(trained_title, file.path):
+                continue
+
+            problem = (
+                f"{file} repeats records that the model was trained on from {display_name(repeat.name)}, and "
+                "none of it was read. Keep only the new records in it, or train a new model in another store"
+            )
+            if self._time is not None and self._time.column in mark.columns:
+                if self._unique_within_s is not None:
+                    problem += ". The records are too old for source.unique.within"
+                raise SourceError(file.partition, 0, problem)
+
+            # Without event times, equal records may be new events, as in daily files with one row for each user.
+            is_same_partition = hive_partition_values(title) == hive_partition_values(trained_title)
+            is_export = mark.path == hash_path(file.path) or (repeat.is_whole and is_same_partition)
+            if repeat.name in gone and is_export:
+                problem += ". If they are new events, put the file into a subfolder of the source such as day=2"
+                raise SourceError(file.partition, 0, problem)
+
+    def _without_remembered(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """Remove the rows that are recent enough for training to drop them if they are duplicates."""
+        time = self._time
+        if self._unique_within_s is None or time is None or time.column not in rows.schema.names:
+            return rows
+        times_us = time.extract(InputRows(rows, np.empty(0, np.int64)))  # 0 if invalid
+        forgotten_before_us = self._event_ts_us - self._unique_within_s * 1e6
+        return filter_rows(rows, (times_us > 0) & (times_us < forgotten_before_us))
 
     def _read_rows(self, file: DataFile, most: int | None) -> Iterator[pa.RecordBatch]:
         """Yield the rows that a file has now, or those of about its first `most` records."""

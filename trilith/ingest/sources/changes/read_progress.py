@@ -18,7 +18,7 @@ from trilith.ingest.sources.file_access.fingerprint import WRITTEN_ONCE
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.file_access.stamps import read_stamp
 from trilith.ingest.stream.closing import close_stream
-from trilith.ingest.stream.file_marks import FileMark
+from trilith.ingest.stream.file_marks import FileMark, hash_path
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -135,7 +135,7 @@ class ReadProgress:
                 if not digest.has_reader and not is_hashed:
                     _hash_whole_file(file, digest)
                     is_hashed = True
-                self._add_mark(records, digest, 0 if stamp is None else stamp.digest)
+                self._add_mark(file, records, digest, 0 if stamp is None else stamp.digest)
 
         try:
             for chunk in chunks:
@@ -159,14 +159,17 @@ class ReadProgress:
         finally:
             close_stream(chunks)
 
-    def _add_mark(self, records: int, digest: ContentDigest, stamp: int) -> None:
+    def _add_mark(self, file: DataFile, records: int, digest: ContentDigest, stamp: int) -> None:
         length, value = digest.of_records()
         with self._lock:
             marks = self._marks
             if marks and marks[-1].records >= records:
                 return  # another reader was faster
             tail = marks[-1].tail if marks else b""
-            marks.append(FileMark(records, length, value, stamp, self._columns, self._head, tail))
+            path = hash_path(file.path)
+            marks.append(
+                FileMark(records, length, value, stamp, self._columns, self._head, tail, path)
+            )
             if len(marks) > _MOST_MARKS:
                 del marks[1 : _MOST_MARKS // 2 : 2]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -40,6 +40,16 @@ _SEGMENT_RECORDS = 1 << 20
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
+class Repeat(NamedTuple):
+    """A trained file whose records another file repeats.
+
+    is_whole: Whether the other file has all sampled records, and not only half of one sample.
+    """
+
+    name: str
+    is_whole: bool
+
+
 def record_hashes(rows: pa.RecordBatch, columns: Sequence[str]) -> U32:
     """Hash each row's values in some columns. A value has one hash however it is quoted, typed or encoded."""
     hashes = np.zeros(rows.num_rows, np.uint64)
@@ -64,6 +74,8 @@ class TrainedSamples:
     """The samples of the files that were trained on, indexed for searches. Immutable."""
 
     def __init__(self, marks: Mapping[str, FileMark]) -> None:
+        self.marks = marks
+
         # An edit of the job can leave samples of different columns.
         by_columns: dict[tuple[str, ...], list[tuple[str, bytes]]] = defaultdict(list)
         for name, mark in marks.items():
@@ -78,8 +90,8 @@ class TrainedSamples:
     def __bool__(self) -> bool:
         return bool(self._runs)
 
-    def repeated_by(self, batches: Iterable[pa.RecordBatch]) -> set[str]:
-        """Return the names of the marks whose records these rows repeat, far beyond chance."""
+    def repeated_by(self, batches: Iterable[pa.RecordBatch]) -> set[Repeat]:
+        """Return the marks whose records these rows repeat, far beyond chance. A mark can be both whole and not."""
         searches = {
             columns: [_Search(runs) for runs in all_runs]
             for columns, all_runs in self._runs.items()
@@ -89,7 +101,7 @@ class TrainedSamples:
                 for search in searches[columns]:
                     search.add(hashes)
         return {
-            name for group in searches.values() for search in group for name in search.repeated()
+            repeat for group in searches.values() for search in group for repeat in search.repeats()
         }
 
     def _hash_segments(
@@ -153,16 +165,19 @@ class _Search:
         recurring = int(counts[counts > 1].sum())
         self._chance += (recurring + 1) / (int(counts.sum()) + 1)
 
-    def repeated(self) -> Iterator[str]:
-        """Yield the name of each sample of which the file has at least half, unless chance could explain that."""
+    def repeats(self) -> Iterator[Repeat]:
+        """Yield the mark of each sample of which the file has at least half, unless chance could explain that."""
         runs = self._runs
         totals = np.bincount(runs.samples, minlength=len(runs.names))
         matches = np.bincount(runs.samples[self._is_found], minlength=len(runs.names))
+        incomplete = {runs.names[index] for index in np.flatnonzero(matches < totals)}
+
         for index in np.flatnonzero((matches > 0) & (2 * matches >= totals)):
             count = int(matches[index])
             probability = math.comb(int(totals[index]), count) * min(self._chance, 1.0) ** count
             if probability * len(runs.names) < _FALSE_ALARM_RATE:
-                yield runs.names[index]
+                name = runs.names[index]
+                yield Repeat(name, is_whole=name not in incomplete)
 
 
 def _run_hashes(hashes: U32, length: int) -> U64:
