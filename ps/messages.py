@@ -167,7 +167,7 @@ class Push:
     rows: Gradients by embedding table. state: Updates by state table.
     turn: Set if workers take turns. Without spans, such a push only waits for its turn, or ends it.
     examples: The number of examples that the batch adds to the job's count.
-    covered_us: The event time that the batch spans, without its longest pause (ps.shard.gaps).
+    covered_us: The event time that the batch spans, without its longest pause (docs/design/tables.md#expiry).
     """
 
     spans: Spans

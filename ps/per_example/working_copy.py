@@ -20,7 +20,7 @@ from trilith.ps.kernels.losses import POISSON, SQUARED, WEIGHTED_LOGISTIC
 from trilith.ps.kernels.pull import INITIAL_ROW, STORED_ROW
 from trilith.ps.messages import WITH_STATE, Push, RowGradients
 from trilith.ps.optimizers import GAINS
-from trilith.ps.shard.example_push import train_on_examples
+from trilith.ps.shard.example_push import check_inputs, train_on_examples
 from trilith.ps.shard.replaced_rows import without_updates
 from trilith.ps.state.kernels.placed import copy_rows, step_rows
 from trilith.ps.table import Table
@@ -43,6 +43,7 @@ _MARGIN = 2.0
 # A gain is a factor of one field's step size. The flat variable GAINS has two values that belong to no field, and then
 # two for each field. These elements hold the first of those, which is the gain minus one.
 _FIELD_GAINS = slice(2, None, 2)
+_US_PER_S = 1_000_000
 
 
 class WorkingCopy:
@@ -132,7 +133,11 @@ class WorkingCopy:
         """
         width = self.spec.width
         dense = weights.dense
-        self._empty.advance_clock(examples.event_ts_us // 1_000_000)
+        now_s = examples.event_ts_us // _US_PER_S
+        if examples.vectors is not None:
+            # The shard renews the rows that the layers have read (ps.shard.replaced_rows), so only a pause expires them.
+            now_s -= examples.covered_us // _US_PER_S
+        self._empty.advance_clock(now_s)
         pulled = weights.rows[examples.table + WITH_STATE]
         rows = self.unpack_pulled(fids, pulled)
         row_kinds = self.row_kinds(fids, pulled)
@@ -155,6 +160,7 @@ class WorkingCopy:
         # This object acts as the table, so train_on_examples() calls train_examples() and update() below, which change
         # `rows` in place. The other dense updates go into the push instead.
         bare_examples = replace(examples, vectors=vectors, statistics={}, observed=None)
+        check_inputs(self.spec, self._dense, bare_examples)
         predictions = train_on_examples(
             self, self._dense, bare_examples, now_s=0, salt=0, version=0
         )

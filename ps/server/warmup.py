@@ -57,6 +57,8 @@ def _warm_up_kernels(spec: ShardSpec) -> None:
     restored.apply(leader.export(sealed_us=0))
     restored.expire(now_s=0, budget_rows=1)
     for name, rows in blocks[0].tables.items():
+        if restored.table(name).spec.has_ttl:
+            restored.table(name).rows.touch(rows.fids[:0], seen_s=0)
         compare_table(restored.table(name), rows)
         restored.table(name).remove(rows.fids[restored.table(name).contains(rows.fids)])
         Evictor(leader.table(name), max_rows=0).after_push()

@@ -89,24 +89,9 @@ def check_optimizer(table: Table, examples: ExamplePush) -> None:
         )
 
 
-def train_on_examples(
-    table: TrainedRows,
-    dense: DenseStore,
-    examples: ExamplePush,
-    *,
-    now_s: int,
-    salt: int,
-    version: int,
-) -> F32:
-    """Train on the examples, and return the probabilities predicted before each update, float32[n].
-
-    Call check_optimizer() and Table.check_capacity() first. Raises ShapeError or NonFiniteGradientError before any
-    state changes.
-
-    now_s: The shard's event time. salt: The seed of this batch's random draws.
-    version: The number of pushes that the shard has applied, which shows how stale the examples' `origin` is.
-    """
-    check_examples(table.spec, examples)
+def check_inputs(spec: TableSpec, dense: DenseStore, examples: ExamplePush) -> None:
+    """Raise ShapeError or NonFiniteGradientError unless the examples can train this table and these variables."""
+    check_examples(spec, examples)
     # `vectors` holds the rows' gradients from the model's other layers. They are applied after the examples.
     vector_grads = None if examples.vectors is None else examples.vectors.grads
     for name, array in (
@@ -121,8 +106,7 @@ def train_on_examples(
             check_gradient(name, array)
 
     dense.check(examples.statistics)
-    variable = dense.kernel_args(examples.dense)
-    dense_spec, _, _ = variable
+    dense_spec, _, _ = dense.kernel_args(examples.dense)
     input_count = dense_spec.size - 1  # the first weight is the bias
     if examples.inputs.shape != (examples.labels.size, input_count):
         raise ShapeError(
@@ -130,6 +114,24 @@ def train_on_examples(
             f"{examples.dense!r} expects {examples.labels.size} x {input_count}"
         )
 
+
+def train_on_examples(
+    table: TrainedRows,
+    dense: DenseStore,
+    examples: ExamplePush,
+    *,
+    now_s: int,
+    salt: int,
+    version: int,
+) -> F32:
+    """Train on the examples, and return the probabilities predicted before each update, float32[n].
+
+    Call check_optimizer(), check_inputs() and Table.check_capacity() first.
+
+    now_s: The shard's event time. salt: The seed of this batch's random draws.
+    version: The number of pushes that the shard has applied, which shows how stale the examples' `origin` is.
+    """
+    variable = dense.kernel_args(examples.dense)
     is_kalman = isinstance(table.spec.optimizer, Kalman)
     kalman_state = _read_kalman_state(dense, examples) if is_kalman else NO_KALMAN_STATE
     probabilities = table.train_examples(examples, variable, kalman_state, now_s=now_s, salt=salt)

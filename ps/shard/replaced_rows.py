@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 _REMEMBERED_PUSHES = 128
 # A bitmap of this size fits in the L2 cache, and rules out most IDs before the exact search.
 _BITMAP_SIZE = 1 << 18
+_US_PER_S = 1_000_000
 
 
 class _Absence(NamedTuple):
@@ -71,6 +72,26 @@ class ReplacedRows:
 
     def _absences_in(self, table: Table) -> deque[_Absence]:
         return self._absences.setdefault(table.spec.name, deque(maxlen=_REMEMBERED_PUSHES))
+
+
+def renew_rows_in_use(
+    table: Table, gradients: RowGradients, *, now_s: int, covered_us: int
+) -> None:
+    """Renew the rows that a batch has read, except those that a pause in the stream has expired. Call this before the push.
+
+    The clock takes one step for the whole batch. That step would otherwise expire the rows that the batch's own
+    examples keep alive, and a batch that covers a whole TTL would train nothing.
+
+    covered_us: See Push.
+    """
+    if gradients.row_kinds is None or not table.spec.has_ttl or now_s <= table.clock_s:
+        return
+    occurrences = gradients.counts if gradients.occurrences is None else gradients.occurrences
+    is_expiring = ~table.rows.contains(gradients.fids, now_s)
+    expiring = gradients.fids[is_expiring & (gradients.row_kinds == STORED_ROW) & (occurrences > 0)]
+    if expiring.size:
+        after_pause_s = max(now_s - covered_us // _US_PER_S, table.clock_s)
+        table.rows.touch(expiring[table.rows.contains(expiring, after_pause_s)], now_s)
 
 
 def without_updates(gradients: RowGradients, mask: Bool, width: int) -> RowGradients:

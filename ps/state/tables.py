@@ -17,7 +17,6 @@ from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.merge_rules import AttachToEmbedding, EntryRule, MergeRule, Overwrite
 from trilith.ps.state.label_counts import LabelCounts
 from trilith.ps.table.arrays import as_fids, scratch
-from trilith.ps.table.kernels.keep import ensure_and_touch_rows
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
 _SLOT_BITS = np.uint64(48)
 # Ages are rounded down to this many steps of a TTL, so that a batch usually has only one age.
 _TTL_STEPS = 1_000
-_ensure_rows = bypass_dispatch(ensure_and_touch_rows)
 
 
 def state_table_spec(
@@ -48,17 +46,7 @@ def ensure_embeddings(table: Table, fids: U64, now_s: int) -> None:
     rows = table.rows
     fids = as_fids(fids[table.rows.filter_writable(fids)])
     rows.free_capacity_for(fids)
-    removed = rows.reserve_removals(rows.max_removals(fids.size))
-    _ensure_rows(
-        rows.arrays,
-        rows.layout,
-        rows.policies,
-        fids,
-        rows.clock_s,
-        rows.epoch,
-        removed,
-        *scratch(),
-    )
+    rows.touch(fids, rows.clock_s)
 
 
 @cache

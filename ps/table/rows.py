@@ -22,7 +22,8 @@ from trilith.base.errors import TableFullError
 from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.kernels import admit, delta, expire, index, layout, sketch
 from trilith.ps.pages import populate_pages
-from trilith.ps.table.arrays import arrays_for_readers, as_fids, reserve_arrays
+from trilith.ps.table.arrays import arrays_for_readers, as_fids, reserve_arrays, scratch
+from trilith.ps.table.kernels.keep import ensure_and_touch_rows
 from trilith.ps.table.memory import rows_to_reserve
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ _HIGHEST_STAMP = int(layout.FREE_EPOCH) - 1
 _ALL_SLOTS = np.ones(1 << 16, np.uint8)
 _NEVER = np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
 _expire = bypass_dispatch(expire.sweep_expired_rows)
+_ensure_and_touch_rows = bypass_dispatch(ensure_and_touch_rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,6 +258,13 @@ class TableRows:
         """Free expired rows if the feature IDs would not fit otherwise. Raises TableFullError."""
         if self.excess_rows(fids, self.clock_s) > 0:
             self.expire(self.used_rows)
+
+    def touch(self, fids: U64, seen_s: int) -> None:
+        """Mark rows as seen at this time. An ID without a row gets one, for which the table must have capacity."""
+        fids = as_fids(fids)
+        removed = self.reserve_removals(self.max_removals(fids.size))
+        table = self.arrays, self.layout, self.policies
+        _ensure_and_touch_rows(*table, fids, seen_s, self.epoch, removed, *scratch())
 
     def remove(self, fids: U64) -> int:
         """Free the rows of these feature IDs, and return the number freed."""

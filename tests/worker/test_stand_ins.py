@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import trilith
-from tests.e2e.shop import FIRST_S, ITEM, USER, shop_job, train
+from tests.e2e.shop import BEFORE, FIRST_S, ITEM, USER, shop_job, train
 from tests.ps.net.frames import round_trip
 from tests.ps.net.served import ConcurrentShard, remote, serve
 from tests.worker.learning import TABLE, make_ready, prepared, records
@@ -52,10 +52,11 @@ class Job:
     def pull(self):
         return self.client.begin_pull({"t": FIDS}, dense=True).result()
 
-    def push(self, pulled, gradient, at_s=1):
+    def push(self, pulled, gradient, at_s=1, covered_s=0, **changes):
         grads = np.full((len(FIDS), 3), gradient, np.float32)
         rows = own_row_gradients(Lookup(FIDS, COUNTS, {}), grads, pulled.row_kinds["t"], 1)
-        self.send(at_s, Origin(pulled.versions, 1.0, 1), rows={"t": rows})
+        rows = {"t": replace(rows, **changes)}
+        self.send(at_s, Origin(pulled.versions, 1.0, 1), rows=rows, covered_us=covered_s * 10**6)
 
     def send(self, at_s, origin=None, **parts):
         push = Push((Span("p", self.offset, self.offset + 1),), at_s * 10**6, **parts)
@@ -143,6 +144,26 @@ def test_gradient_of_a_removed_row_does_not_reach_the_next_row(shards, cause, su
     np.testing.assert_array_equal(job.rows, INITIAL - 1)
 
 
+def test_batches_that_each_cover_more_than_the_ttl_train_the_same_rows(shards):
+    job = Job(shards, ttl_s=10)
+    job.push(job.pull(), 1, at_s=100)
+    for at_s, pulled in (200, job.pull()), (300, job.pull()):
+        job.push(pulled, 1, at_s, covered_s=95)
+    np.testing.assert_allclose(job.rows, INITIAL - 3, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("covered_s", "occurrences", "survives"), [(90, 1, True), (89, 1, False), (100, 0, False)]
+)
+def test_row_survives_a_long_batch_only_with_a_new_occurrence_and_no_long_pause(
+    covered_s, occurrences, survives
+):
+    job = Job(1, ttl_s=10)
+    job.push(job.pull(), 1, at_s=100)
+    job.push(job.pull(), 1, 200, covered_s, occurrences=occurrences * COUNTS)
+    np.testing.assert_allclose(job.rows, INITIAL - 2 * survives, rtol=1e-6)
+
+
 def test_gradient_of_an_evicted_row_does_not_reach_the_next_row():
     job = Job(1, replace(SPEC, capacity_rows=8, on_full="evict"))
     job.push(job.pull(), 1)
@@ -219,7 +240,23 @@ def test_pipelined_pulls_of_zeros_train_no_vector_over_grpc(monkeypatch):
 
 
 @pytest.mark.system
-def test_job_does_not_train_the_successor_of_a_row_that_expires_within_a_batch(tmp_path):
+@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize(("kind", "grain"), [("fm", "batch"), ("deepfm", "example")])
+def test_ttl_below_the_time_of_a_batch_costs_active_users_nothing(tmp_path, shards, kind, grain):
+    log = [{"ts": FIRST_S + at, "user": at % 2, "item": 1, "click": at % 2} for at in range(500)]
+    embeddings = []
+    for name, rule in ("plain", {}), ("expiring", {"ttl": "10s"}):
+        (folder := tmp_path / name).mkdir()
+        features = [USER | rule | {"keep_names": True}, ITEM]
+        settings = {"batch_size": 50, "grain": grain, "shards": shards}
+        train(job := shop_job(folder, log, features=features, model={"kind": kind}, train=settings))
+        embeddings.append(trilith.load(job).embeddings("user").to_pylist())
+    assert len(embeddings[0]) == 2
+    assert embeddings[0] == embeddings[1]
+
+
+@pytest.mark.system
+def test_job_does_not_train_the_successor_of_a_row_that_a_pause_expires(tmp_path):
     embeddings = []
     for click in 0, 1:
         log = [{"ts": FIRST_S + at, "user": 1, "item": at % 2, "click": at % 2} for at in range(50)]
@@ -234,6 +271,21 @@ def test_job_does_not_train_the_successor_of_a_row_that_expires_within_a_batch(t
     assert len(user) == 1
     assert user == other_user
     assert items != other_items
+
+
+@pytest.mark.system
+def test_item_that_histories_admit_early_is_recommended_from_its_next_record(tmp_path):
+    # The rare item ends the first batch, so only later batches have it in a history.
+    items = ["rare" if at == 49 else f"i{at % 5}" for at in range(100)] + ["rare"]
+    log = [
+        {"ts": FIRST_S + at, "user": 1, "item": item, "click": int(item == "rare")}
+        for at, item in enumerate(items)
+    ]
+    features = [USER, ITEM | {"admission": {"after": 3}}, BEFORE]
+    keys = {"model": {"kind": "fm"}, "serve": {"recommend": {"item": "item"}}}
+    for count, is_recommended in (100, False), (101, True):
+        train(job := shop_job(tmp_path, log[:count], features=features, **keys))
+        assert ("rare" in trilith.load(job).recommend({"user": 2}, 10).items) == is_recommended
 
 
 @pytest.mark.parametrize("compensation", [None, Compensation(4)])
