@@ -105,6 +105,7 @@ def test_assigning_during_an_evaluation_expires_nothing():
     assert stored_days(module) == [6, 7, 8, 9, 12]
 
 
+@pytest.mark.filterwarnings("ignore:a batch is over ttl_s older")
 @pytest.mark.parametrize("days", [range(10), range(9, -1, -1), [4, 9, 0, 6, 2], range(8)])
 def test_a_second_pass_neither_restores_nor_prolongs_an_id(days):
     module = train_days(trained(), days)
@@ -116,9 +117,20 @@ def test_an_outdated_batch_trains_the_ids_that_are_stored_and_needs_no_capacity(
     module = train_days(Embedding(2, ttl_s=3 * DAY, capacity_rows=400), range(10))
     before = module(600)
     module.set_time(START)
-    train(module, [600, *items_of(0)])
+    with pytest.warns(UserWarning, match="over ttl_s older"):
+        train(module, [600, *items_of(0)])
     torch.testing.assert_close(module(600), before - 0.1)
     assert len(module) == 400
+
+
+def test_data_from_before_a_checkpoint_is_reported_once_if_it_adds_no_ids():
+    module = Embedding(2, ttl_s=3 * DAY)
+    module.load_state_dict(trained(range(20, 30)).state_dict())
+    module.set_time(START)
+    train(module, items_of(29))  # these IDs are stored, so nothing is lost
+    with pytest.warns(UserWarning, match="over ttl_s older") as caught:
+        train_days(module, range(5))
+    assert len(caught) == 1
 
 
 @pytest.mark.parametrize("wrong_day", [30, 10_000])

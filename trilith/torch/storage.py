@@ -129,6 +129,7 @@ class Storage:
     # These only tell versions apart, so they are not saved.
     _step_count = 0
     _edit_count = 0
+    _has_reported_outdated = False
 
     def __init__(
         self, settings: Settings, optimizer: Optimizer | None, id_type: IdType | None
@@ -215,10 +216,22 @@ class Storage:
             self.event_clock.check(self.table, time_s)
             self.preview(time_s)
             if self.event_clock.is_outdated(time_s):
-                # A new row would expire at once, as in a second pass over the data.
-                total = total.select(self.table.contains(total.keys))
+                total = self._without_missing_rows(total)
         self._check_capacity(total.keys)
         return total
+
+    def _without_missing_rows(self, total: hinted.GradientTotal) -> hinted.GradientTotal:
+        """Leave the IDs without a row out of an outdated batch, because their new rows would expire at once."""
+        has_row = self.table.contains(total.keys)
+        if not (has_row.all() or self._has_reported_outdated):
+            self._has_reported_outdated = True
+            warnings.warn(
+                "a batch is over ttl_s older than the latest time of a trilith.torch embedding, so its IDs "
+                "without an embedding get none and do not train; to train on old data, as in several "
+                "epochs, raise ttl_s or use ttl_steps, and otherwise check the times of set_time()",
+                stacklevel=2,
+            )
+        return total.select(has_row)
 
     def step(self, step: Step) -> None:
         """Apply one optimizer step, then free some expired rows. Call check_step() first."""
