@@ -153,6 +153,31 @@ class UnitInputs(nn.Module):
         return x.linear + self.out(torch.cat(inputs, 1))[:, 0]
 
 
+class UnitEntries(nn.Module):
+    """Divides each entry of the history `before` by its norm, and skips the padding."""
+
+    def __init__(self, shapes):
+        super().__init__()
+        self.out = nn.Linear(shapes.dim, 1)
+
+    def forward(self, x):
+        entries = x.histories["before"]
+        is_entry = torch.arange(entries.shape[1]) < x.lengths["before"][:, None]
+        norms = torch.where(is_entry, entries.norm(dim=2), 1.0)
+        return x.linear + self.out((entries / norms[..., None]).sum(1))[:, 0]
+
+
+class GuardedNorm(nn.Module):
+    """Predicts finite logits for a user of zeros, but their gradient is NaN."""
+
+    def __init__(self, _):
+        super().__init__()
+
+    def forward(self, x):
+        user = x.embeddings["user"]
+        return x.linear + user[:, 0] / user.square().sum(1).sqrt().clamp(min=1e-6)
+
+
 class Normalized(nn.Module):
     def __init__(self, shapes):
         super().__init__()

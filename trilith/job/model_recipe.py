@@ -115,6 +115,7 @@ class ModelRecipe(Struct, frozen=True):
     checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
     rounds_fractions: Whether the 32-bit and 64-bit forms of a fraction are one value (FractionRules).
     splits_adagrad: Whether a module's embeddings default to split_adagrad instead of adagrad.
+    replaces_zeros: Whether a module that cannot handle zeros gets a small vector instead (docs/design/pytorch.md#zeros).
     shares_numeric_rate: Whether many numeric features share one learning rate if the prediction is exp(logit).
     evicts: Whether `on_full` defaults to `evict`.
     state_follows_ids: Whether pair counts and other per-ID state follow the admission rule and the TTL of their IDs.
@@ -148,6 +149,7 @@ class ModelRecipe(Struct, frozen=True):
     evicts: bool = False
     state_follows_ids: bool = False
     keeps_habits: bool = False
+    replaces_zeros: bool = False
     generations: dict[str, int] | None = None
     removed_inputs: tuple[str, ...] = ()
     trained_keep: float | None = None

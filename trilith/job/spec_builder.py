@@ -181,6 +181,7 @@ class JobSpecBuilder:
 
         with job.located_at("model"):
             layout = with_item_attributes(features, recipe)
+            layout = replace(layout, replaces_zeros=recipe.replaces_zeros)
             make_model = defaults.model_factory(layout, features.statistics, stages)
             model = make_model()
             metrics = self.train.metrics

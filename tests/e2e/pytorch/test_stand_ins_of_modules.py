@@ -2,6 +2,7 @@
 
 import runpy
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -9,14 +10,18 @@ import pytest
 
 import trilith
 from tests.e2e.exported import check_export
-from tests.e2e.shop import FIRST_S, ITEM, LOOK, USER, shop_job, train
+from tests.e2e.shop import BEFORE, FIRST_S, ITEM, LOOK, USER, open_job_store, shop_job, train
 from trilith.job import load_job
+from trilith.job.model_recipe import ModelRecipe
 from trilith.job.planner import resolve_plan
+from trilith.model.models.pytorch.changes.recording import record_trace
+from trilith.model.models.pytorch.changes.replay import TracedModel
 
 pytest.importorskip("torch", reason="the extra torch is not installed")
 pytestmark = pytest.mark.system
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
+NO_FLOOR = {"batch_size": 50, "floor": False}
 AFTER_3 = {"admission": {"after": 3}}
 
 
@@ -78,6 +83,37 @@ def test_only_the_features_that_need_a_stand_in_get_one_and_exports_agree(tmp_pa
     assert spec.never_zero == ("user", "tags", "look")
     assert "NaN" not in caplog.text
     check_export(job)
+
+
+def test_entries_of_a_history_get_stand_ins_and_exports_agree(tmp_path, caplog):
+    features = [USER, ITEM | {"admission": {"after": 30}}, BEFORE]
+    job = shop_job(tmp_path, features=features, model=module("UnitEntries"), train=NO_FLOOR)
+    assert resolve_plan(load_job(job)).make_model().core._spec.never_zero == ("before",)
+    check_export(job)
+    assert "NaN" not in caplog.text
+    assert "not finite" not in caplog.text
+
+
+def test_a_stored_trace_replaces_the_same_zeros_as_its_module(tmp_path):
+    model = module("Cosine", how="without_epsilon")
+    job = shop_job(tmp_path, tastes(10, 1), features=[USER | AFTER_3, ITEM], model=model)
+    spec = resolve_plan(load_job(job)).make_model().core._spec
+    traced = TracedModel(record_trace(spec), replace(spec, never_zero=()), has_heads=False)
+    assert traced._arrays.spec.never_zero == ("user", "item")
+
+
+def test_a_model_of_an_earlier_release_keeps_its_zeros(tmp_path, monkeypatch):
+    def earlier_recipe(*values, **keys):
+        return ModelRecipe(*values, **keys | {"replaces_zeros": False})
+
+    model = module("GuardedNorm")
+    job = shop_job(tmp_path, tastes(500, 1), features=[USER | AFTER_3, ITEM], model=model)
+    assert resolve_plan(load_job(job)).make_model().core._spec.never_zero == ("user",)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("trilith.job.recipe.resolve.ModelRecipe", earlier_recipe)
+        train(job)
+    assert open_job_store(job).spec.make_model().core._spec.never_zero == ()
 
 
 def test_two_tower_example_keeps_its_recall_with_admission(tmp_path):

@@ -90,6 +90,7 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
         matures_batches=stored is None or stored.matures_batches,
         checks_towers=stored is None or stored.checks_towers,
         splits_adagrad=stored is None or stored.splits_adagrad,
+        replaces_zeros=stored is None or stored.replaces_zeros,
         shares_numeric_rate=stored is None or stored.shares_numeric_rate,
         evicts=inputs.is_new or (stored is not None and stored.evicts),
         state_follows_ids=state_follows_ids,

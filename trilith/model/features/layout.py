@@ -77,8 +77,8 @@ class FeatureLayout:
     paired: The number of inputs from pair counts, which precede the statistics.
     vectors: The names of the vector features, which span several dense inputs.
     attributes: The features that are stored for each recommended item. selection: Its selection rules, if any.
-    contexts: The features by which a feed counts clicks. rates_vectors, compresses_numbers, keeps_habits: See
-        ModelRecipe.
+    contexts: The features by which a feed counts clicks. rates_vectors, compresses_numbers, keeps_habits,
+        replaces_zeros: See ModelRecipe.
     table_dims: The name and embedding size of each table that does not use the model's size.
     """
 
@@ -96,6 +96,7 @@ class FeatureLayout:
     table_dims: tuple[tuple[str, int], ...] = field(default=(), repr=False)
     compresses_numbers: bool = field(default=False, compare=False, repr=False)
     keeps_habits: bool = field(default=False, compare=False, repr=False)
+    replaces_zeros: bool = field(default=True, compare=False, repr=False)
 
     def dim_of(self, table: str, model_dim: int) -> int:
         """Return the size of a table's embeddings."""

@@ -88,14 +88,15 @@ class InputArrays:
             rows = slice(begin, begin + size)
             weights = []
             arrays: list[Any] = [ids[rows], linear[rows], inputs.numbers[rows].copy()]
-            spec.replace_zeros(arrays)
             for field, whole in zip(spec.history_fields, columns, strict=True):
                 column = whole.slice(slice(0, 1) if field.name in context else rows)
                 places = _padded_places(column, field, len(tables[field.table]))
                 arrays += [vectors[field.table].take(places, axis=0), column.lengths]
                 if field.weighted:
                     weights.append(_pad_lists(column.weights, column, field, 0))
-            yield arrays + weights
+            arrays += weights
+            spec.replace_zeros(arrays)
+            yield arrays
 
     def row_gradients(self, inputs: Inputs, gradients: Sequence[F32]) -> dict[str, F32]:
         """Return each table's row gradients, given those of the tensors of ModuleSpec.enable_gradients()."""

@@ -127,24 +127,36 @@ class _ModuleChecker:
         if self._is_finite_for_zeros(self.spec):
             return
 
-        # An ID that is not admitted, an empty list and a missing vector are all zeros. Start with a stand-in for every
-        # feature, and take away each one that the module does not need.
-        names = (*self.spec.shapes.ids, *self.spec.shapes.vectors)
-        spec = replace(self.spec, never_zero=names)
-        needs_stand_ins = not self._is_finite_for_zeros(self.spec, only=names)
-        if needs_stand_ins and self._is_finite_for_zeros(spec, only=names):
-            for name in names:
-                others = tuple(other for other in spec.never_zero if other != name)
-                if self._is_finite_for_zeros(replace(spec, never_zero=others), only=names):
-                    spec = replace(spec, never_zero=others)
-            self.spec = spec
-
+        if self.spec.may_replace_zeros:
+            self.spec = replace(self.spec, never_zero=self._features_that_need_stand_ins())
         if not self._is_finite_for_zeros(self.spec):
             logger.warning(
-                "%s returns NaN or infinity for inputs of zeros, which stand for missing numbers and unknown IDs in a history. "
+                "%s returns NaN or infinity for inputs of zeros, which stand for missing values and unknown IDs. "
                 "Use F.normalize, or add an epsilon to the divisor",
                 self.spec.path,
             )
+
+    def _features_that_need_stand_ins(self) -> tuple[str, ...]:
+        """Return the features whose zeros make the module fail, or none if stand-ins do not help.
+
+        An ID that is not admitted, an empty list and a missing vector are all zeros.
+        """
+        shapes = self.spec.shapes
+        single = (*shapes.ids, *shapes.vectors)
+        # Equal stand-ins do not suit every history, and the other features then still get theirs.
+        for names in ((*single, *shapes.histories), single):
+            if not self._is_finite_for_zeros(replace(self.spec, never_zero=names), only=names):
+                continue
+            if self._is_finite_for_zeros(self.spec, only=names):
+                break
+            # Start with a stand-in for every feature, and take away each one that the module does not need.
+            needed = names
+            for name in names:
+                others = tuple(other for other in needed if other != name)
+                if self._is_finite_for_zeros(replace(self.spec, never_zero=others), only=names):
+                    needed = others
+            return needed
+        return ()
 
     def _is_finite_for_zeros(self, spec: ModuleSpec, only: Collection[str] | None = None) -> bool:
         """Return whether logits and gradients are finite if these features, or else all inputs, are zeros.
@@ -157,7 +169,7 @@ class _ModuleChecker:
             histories = lists[: 2 * len(spec.shapes.histories) : 2]  # without lengths and weights
             zeroed = [embeddings, linear, numbers, *histories]
         else:
-            zeroed = [array for name in only for array in spec.feature_arrays(arrays, name)]
+            zeroed = [spec.feature_arrays(arrays, name)[0] for name in only]
         for array in zeroed:
             array[:] = 0
         spec.replace_zeros(arrays)

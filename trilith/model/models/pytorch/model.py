@@ -326,7 +326,14 @@ class ModuleModel(ModuleCore):
 
         values = [concat_tensors(flat), concat_tensors(linear).sum(1), numbers]
         for name in spec.shapes.histories:
-            values += [given.lists[name].rows.columns(1, 1 + dims[name]), given.lists[name].lengths]
+            entries = given.lists[name].rows.columns(1, 1 + dims[name])
+            lengths = given.lists[name].lengths
+            if name in spec.never_zero:
+                positions = np.arange(spec.shapes.histories[name])
+                is_entry = lengths.expand_dims(1).apply("Greater", positions).to_float()
+                is_replaced = _onnx_is_zero(entries) * is_entry.expand_dims(2)
+                entries += is_replaced * nonzero_stand_in(dims[name])
+            values += [entries, lengths]
         weights = [given.lists[name].weights for name in spec.weighted]
         inputs = inputs_by_name([*values, *weights, *self.variables.state_arrays(given.dense)])
         return given.numbers.graph.inline_model(onnx_graph(spec), inputs)
@@ -500,8 +507,8 @@ def _add_missing_context(
 
 
 def _onnx_is_zero(vectors: Value) -> Value:
-    """Return [n, 1], with 1 for each vector that is all zeros, and otherwise 0."""
-    return vectors.apply("Abs").sum(1, keepdims=True).apply("Equal", 0.0).to_float()
+    """Return [..., 1], with 1 for each vector that is all zeros, and otherwise 0."""
+    return vectors.apply("Abs").sum(-1, keepdims=True).apply("Equal", 0.0).to_float()
 
 
 def _to_numpy(tensor: Any) -> Any:

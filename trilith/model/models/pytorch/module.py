@@ -125,8 +125,9 @@ class ModuleSpec:
     The startup checks (model.models.pytorch.checks) set the fields from `never_empty` to `sharing`.
 
     path, arguments: The class as MODULE:CLASS, and its keyword arguments as JSON.
+    may_replace_zeros: Whether the checks may set `never_zero`, which would change a model of an earlier release.
     never_empty: The histories that get one all-zero entry when they are empty.
-    never_zero: The ID features and vectors that get nonzero_stand_in() when they are all zeros.
+    never_zero: The features that get nonzero_stand_in() in place of an embedding or a vector of zeros.
     has_own_statistics: Whether the module's own code updates buffers from each batch.
     has_indexes: Whether synthetic numbers with a fixed scale are 0 or 1, instead of between 0 and 2.
     has_loss, averages_loss: Whether the module has its own loss, and whether that is a mean instead of a sum.
@@ -142,6 +143,7 @@ class ModuleSpec:
     dim: int
     labels: int
     seed: int
+    may_replace_zeros: bool = True
     never_empty: tuple[str, ...] = ()
     never_zero: tuple[str, ...] = ()
     has_own_statistics: bool = False
@@ -187,11 +189,17 @@ class ModuleSpec:
         return [arrays[index] for index, owner in enumerate(self._input_names) if owner == name]
 
     def replace_zeros(self, arrays: Sequence[Any]) -> None:
-        """Write the stand-in into each example in which a feature of `never_zero` is all zeros."""
+        """Write the stand-in over the zeros of the features in `never_zero`, except for the padding of histories."""
         for name in self.never_zero:
-            # A spec with fewer features, such as that of a tower, has no arrays for the others.
-            for values in self.feature_arrays(arrays, name):
-                values[~values.any(axis=1)] = nonzero_stand_in(values.shape[1])
+            parts = self.feature_arrays(arrays, name)
+            if not parts:  # the spec of a tower has only some of the features
+                continue
+            values = parts[0]
+            is_zero = ~values.any(axis=-1)
+            if name in self.shapes.histories:
+                lengths = parts[1]
+                is_zero &= np.arange(values.shape[1]) < lengths[:, None]
+            values[is_zero] = nonzero_stand_in(values.shape[-1])
 
     @cached_property
     def has_mixed_dims(self) -> bool:

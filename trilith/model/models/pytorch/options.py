@@ -113,7 +113,8 @@ class PyTorchModel(ModelOptions):
 
         arguments = json.dumps(self.arguments or {})
         labels = max(len(heads), 1)
-        return ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)
+        spec = ModuleSpec(self.module, self.folder, arguments, layout, self.dim, labels, self.seed)
+        return replace(spec, may_replace_zeros=layout.replaces_zeros)
 
     def _build_model(self, layout: FeatureLayout, heads: Sequence[str]) -> Model:
         from trilith.model.models.pytorch.loss import warn_once

@@ -85,6 +85,7 @@ def record_trace(spec: ModuleSpec) -> bytes:
         is_approximate=bool(getattr(module, "approximate_changes", False)),
         torch_version=str(import_torch().__version__).partition("+")[0],
         buffers=describe_buffers(module),
+        never_zero=spec.never_zero,
     )
     try:
         trace = replace(trace, buffers=mark_random_buffers(spec, trace.buffers))

@@ -62,7 +62,7 @@ class TracedModel:
 
         self._spec = spec
         self._has_heads = has_heads
-        self._arrays = InputArrays(spec)
+        self._arrays = InputArrays(replace(spec, never_zero=tuple(self._trace.never_zero)))
         # A row has a linear weight, which starts at zero, and then an embedding.
         self.row_width = 1 + spec.dim
         self.leading_zeros = 1

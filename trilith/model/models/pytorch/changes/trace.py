@@ -158,6 +158,7 @@ class Trace:
     read_tensors, read_buffers: The tensors whose values the prediction reads outside of the steps.
     failure: The error that prevented tracing, if any.
     omissions: The errors that ended the tracing of a tower or of the loss.
+    never_zero: The features whose zeros are replaced before the first step (ModuleSpec).
     """
 
     inputs: Sequence[Input]
@@ -173,6 +174,7 @@ class Trace:
     read_buffers: Sequence[str] = ()
     failure: str = ""
     omissions: Sequence[str] = ()
+    never_zero: Sequence[str] = ()
 
     @classmethod
     def decode(cls, data: bytes) -> Trace:
@@ -202,6 +204,7 @@ class Trace:
             read_buffers=details["read_buffers"],
             failure=details["failure"],
             omissions=details["omissions"],
+            never_zero=details.get("never_zero", ()),
         )
 
     def encode(self) -> bytes:
@@ -223,6 +226,8 @@ class Trace:
             "failure": self.failure,
             "omissions": self.omissions,
         }
+        if self.never_zero:
+            details["never_zero"] = self.never_zero
         return _compress(operations) + _compress(details)
 
     @property
