@@ -5,7 +5,7 @@ from types import ModuleType
 
 import pytest
 
-from trilith.base.code_digest import code_digest, container_digest, covers_objects
+from trilith.base.code_digest import SCHEME, code_digest, container_digest
 
 CODE = """
 from functools import cache
@@ -208,11 +208,11 @@ def test_a_digest_covers_arrays_objects_and_closures(monkeypatch, old, new, is_e
     assert old in OBJECTS
     edited = digest_of(OBJECTS.replace(old, new), monkeypatch, container_digest)
     assert (edited != digest_of(OBJECTS, monkeypatch, container_digest)) == is_edit
-    assert covers_objects(edited)
 
 
-def test_a_digest_of_plain_containers_is_that_of_earlier_releases(monkeypatch) -> None:
-    assert digest_of(CONTAINERS, monkeypatch, container_digest) == "ee227112f21785ed"
+def test_a_digest_of_containers_changes_only_with_the_scheme(monkeypatch) -> None:
+    digest = digest_of(CONTAINERS, monkeypatch, container_digest)
+    assert (SCHEME.partition("/")[2], digest) == ("2", "ee227112f21785ed")
 
 
 def test_running_code_that_changes_arrays_and_objects_keeps_its_digest(monkeypatch) -> None:

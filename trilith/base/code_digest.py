@@ -31,8 +31,9 @@ _ASSIGNMENTS = ("STORE_GLOBAL", "STORE_ATTR")
 
 _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME")
 
-# A digest has this prefix if it covers more than containers of numbers and strings.
-_WITH_OBJECTS = "objects:"
+# Only digests with the same scheme are comparable. Raise the number whenever unchanged code would get another digest.
+SCHEME = f"{sys.implementation.cache_tag}/2"
+
 # A job needs its digests about ten times as it starts, so a larger value is hashed only once.
 _MOST_REREAD_ENTRIES = 100_000
 
@@ -66,11 +67,6 @@ def container_digest(name: str) -> str | None:
     contents that they had at this function's first call. Make that call right after the import.
     """
     return _walk(name).container_digest()
-
-
-def covers_objects(digest: str) -> bool:
-    """Return whether a result of container_digest() covers values that earlier releases did not read."""
-    return digest.startswith(_WITH_OBJECTS)
 
 
 def _walk(name: str) -> _Walker:
@@ -117,9 +113,7 @@ class _Walker:
             return None
 
         texts = [(name, contents.digest) for name, contents in hashed]
-        digest = xxh3_64_hexdigest(ascii(texts).encode())
-        has_objects = self._closures or any(contents.has_objects for _, contents in hashed)
-        return _WITH_OBJECTS + digest if has_objects else digest
+        return xxh3_64_hexdigest(ascii(texts).encode())
 
     def is_own(self, value: object) -> bool:
         return isinstance(value, type | FunctionType) and self._is_own(value.__module__ or "")

@@ -38,19 +38,17 @@ class Contents(NamedTuple):
     """The hash of a value.
 
     entries: The number of values that were read, which shows the cost.
-    has_objects: Whether there was more than containers of numbers and strings, which is all that earlier releases read.
     """
 
     digest: str
     entries: int
-    has_objects: bool
 
 
 def hash_contents(value: object, code: UserCode) -> Contents:
     """Hash a value and everything in it. The objects of libraries, other than arrays, count only by their type."""
     reader = _Reader(code)
     digest = reader.describe(value, _MOST_LEVELS)
-    return Contents(digest, reader.entries, reader.has_objects)
+    return Contents(digest, reader.entries)
 
 
 def has_contents(value: object, code: UserCode) -> bool:
@@ -89,7 +87,6 @@ class _Reader:
         # entry also holds its value, so that no other object can get that ID.
         self._hashes: dict[tuple[int, int], tuple[object, str]] = {}
         self.entries = 0
-        self.has_objects = False
 
     def describe(self, value: object, levels: int) -> str:
         """Return the hash of a value's contents, or else its text. `levels` limits the depth."""
@@ -110,7 +107,6 @@ class _Reader:
     def _describe_parts(self, value: object, levels: int) -> list[str]:
         describe = partial(self.describe, levels=levels)
         if not isinstance(value, CONTAINERS):
-            self.has_objects = True
             return [describe(self._parts_of(value))]
 
         if isinstance(value, dict | MappingProxyType):

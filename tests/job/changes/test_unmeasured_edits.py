@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import sys
 import warnings
 from dataclasses import replace
 
@@ -157,7 +158,11 @@ def test_an_edited_array_is_measured(tmp_path, monkeypatch, is_recorded) -> None
     with monkeypatch.context() as patch:
         if not is_recorded:
             encode = provenance.Provenance.encode
-            earlier = {"container_digests": {}, "reads_objects": False}
+            earlier = {
+                "scheme": sys.implementation.cache_tag,
+                "digests": {},
+                "container_digests": {},
+            }
             patch.setattr(
                 provenance.Provenance, "encode", lambda self: encode(replace(self, **earlier))
             )

@@ -2,6 +2,7 @@
 
 import pytest
 
+from trilith.base.code_digest import SCHEME
 from trilith.job.changes.keys import comparable_keys, with_new_names
 from trilith.job.changes.unseen_inputs import InputComparer
 from trilith.job.recipe.provenance import Provenance
@@ -86,10 +87,10 @@ def test_a_rename_hides_no_edit_of_the_same_feature() -> None:
     assert "`in_requests`" in edit.description
 
 
-def with_code(digest=None, *, reads_objects=True, python="cpython-311"):
+def with_code(digest=None, *, scheme=SCHEME):
     containers = {} if digest is None else {"shop:net": digest}
     keys = computed("shop:net", "a")
-    provenance = Provenance(keys, {"shop:net": "1"}, python, [], containers, reads_objects)
+    provenance = Provenance(keys, {"shop:net": "1"}, scheme, [], containers)
     return Provenance.decode(provenance.encode())
 
 
@@ -98,12 +99,11 @@ def with_code(digest=None, *, reads_objects=True, python="cpython-311"):
     [
         (with_code("2"), "2", False, False),
         (with_code("2"), "3", True, False),
-        (with_code("2"), "objects:3", True, False),
-        (with_code(), "objects:3", True, False),
-        (with_code("2", reads_objects=False), "3", True, False),
-        (with_code("2", reads_objects=False), "objects:3", False, True),
-        (with_code(reads_objects=False), "objects:3", False, True),
-        (with_code("2", python="cpython-399"), "3", False, True),
+        (with_code(), "3", True, False),
+        (with_code("2"), None, True, False),
+        # Earlier releases stored only the interpreter, and had other digests for the same code.
+        (with_code("2", scheme=SCHEME.partition("/")[0]), "3", False, True),
+        (with_code("2", scheme="cpython-399/2"), "3", False, True),
     ],
 )
 def test_only_comparable_digests_prove_an_edit(stored, digest, is_edited, is_unverified) -> None:

@@ -36,5 +36,5 @@ def with_stored_keys(
 
     # The job's folder may have moved, and these keys have only the absolute paths of a base model.
     base_paths = Provenance.decode(job.definition).base_paths
-    provenance = Provenance(keys, digests={}, python="", base_paths=base_paths)
+    provenance = Provenance(keys, digests={}, scheme="", base_paths=base_paths)
     return replace(description, definition=provenance.encode())

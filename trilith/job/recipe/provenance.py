@@ -8,7 +8,7 @@ import zlib
 from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, Self
 
-from trilith.base.code_digest import code_digest, container_digest, covers_objects
+from trilith.base.code_digest import SCHEME, code_digest, container_digest
 from trilith.job.recipe.definition import imported_names, model_definition
 
 if TYPE_CHECKING:
@@ -23,18 +23,16 @@ class Provenance:
 
     keys: The model's definition, whose paths are absolute.
     digests: The digest of each class and function that the keys name, as MODULE:NAME.
-    python: The interpreter for which those digests hold.
+    scheme: The interpreter and the method with which those digests were computed.
     base_paths: The base model's job file and store, as the job file spells them.
     container_digests: The digest of the data of each class and function that reads any, such as a dictionary.
-    reads_objects: Whether those digests cover arrays and other objects, which earlier releases left out.
     """
 
     keys: dict[str, Any]
     digests: dict[str, str]
-    python: str
+    scheme: str
     base_paths: list[str | None]
     container_digests: dict[str, str] = field(default_factory=dict)
-    reads_objects: bool = False
 
     @classmethod
     def of(cls, job: LoadedJob, recipe: ModelRecipe, module: ModuleSpec | None = None) -> Self:
@@ -47,7 +45,7 @@ class Provenance:
         digests = {name: digest for name, (digest, _) in pairs.items() if digest}
         containers = {name: digest for name, (_, digest) in pairs.items() if digest}
         base_paths = _base_paths(job.document.root)
-        return cls(keys, digests, sys.implementation.cache_tag, base_paths, containers, bool(pairs))
+        return cls(keys, digests, SCHEME, base_paths, containers)
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -55,38 +53,28 @@ class Provenance:
         return cls(*json.loads(zlib.decompress(data))[: len(fields(cls))])
 
     def encode(self) -> bytes:
-        values: list[object] = [self.keys, self.digests, self.python, self.base_paths]
-        # A job without code keeps the bytes that earlier releases stored.
-        if self.container_digests or self.reads_objects:
-            values += [self.container_digests, self.reads_objects]
+        values = [self.keys, self.digests, self.scheme, self.base_paths, self.container_digests]
         return zlib.compress(json.dumps(values).encode())
 
     def edited_code(self, other: Provenance) -> frozenset[str]:
         """Return the classes and functions that both name, and that are known to differ."""
-        if self.python != other.python:
+        if self.scheme != other.scheme:
             return frozenset()
 
-        edited_data = _differing(self.container_digests, other.container_digests)
-        if self.reads_objects:  # then the lack of a digest is known too
-            edited_data |= self.container_digests.keys() ^ other.container_digests.keys()
-        edited_data &= self._names & other._names
-        return _differing(self.digests, other.digests) | (edited_data - self._unread_objects(other))
+        edited_data = frozenset(
+            name
+            for name in self._names & other._names
+            if self.container_digests.get(name) != other.container_digests.get(name)
+        )
+        return _differing(self.digests, other.digests) | edited_data
 
     def unverified_code(self, other: Provenance) -> frozenset[str]:
         """Return the classes and functions that both name, and that may differ although no digest shows it."""
-        shared = self._names & other._names
-        if self.python != other.python:
-            return shared
-        return (shared & self._unread_objects(other)) - self.edited_code(other)
+        return frozenset() if self.scheme == other.scheme else self._names & other._names
 
     @property
     def _names(self) -> frozenset[str]:
         return frozenset(imported_names(self.keys))
-
-    def _unread_objects(self, other: Provenance) -> frozenset[str]:
-        """Return the code of a later release's job whose objects this record's release has left out."""
-        digests = {} if self.reads_objects else other.container_digests
-        return frozenset(name for name, digest in digests.items() if covers_objects(digest))
 
     def has_same_base(self, other: Provenance) -> bool:
         """Return whether both have the same base model or none, even if a job's folder has moved."""
