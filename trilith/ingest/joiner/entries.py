@@ -152,7 +152,8 @@ class JoinEntries:
         """Return the first half of each entry's join key, as its records have it."""
         hashes = self.low[entries]
         is_superseded = self.is_superseded[entries]
-        hashes[is_superseded] -= time_offsets(self.shown_us[entries[is_superseded]])
+        if is_superseded.any():
+            hashes[is_superseded] -= time_offsets(self.shown_us[entries[is_superseded]])
         return hashes
 
     def join_keys(self, entries: I32) -> U64:

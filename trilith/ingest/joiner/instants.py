@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
 
 SHARE_BYTES = 8 << 20
-# Only the most frequent times of each batch are tracked, because most times have a single request.
-_TRACKED_PER_BATCH = 32
+# A time is tracked only if it has at least this fraction of a batch, because most times have a single request.
+_LEAST_TRACKED_SHARE = 1 / 32
 _MOST_TRACKED = 1_024
 
 
@@ -32,7 +32,7 @@ class CrowdedInstants:
         instants_us, counts = np.unique(shown_us, return_counts=True)
         spread_us = shown_us.copy()
 
-        for index in np.argsort(counts)[-_TRACKED_PER_BATCH:].tolist():
+        for index in np.flatnonzero(counts >= _LEAST_TRACKED_SHARE * len(shown_us)).tolist():
             instant_us = int(instants_us[index])
             earlier_bytes = self._bytes.pop(instant_us, 0)
             self._bytes[instant_us] = earlier_bytes + int(counts[index]) * row_bytes

@@ -63,6 +63,7 @@ from trilith.ingest.joiner.records import (
     TicketedActions,
     event_times,
     extract_actions,
+    has_only_actions,
     not_shown_reports,
     other_action_mask,
     shown_reports,
@@ -172,8 +173,9 @@ class Joiner:
         # The items and requests that clients reported as not shown. A join key has two hashes. An item is stored
         # under the first, which covers the request and the item, and a whole request under the second.
         self._unused_keys = WrittenKeys(spec.keep_delay_us + spec.remember_us)
-        self._accepts_unused = all(label.action != UNUSED for label in spec.labels)
-        self._accepts_reports = all(label.action != REPORT for label in spec.labels)
+        self._label_actions = {label.action for label in spec.labels}
+        self._accepts_unused = UNUSED not in self._label_actions
+        self._accepts_reports = REPORT not in self._label_actions
         self._held_rows = HeldCandidates(spec, self.segments, self._candidates, spill, self.counts)
         self._labeler = Labeler(spec, self._entries, self.segments, self._unused_keys)
         # The impressions that the current step has stored.
@@ -223,7 +225,12 @@ class Joiner:
         arrived = []
         if impressions is not None:
             arrived = self._read_impressions(without_view_types(impressions))
-        reports = None if actions is None else self._read_shown_reports(actions)
+        # Most batches of actions only set labels, and need no search for reports or other actions.
+        mixed = None
+        if actions is not None and not has_only_actions(actions, self._label_actions):
+            mixed = actions
+            self._count_other_actions(mixed)
+        reports = None if mixed is None else self._read_shown_reports(mixed)
         if reports is not None:
             arrived += self._held_rows.impressions(self._held_rows.record_reports(reports))
         label_actions = None if actions is None else self._usable_actions(actions)
@@ -244,7 +251,7 @@ class Joiner:
         if label_actions is not None:
             unsaved = TicketedActions.of(label_actions, UNSAVED)
             touched.append(self._matcher.attach(unsaved, self.watermark_us))
-        unused = None if actions is None else self._apply_not_shown_reports(actions)
+        unused = None if mixed is None else self._apply_not_shown_reports(mixed)
 
         examples = self._advance_watermark(watermark_us, shown, np.concatenate(touched))
         self._expire_old_state()
@@ -489,7 +496,7 @@ class Joiner:
         shown_us = self._instants.spread(shown_us, records.get_total_buffer_size())
         rows = np.flatnonzero(~self._count_late_impressions(keys[:, 0], shown_us))
 
-        insertion = self._chains.insert(keys[rows], shown_us[rows], self.spec.retry_us)
+        insertion = self._chains.insert(keys.take(rows, axis=0), shown_us[rows], self.spec.retry_us)
         is_new = insertion.entries != NO_ENTRY
         self._count_repeats(insertion.distances_us[~is_new] < self._tick_us)
         if not is_new.any():
@@ -543,7 +550,8 @@ class Joiner:
         can_keep = has_all_rows and records.get_total_buffer_size() < 1.1 * records.nbytes
         new = records if can_keep else records.take(arrow_array(rows))
         segment, begin = self.segments.add(new)
-        shown = NewImpressions(segment, keys[rows], shown_us[rows], np.full(len(rows), is_held))
+        held = np.full(len(rows), is_held)
+        shown = NewImpressions(segment, keys.take(rows, axis=0), shown_us[rows], held)
         self._stored_impressions.append((shown, new))
         return shown, new, np.arange(begin, begin + len(rows))
 
@@ -569,7 +577,6 @@ class Joiner:
         actions = self._filter_owned_actions(
             *extract_actions(records, self.spec.labels, self._latest_us)
         )
-        self._count_other_actions(records)
         usable = len(actions.keys)
         for number in np.unique(actions.labels[actions.values != 1]).tolist():
             label = self.spec.labels[number]
@@ -586,8 +593,7 @@ class Joiner:
 
     def _count_other_actions(self, records: pa.RecordBatch) -> None:
         """Count this joiner's actions that neither set a label nor are reports."""
-        known = {UNUSED, REPORT, *(label.action for label in self.spec.labels)}
-        is_other = other_action_mask(records, known)
+        is_other = other_action_mask(records, {UNUSED, REPORT, *self._label_actions})
         if self._parts > 1 and is_other.any():
             is_other &= joiner_key_mask(compute_join_keys(records)[0], self._part, self._parts)
         self.counts.other_actions += int(np.count_nonzero(is_other))

@@ -65,7 +65,7 @@ def hash_column(records: pa.RecordBatch, column: str) -> tuple[U64, Bool]:
     names: list[Any] = distinct.cast(pa.binary()).to_pylist()
     # A null has the code -1, which selects the extra digest of zeros.
     digests = b"".join([xxh3_128_digest(name) for name in names]) + bytes(16)
-    hashes = np.frombuffer(digests, np.uint64).reshape(-1, 2)[codes]
+    hashes = np.frombuffer(digests, np.uint64).reshape(-1, 2).take(codes, axis=0)
     return hashes, (codes >= 0) & ~empty_text_mask(values)
 
 

@@ -150,7 +150,11 @@ class ActionMatcher:
 
         # An action beyond the reach of the latest impression may belong to one that has yet to arrive.
         is_beyond = delays_us > self._spec.keep_delay_us
-        lacks_head = is_beyond & (successors == NO_ENTRY)
+        is_latest = successors == NO_ENTRY
+        if is_latest.all() and not is_beyond.any():
+            return entries
+
+        lacks_head = is_beyond & is_latest
         if lacks_head.any():
             heads, inverse = np.unique(entries[lacks_head], return_inverse=True)
             successors[lacks_head] = chains.vacate(heads)[inverse]

@@ -281,6 +281,14 @@ def shown_reports(records: pa.RecordBatch, latest_us: int) -> tuple[NewActions, 
     return actions, usable[reports]
 
 
+def has_only_actions(records: pa.RecordBatch, actions: Collection[str]) -> bool:
+    """Return whether every record has one of these actions. This is much faster than other_action_mask()."""
+    if ACTION not in records.schema.names:
+        return False
+    names: Any = as_strings(records[ACTION])[0]
+    return {*names.unique().cast(pa.binary()).to_pylist()} <= {name.encode() for name in actions}
+
+
 def other_action_mask(records: pa.RecordBatch, actions: Collection[str]) -> Bool:
     """Return a mask of the records whose action is none of `actions`. Without that column, it selects nothing."""
     if ACTION not in records.schema.names:
