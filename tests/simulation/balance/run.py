@@ -14,7 +14,13 @@ from typing import TYPE_CHECKING
 from xxhash import xxh3_64_hexdigest
 
 from tests.simulation.balance.loop import RestartedJoiner, Service, read_stream, small_and_inline
-from tests.simulation.balance.senders import HOUR_US, SECOND_US, STORED, Application
+from tests.simulation.balance.senders import (
+    CLICK_WINDOW_US,
+    HOUR_US,
+    SECOND_US,
+    STORED,
+    Application,
+)
 from tests.simulation.run import Outcome
 from tests.simulation.scheduler import InvariantError
 from trilith.base import crash_points
@@ -32,7 +38,7 @@ LABELED = "each impression yields one example with its own label"
 _START_US = 1_700_000_000 * SECOND_US
 # Traffic lasts for two label windows, and then one more second delivers the delayed records.
 _OPEN_S = 7
-_LABELS = (LabelSpec("click", "click", 3 * SECOND_US), LabelSpec("like", "like", SECOND_US))
+_LABELS = (LabelSpec("click", "click", CLICK_WINDOW_US), LabelSpec("like", "like", SECOND_US))
 _POLICIES = (("wait", None), ("two_windows", SECOND_US), ("fake_negatives", None))
 # A step reads one chunk, so a second's records need one step for each stream.
 _STEPS_A_SECOND = 2
@@ -147,13 +153,18 @@ def _check_outcomes(
 def _check_labels(folder: Path, application: Application) -> None:
     examples: Counter[tuple[int, str]] = Counter()
     clicks: Counter[tuple[int, str]] = Counter()
+    ambiguous: set[tuple[int, str]] = set()
     for record in read_stream(folder / "examples"):
         key = (record.get("page"), record["item"])
         examples[key] += not record.get("corrects")
         clicks[key] += record["click"] or 0
+        # An example is written when its impression is read, so without it, the joiner has read the click first.
+        next_page = application.next_clicked.get(key)
+        if record["click"] and next_page is not None and not examples[next_page, record["item"]]:
+            ambiguous.add(key)
 
     for key, label in application.labels.items():
-        allowed = {label, 1} if key in application.ambiguous else {label}
+        allowed = {label, 1} if key in ambiguous else {label}
         if examples[key] != 1 or clicks[key] not in allowed:
             found = f"{examples[key]} example(s) with {clicks[key]} click(s)"
             raise InvariantError(LABELED, f"{key} has {found}, but its label is {label}")

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 SECOND_US = 1_000_000
 HOUR_US = 3_600 * SECOND_US
+CLICK_WINDOW_US = 3 * SECOND_US
 # The simulation lowers the product's limits to these, so that exceeding them is cheap.
 MOST_RECORD_BYTES = 2_000
 MOST_UNREAD_FIELDS = 6
@@ -89,15 +90,15 @@ class Application:
     """Sends one second of traffic at a time, and knows which label each impression must get.
 
     labels: The click label by (page, item), for the impressions with a right clock that were shown.
-    ambiguous: The impressions that may also get the click of the next page with their ID. A correction that is written
-        at once cannot wait for that page, which the joiner may read after the click (docs/guides/joining.md#limits).
+    next_clicked: For an impression that is corrected at once, the next page with its ID, if that has a click on the same
+        item within the first one's window. A correction cannot wait for that page (docs/guides/joining.md#limits).
     """
 
     def __init__(self, rng: random.Random, counts: Counter[str], *, corrects_at_once: bool) -> None:
         self.impressions = Sender("impressions", rng, counts)
         self.actions = Sender("actions", rng, counts)
         self.labels: dict[tuple[int, str], int] = {}
-        self.ambiguous: set[tuple[int, str]] = set()
+        self.next_clicked: dict[tuple[int, str], int] = {}
         self._rng = rng
         self._counts = counts
         self._corrects_at_once = corrects_at_once
@@ -105,7 +106,8 @@ class Application:
         self._records = 0
         # When each session's ID was last the ID of a request.
         self._sessions_us: dict[str, int] = {}
-        self._pages_by_id: dict[str, int] = {}
+        # The number and the time of the latest page with each request ID.
+        self._pages_by_id: dict[str, tuple[int, int]] = {}
         # The records that are due in the next second, by stream.
         self._next: dict[str, list[Record]] = {"impressions": [], "actions": []}
 
@@ -131,8 +133,8 @@ class Application:
         self._pages += 1
         request_id = self._choose_request_id(shown_us)
         is_session = request_id in self._sessions_us
-        previous_page = self._pages_by_id.get(request_id)
-        self._pages_by_id[request_id] = self._pages
+        previous_page, previous_us = self._pages_by_id.get(request_id, (0, 0))
+        self._pages_by_id[request_id] = self._pages, shown_us
         may_be_delayed = not (is_session and self._corrects_at_once)
         queue = self._next if may_be_delayed and rng.random() < 0.3 else due
 
@@ -145,8 +147,8 @@ class Application:
                 queue["impressions"].append(self._record(request_id, item, retried_us, **fields))
             if rng.random() < 0.5:
                 self.labels[self._pages, item] = 1
-                if self._corrects_at_once and previous_page is not None:
-                    self.ambiguous.add((previous_page, item))
+                if self._corrects_at_once and shown_us <= previous_us + CLICK_WINDOW_US:
+                    self.next_clicked[previous_page, item] = self._pages
                 self._click(due if may_be_delayed else self._next, request_id, item, shown_us)
 
     def _choose_request_id(self, shown_us: int) -> str:
