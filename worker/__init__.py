@@ -1,5 +1,5 @@
 """The training loop: batching, learners, progressive validation and the guard.
 
-Interface: `settings`, `loop`, `batch_loop`, `learner_factory`, `counters`, `errors`, `stream`, `learning`, `pacing`,
+Interface: `settings`, `loop`, `batch_loop`, `learner_factory`, `counters`, `outcomes`, `errors`, `stream`, `learning`, `pacing`,
 `accounting`, `reporting`, `metrics` and `guard`.
 """

@@ -31,6 +31,7 @@ from trilith.worker.learning.step import (
     require_labels,
 )
 from trilith.worker.learning.step_runner import StepContext, StepRunner
+from trilith.worker.outcomes import Outcome
 from trilith.worker.stream.pacing import ALONE
 
 if TYPE_CHECKING:
@@ -258,7 +259,8 @@ class LearnerFactory:
             specs=self._parts.shards,
         )
         learner = self._with_steps(lambda context: [EnrichmentStep(context)], learner, scratch)
-        earlier_part = drop_examples(prepared, counted.places[np.isin(counted.groups, slates)])
+        later_places = counted.places[np.isin(counted.groups, slates)]
+        earlier_part = drop_examples(prepared, later_places, Outcome.SKIPPED)
         learner.enqueue(next(self.prepare_batches([earlier_part], learner)))
         learner.train_next()
         return predict(scratch)

@@ -215,7 +215,7 @@ class JobStatus(_message.Message):
 
     @_builtins.property
     def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Balance]:
-        """The records that the joiners have accepted, by kind. Empty if the job has no joiner."""
+        """The records that the joiners have accepted and that training has read, by kind."""
 
     def __init__(
         self,
@@ -285,7 +285,7 @@ class Balance(_message.Message):
     ACCEPTED_FIELD_NUMBER: _builtins.int
     OUTCOMES_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
-    """impressions, actions, examples or candidates."""
+    """impressions, actions, examples or candidates for the joiners, and records for training."""
     accepted: _builtins.int
     @_builtins.property
     def outcomes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:

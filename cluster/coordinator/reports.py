@@ -113,7 +113,7 @@ class JobStatus:
     paused: The activities that an operator has paused. operations: The operator commands in flight.
     metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
     code_hash: The hash of the job's own Python files, or "" if it has none.
-    balances: The records that the joiners have accepted, by kind, with their outcomes.
+    balances: The records that the joiners have accepted and that training has read, by kind, with their outcomes.
     `models` lists the live model first. `problems` lists the worst first, and causes before their effects.
     """
 

@@ -30,7 +30,6 @@ from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
 from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.engine.checkpoint_store import without_deleted_groups
-from trilith.ingest.joiner.balance import join_balances
 from trilith.job.model_recipe import explained_decisions
 from trilith.job.training_setup import diagnose, training_setup
 from trilith.ps.status import GAP_ADVICE, TableStats
@@ -236,7 +235,7 @@ class RunningJob:
     def _diagnose(self, status: JobStatus) -> JobStatus:
         snapshot = self._take_snapshot(status)
         problems = tuple(find_problems(snapshot))
-        return replace(status, problems=problems, balances=join_balances(snapshot.joined))
+        return replace(status, problems=problems, balances=snapshot.balances)
 
     def _take_snapshot(self, status: JobStatus) -> JobSnapshot:
         job = self.coordinator.job
@@ -272,6 +271,7 @@ class RunningJob:
             is_replaced=self._is_replaced,
             lately=RequestCounts() if page is None else page.lately,
             counters=TrainingCounters() if worker_state is None else worker_state.counters,
+            outcomes={} if worker_state is None else worker_state.outcomes,
             underperformance=self._compare_with_baseline(status.shards),
             loop_problem=self._diagnose_closed_loop(),
             logged_share=1.0 if plan.serve.impressions is None else plan.serve.impressions.sample,

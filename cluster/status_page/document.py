@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.metrics import metric_values, sum_records
 from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.history import Sample
-from trilith.ingest.joiner.balance import join_balances
 from trilith.ps.status import TableStats
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
@@ -92,7 +91,7 @@ def status_json(
         "store": None if status.store is None else asdict(status.store),
         "guard": None if status.guard is None else asdict(status.guard),
         "joined": _join_counts_to_json(job),
-        "balances": [asdict(balance) for balance in join_balances(job.joined)],
+        "balances": [asdict(balance) for balance in job.balances],
         "lately": {"by_code": recent.by_code},
         "incidents": [asdict(incident) for incident in incidents.latest()],
         "latest": history.latest._asdict(),

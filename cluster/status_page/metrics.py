@@ -214,6 +214,11 @@ def _training_metrics(job: JobSnapshot) -> Iterator[Metric]:
         WorkerHeartbeat, [({"worker": heartbeat.worker}, heartbeat) for heartbeat in job.workers]
     )
     yield _gauge(
+        "training_outcomes",
+        "The records that training has read in its first pass, by outcome.",
+        [({"outcome": outcome}, count) for outcome, count in job.outcomes.items()],
+    )
+    yield _gauge(
         "training_quality",
         "Progressive validation metrics, over all examples and over the latest closed event-time window.",
         _quality_samples(job.status.metrics),

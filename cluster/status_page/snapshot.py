@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from trilith.ingest.joiner.balance import Balance, join_balances
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.counters import TrainingCounters
+from trilith.worker.outcomes import training_balances
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,6 +43,7 @@ class JobSnapshot:
     absent: Why each failed process is down, by its name.
     blocked_moves: The processes that must leave their machines, but cannot.
     joined, joining: The joiner's counts and its status.
+    outcomes: The number of records that training has read, by outcome.
     is_replaced: Whether the coordinator is restarted if it dies.
     lately: The counts of the last half minute's requests.
     evicts: Whether shards evict rows, so that full shards are intended.
@@ -71,3 +74,9 @@ class JobSnapshot:
     is_resumed: bool = False
     blocked_moves: Sequence[BlockedMove] = ()
     guard_problems: Sequence[Problem] = ()
+    outcomes: Mapping[str, int] = field(default_factory=dict)
+
+    @property
+    def balances(self) -> tuple[Balance, ...]:
+        """The balances of the joiner, if there is one, and then that of training."""
+        return (*join_balances(self.joined), *training_balances(self.outcomes))

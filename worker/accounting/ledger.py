@@ -20,6 +20,7 @@ only in some jobs:
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -34,6 +35,7 @@ from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.record_kinds import Kind
 from trilith.ps.stream import max_positions
+from trilith.worker.accounting.outcomes import count_outcomes
 from trilith.worker.accounting.state import PassProgress, WorkerState
 from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.counters import TrainingCounters
@@ -135,6 +137,7 @@ class Ledger:
     Other objects may read `metrics` and `quarantine` between batches.
 
     validating: Whether predictions count in the metrics, which they do only in the first pass over the data.
+    outcomes: The number of records of the first pass, by the value of their Outcome.
     positions: The offset counted so far in each partition. Records before it are not counted again.
     event_ts_us: The latest event time. An example is late if it is more than `lateness_us` behind that time.
     known_records: The records that the model had trained on before. They are not scored, but the guard sees them.
@@ -176,6 +179,7 @@ class Ledger:
         self.examples = self.event_ts_us = 0
         self._first_event_ts_us: int | None = None
         self.counters = TrainingCounters()
+        self.outcomes: Counter[str] = Counter()
         self.positions: Positions = {}
         self.passes: PassProgress | None = None
         self.files = TrainedFiles()
@@ -225,6 +229,7 @@ class Ledger:
             positions=dict(self.positions),
             examples=self.examples,
             counters=replace(self.counters),
+            outcomes=dict(self.outcomes),
             event_ts_us=self.event_ts_us,
             first_event_ts_us=self._first_event_ts_us,
             passes=self.passes,
@@ -240,6 +245,7 @@ class Ledger:
         self.positions = dict(state.positions)
         self.examples = state.examples
         self.counters = replace(state.counters)
+        self.outcomes = Counter(state.outcomes)
         self.event_ts_us = state.event_ts_us
         self._first_event_ts_us = state.first_event_ts_us
         self.passes = state.passes
@@ -255,6 +261,7 @@ class Ledger:
         self.metrics.reset_after(state.metrics)
         self.examples = 0
         self.counters = TrainingCounters()
+        self.outcomes = Counter()
         self.positions = dict(state.positions)
         self.event_ts_us = state.event_ts_us
         self._first_event_ts_us = state.first_event_ts_us
@@ -319,9 +326,12 @@ class Ledger:
         batch = prepared.batch
         # The quarantine keeps its own offsets, and ignores records and dropped batches that it has counted.
         self.quarantine.add(records.rejected)
-        # This compares the records with `positions`, so it must precede their advance.
-        if prepared.raw is not None and self.validating:
-            self._buffer_loop_traffic(prepared.raw)
+        # These compare the records with `positions`, so they must precede their advance.
+        if self.validating:
+            is_dropped = learned.dropped is not None
+            self.outcomes.update(count_outcomes(prepared, self.positions, is_dropped=is_dropped))
+            if prepared.raw is not None:
+                self._buffer_loop_traffic(prepared.raw)
 
         is_new = self._advance_positions(batch.spans, records.skipped)
         if is_new and self.validating:

@@ -37,6 +37,7 @@ def merge_states(states: Sequence[WorkerState]) -> WorkerState | None:
         first_event_ts_us=min((first for first in firsts_us if first is not None), default=None),
         examples=sum(state.examples for state in states),
         counters=sum_records(TrainingCounters, (state.counters for state in states)),
+        outcomes=dict(sum((Counter(state.outcomes) for state in states), Counter[str]())),
         files=furthest_marks(state.files for state in states),
         # The state of an assignment that has ended still holds its progress, so prefer the newest generation.
         passes=max(passes, key=lambda entry: (entry.generation, entry), default=None),

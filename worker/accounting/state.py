@@ -84,6 +84,7 @@ class WorkerState:
     prior_examples: The part of `examples` that the shards' own count does not include. The coordinator sets it. If a
         state was saved without it, decode() takes all its examples for such.
     files: The mark of each partition that is a file, in the order in which they were first trained on.
+    outcomes: The number of records by the value of their Outcome. Earlier releases did not count them.
     """
 
     metrics: Mapping[str, Any]
@@ -96,6 +97,7 @@ class WorkerState:
     passes: PassProgress | None = None
     prior_examples: int | None = field(default=None, compare=False)
     files: Mapping[str, FileMark] = field(default_factory=dict, compare=False)
+    outcomes: Mapping[str, int] = field(default_factory=dict)
 
     def without_partitions(self, partitions: Positions) -> Self:
         """Return the state without the offsets of these partitions."""
@@ -132,6 +134,8 @@ class WorkerState:
             fields["passes"] = self.passes[:-1]  # without `generation`
         if self.prior_examples is not None:
             fields["prior"] = self.prior_examples
+        if self.outcomes:
+            fields["outcomes"] = self.outcomes
         if self.files:
             unsampled = len(self.files) - _MOST_SAMPLED_FILES
             fields["files"] = {
@@ -166,6 +170,7 @@ class WorkerState:
                 passes=PassProgress(*fields["passes"]) if "passes" in fields else None,
                 prior_examples=int(fields.get("prior", fields.get("examples", 0))),
                 files=_parse_marks(fields.get("files", {})),
+                outcomes=_parse_counts(fields.get("outcomes", {})),
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error

@@ -27,6 +27,7 @@ from trilith.model.record_kinds import Effect
 from trilith.ps.messages import StateUpdate
 from trilith.worker.learning.learners import PendingUpdate, Ready
 from trilith.worker.learning.step import BatchState, id_string_updates
+from trilith.worker.outcomes import Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -93,7 +94,7 @@ class EnrichmentStep:
         if keys is not None and len(keys.fids):
             is_duplicate = keys.duplicate_mask(self._pull_state_rows)
             if is_duplicate is not None:
-                prepared = drop_examples(prepared, keys.places[is_duplicate])
+                prepared = drop_examples(prepared, keys.places[is_duplicate], Outcome.DUPLICATE)
                 prepared = replace(prepared, repeated=int(is_duplicate.sum()))
                 keys = keys.subset(np.flatnonzero(~is_duplicate))
                 are_lookups_stale = True
@@ -265,13 +266,15 @@ def _drop_labels(prepared: PreparedBatch, dropped: I64, lost: I64) -> PreparedBa
     records = prepared.records
     rows = np.flatnonzero(np.isin(records.places, lost)).tolist()
     invalid_records = records.reject(dict.fromkeys(rows, NOT_SERVED)).invalid_records
-    kept = drop_examples(prepared, np.append(dropped, lost))
+    kept = drop_examples(prepared, np.append(dropped, lost), Outcome.SKIPPED)
     return replace(kept, records=replace(kept.records, invalid_records=invalid_records))
 
 
-def drop_examples(prepared: PreparedBatch, places: I64) -> PreparedBatch:
+def drop_examples(prepared: PreparedBatch, places: I64, outcome: Outcome) -> PreparedBatch:
     """Remove the examples of the records at these stream positions. Keep the old examples that train.replay added."""
     if (seen := prepared.seen) is not None:
         seen = seen.select(np.flatnonzero(~np.isin(seen.places, places)))
     rows = np.flatnonzero(~np.isin(prepared.records.places, places))
-    return replace(prepared, seen=seen).select_examples(rows)
+    # Some of these records may have lost their examples already, for example to sampling.
+    records = prepared.records.with_outcome(outcome, places)
+    return replace(prepared, records=records, seen=seen).select_examples(rows, outcome)

@@ -18,6 +18,7 @@ from trilith.model.batch import Batch, Lookup, SampledItems
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.recommender.retrieval_logs import SamplingShares
 from trilith.worker.learning.step import id_string_updates, require_labels
+from trilith.worker.outcomes import Outcome
 from trilith.worker.stream.negatives import row_position_hashes
 
 if TYPE_CHECKING:
@@ -110,4 +111,5 @@ def _select_examples(ready: Ready, rows: I64) -> Ready:
         # The sample's rows only choose the time window of the metrics. So move each to the next row that is kept, or
         # else to the last one.
         sample = sample._replace(rows=np.searchsorted(rows[:-1], sample.rows))
-    return ready._replace(prepared=prepared.select_examples(rows), sample=sample)
+    prepared = prepared.select_examples(rows, Outcome.SAMPLED_OUT)
+    return ready._replace(prepared=prepared, sample=sample)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.model.deleted_ids import deleted_record_mask
+from trilith.worker.outcomes import Outcome
 from trilith.worker.stream.preparation import explode_records
 
 if TYPE_CHECKING:
@@ -28,4 +29,5 @@ def drop_deleted_records(
     if any(column.name in ids for column in examples.features.computed):
         columns, _ = examples.features.with_computed_columns(columns)
     deleted = rows.places[deleted_record_mask(columns, ids)]
-    return records.skip_rows(np.isin(records.places, deleted))
+    kept = records.skip_rows(np.isin(records.places, deleted))
+    return kept.with_outcome(Outcome.DELETED, deleted)

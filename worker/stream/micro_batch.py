@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.assembly.assemble import BadRow
     from trilith.ps.stream import Positions, Spans
+    from trilith.worker.outcomes import Outcome
 
 # A part of a batch with more partitions than this lists only its own, because much of its cost is per partition.
 _MOST_SHARED_PARTITIONS = 32
@@ -39,6 +40,13 @@ class InvalidRecord(NamedTuple):
 
     place: int
     record: RejectedRecord
+
+
+class LeftOut(NamedTuple):
+    """Valid records that are not trained on for one reason, by their ascending positions in the merged stream."""
+
+    outcome: Outcome
+    places: I64
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +67,7 @@ class MicroBatch:
     is_grown: Whether the batch is large because the stream is dense (batching.DensityLimit). Any other large
         micro-batch holds several training batches, and is split later.
     record_bytes: The average memory per record, times its training_weight(), of the merged piece that the batch comes from, or 0 if it is unknown.
+    left_out: Why records have lost their rows. A part of a batch also lists the records of the other parts.
     """
 
     begin: int
@@ -76,6 +85,7 @@ class MicroBatch:
     items: I64 | None = None
     is_grown: bool = False
     record_bytes: float = 0.0
+    left_out: tuple[LeftOut, ...] = ()
 
     @classmethod
     def from_chunk(cls, chunk: EventChunk, event_ts_us: I64, place: int) -> MicroBatch:
@@ -228,6 +238,7 @@ class MicroBatch:
                 invalid_records=bad,
                 skipped=end - begin - count - len(bad),
                 record_bytes=self.record_bytes,
+                left_out=self.left_out,
             )
             yield part_rows, part.without_unused_partitions()
 
@@ -246,9 +257,19 @@ class MicroBatch:
 
     def rows_from_offsets(self, positions: Positions) -> I64:
         """Return the rows whose records lie at or after the given offset of their partition."""
-        indices = self.places - self.begin
+        return np.flatnonzero(self.is_from_offsets(self.places - self.begin, positions))
+
+    def is_from_offsets(self, indices: I64, positions: Positions) -> Bool:
+        """Return whether each record at these ascending indices lies at or after the given offset of its partition."""
         first = np.array([positions.get(name, 0) for name in self.partitions], np.int64)
-        return np.flatnonzero(self.offsets_at(indices) >= first[self.origins_at(indices)])
+        is_from: Bool = self.offsets_at(indices) >= first[self.origins_at(indices)]
+        return is_from
+
+    def with_outcome(self, outcome: Outcome, places: I64) -> MicroBatch:
+        """Record why the records at these positions are not trained on. The caller removes their rows."""
+        if not len(places):
+            return self
+        return replace(self, left_out=(*self.left_out, LeftOut(outcome, np.sort(places))))
 
     def select_rows(self, rows: I64) -> MicroBatch:
         """Return the batch with only the given rows (ascending). It still covers the same stream offsets."""

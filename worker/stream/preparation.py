@@ -30,6 +30,7 @@ from trilith.model.features.id_names import extract_id_strings
 from trilith.model.features.slates import are_slates_contiguous
 from trilith.model.record_kinds import Effect, Kind, has_effect, is_kind
 from trilith.worker.metrics.repeats import row_hashes
+from trilith.worker.outcomes import Outcome
 from trilith.worker.stream import state_records
 from trilith.worker.stream.counted import CountedExamples
 from trilith.worker.stream.delayed import Arrivals
@@ -161,14 +162,18 @@ class PreparedBatch:
         batch = batch if self.counts is None else replace(batch, weights=self.counts)
         return replace(self, batch=batch, replayed=0, counts=None)
 
-    def select_examples(self, rows: I64) -> PreparedBatch:
-        """Return a copy that trains only on `rows` and on the replayed examples. All records still update state."""
+    def select_examples(self, rows: I64, others: Outcome) -> PreparedBatch:
+        """Return a copy that trains only on `rows` and on the replayed examples. All records still update state.
+
+        others: The outcome of the records that lose their examples.
+        """
         kept = np.append(rows, np.arange(self.batch.size - self.replayed, self.batch.size))
         seen = self.seen
         if seen is not None:
             seen = seen._replace(learned=seen.training_rows[kept])
 
-        records = self.records.select_rows(rows)
+        removed = np.delete(self.records.places, rows)
+        records = self.records.select_rows(rows).with_outcome(others, removed)
         batch = select_rows(self.batch, kept)
         if self.batch.names is not None and batch.size:  # keep the strings of the remaining IDs
             fids = batch.packed_columns().compact().fids
@@ -394,7 +399,9 @@ class _Preparer:
         is_example = has_effect(kinds, Effect.IS_EXAMPLE)
         is_update = is_kind(kinds, Kind.CATALOG_UPDATE)
 
+        records = records.with_outcome(Outcome.COUNT_ONLY, records.places[~is_example & ~is_update])
         if is_update.any():
+            records = records.with_outcome(Outcome.CATALOG_UPDATE, records.places[is_update])
             listed = records.select_rows(np.flatnonzero(is_update))
             updates, checked = state_records.assemble_catalog_updates(
                 listed, self._event_times(listed), examples
@@ -501,7 +508,7 @@ def _downsample(prepared: PreparedBatch, sampling: NegativeSampling) -> Prepared
         return replace(prepared, batch=replace(prepared.batch, sampling=sampling))
 
     rows = sampled_rows(prepared.records, labels, sampling.rate)
-    kept = prepared.select_examples(rows)
+    kept = prepared.select_examples(rows, Outcome.SAMPLED_OUT)
     weights = kept.batch.weights
     if sampling.negative_weight != 1:
         counts = sampling.sampling_weights(labels[rows])
@@ -518,7 +525,8 @@ def _keep_labeled(prepared: PreparedBatch, arrivals: Arrivals) -> PreparedBatch:
     A record that the reader rejected or skipped has no labeled copy. The partition of labels has an offset without a
     row in its place, so that both partitions end at the same offset. This *padding* does not count as a skipped record.
     """
-    prepared = prepared.select_examples(np.flatnonzero(prepared.batch.is_kind(Kind.LATE_LABEL)))
+    labeled = np.flatnonzero(prepared.batch.is_kind(Kind.LATE_LABEL))
+    prepared = prepared.select_examples(labeled, Outcome.PREDICTED)
     records = prepared.records
     label_offsets = arrivals.label_count
     label_rows = int(arrivals.is_labeled.sum())

@@ -328,7 +328,7 @@
     }
     for (const {kind, accepted, outcomes} of job.balances) {
       const listed = Object.entries(outcomes).filter(([name, count]) => count || name === "waiting");
-      fact(kind === "examples" ? "Joiner's output" : kind[0].toUpperCase() + kind.slice(1), whole(accepted), listed.map(([name, count]) => `${short(count)} ${name}`).join(", "));
+      fact({examples: "Joiner's output", records: "Records read"}[kind] ?? kind[0].toUpperCase() + kind.slice(1), whole(accepted), listed.map(([name, count]) => `${short(count)} ${name}`).join(", "));
     }
     const unused = job.replicas.reduce((total, one) => total + one.unused_impressions, job.joined ? job.joined.discarded : 0);
     if (unused) fact("Discarded", whole(unused), "impressions of unused responses");

@@ -1,4 +1,4 @@
-"""Every form of the status shows the joiner's balances, and request IDs that repeat are a problem."""
+"""Every form of the status shows the balances, and request IDs that repeat are a problem."""
 
 from dataclasses import replace
 
@@ -24,6 +24,14 @@ def test_the_terminal_shows_the_balances_that_the_admin_service_sends():
     console = Console(record=True, width=120)
     console.print(status_panel(report_from_proto(JobStatus, sent)))
     assert "10 impressions = 7 joined + 2 waiting + 1 duplicate" in console.export_text()
+
+
+@pytest.mark.parametrize("joined", [None, COUNTS])
+def test_the_balance_of_training_comes_last_and_needs_no_joiner(joined):
+    job = replace(WELL, joined=joined, outcomes={"quarantined": 2, "trained": 5})
+    assert str(job.balances[-1]) == "7 records = 5 trained + 2 quarantined"
+    [family] = [one for one in JobMetrics(lambda: job).collect() if "training_outcomes" in one.name]
+    assert {sample.labels["outcome"]: sample.value for sample in family.samples} == job.outcomes
 
 
 def test_prometheus_outcomes_add_up_to_the_accepted_records():

@@ -80,6 +80,7 @@ class Replay:
         with LocalRun(plan, clock=SystemClock(), serve=False, on_batch=observe) as run:
             self.progress = run.run(stop)
             self.digest, self.metrics = run.digest(), run.metrics
+            self.outcomes = run.coordinator.job.members.merged_state().outcomes
             self.last = before_close()
 
     def by_record(self, values):
@@ -272,6 +273,8 @@ def test_bad_records_and_duplicates_are_counted_once(tmp_path):
     run = Replay(plan_of(tmp_path, source=source, train={"quarantine": "bad.txt"}, **WITH_STATE))
     assert sorted({*range(400)} - {*run.offsets}) == [10, 20, 30, 40, 50, 61, 300]
     assert (run.progress.examples, run.progress.repeated, run.progress.passed_over) == (393, 2, 0)
+    shown = {"predicted": 393, "quarantined": 5, "duplicate": 2}
+    assert run.outcomes == {**shown, "trained": 393, "skipped": 7}
     bad = [json.loads(line) for line in (tmp_path / "bad.txt").read_text().splitlines()]
     assert [record["offset"] for record in bad] == [10, 20, 30, 40, 50]
     assert bad[0]["reason"] == "label.known_at is missing"

@@ -203,6 +203,8 @@ def test_copies_of_a_model_never_train_on_the_user(tmp_path, kind):
     saved = open_checkpoint(purged.spec, str(copy / "store"), None, print)
     assert user_keys(saved) == user_keys(started) == user_keys(purged)
     assert restore_engine(saved, SystemClock()).ledger.counters.passed_over == 5
+    ledger = restore_engine(started, SystemClock()).ledger
+    assert ledger.outcomes["of deleted IDs"] == ledger.counters.passed_over > 0
 
 
 def test_a_purge_tries_only_the_items_that_a_guests_history_lists(tmp_path, monkeypatch):

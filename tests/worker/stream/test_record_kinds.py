@@ -12,6 +12,7 @@ from trilith.job.schema.job_file import parse_job
 from trilith.job.spec_builder import build_spec
 from trilith.model.record_kinds import Effect, Kind
 from trilith.worker.learning.enrichment import drop_examples
+from trilith.worker.outcomes import Outcome
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.preparation import prepare_batches
 
@@ -121,5 +122,5 @@ def test_dropping_a_duplicate_keeps_a_row_for_each_replayed_example():
     prepared = prepare([SHOWN] * 3)
     batch = prepare([SHOWN] * 5).batch
     replayed = replace(prepared, batch=batch, replayed=2).mark_already_trained(3)
-    kept = drop_examples(replayed, np.array([1]))
+    kept = drop_examples(replayed, np.array([1]), Outcome.DUPLICATE)
     assert (kept.batch.size, kept.seen.training_rows.tolist()) == (4, [0, 1, -1, -1])

@@ -272,7 +272,7 @@ def _render_notes(status: JobStatus) -> list[RenderableType]:
             Text(f"skipped after rollbacks: {screen.format_skips(status.skips, partitions)}")
         )
     if status.balances:
-        notes.append(Text("\n  ".join(["joiner:", *map(str, status.balances)])))
+        notes.append(Text("\n  ".join(["outcomes:", *map(str, status.balances)])))
     if status.quarantined:
         total = sum(status.quarantined.values())
         reasons = formatting.summarize_reason_counts(status.quarantined, "\n  ")

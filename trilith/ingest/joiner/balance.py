@@ -18,7 +18,7 @@ _BEFORE_UPGRADE = "before the upgrade"
 
 @dataclass(frozen=True, slots=True)
 class Balance:
-    """The number of records of one kind that the joiner has accepted, and their outcomes, which add up to it."""
+    """The number of records of one kind that the joiner or training has read, and their outcomes, which add up to it."""
 
     kind: str
     accepted: int

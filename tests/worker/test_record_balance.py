@@ -1,0 +1,73 @@
+"""Each record that training reads has exactly one outcome."""
+
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from tests.worker.learning import (
+    EXAMPLES,
+    LonelyWorker,
+    make_shard,
+    prepared,
+    records,
+    with_overflowing_inputs,
+)
+from trilith.base.clock import ManualClock
+from trilith.ingest.stream.joiner_marks import COUNTER
+from trilith.model.calibration import NegativeSampling
+from trilith.worker.accounting.merging import merge_states
+from trilith.worker.accounting.outcomes import count_outcomes
+from trilith.worker.accounting.state import WorkerState
+from trilith.worker.outcomes import Outcome
+from trilith.worker.stream.preparation import prepare_batches
+from trilith.worker.stream.transformations import drop_skipped_records
+
+
+def outcomes_of(batch):
+    return count_outcomes(batch, {}, is_dropped=False)
+
+
+@pytest.mark.system
+def test_records_that_are_read_again_in_other_batches_keep_one_outcome():
+    shards = [make_shard()]
+    worker = LonelyWorker(shards)
+    worker.learn(*prepared(records(0, 50).reject({40: "torn"})))
+
+    shards[0] = make_shard()
+    again = [records(0, 30), records(30, 80).reject({10: "torn", 30: "torn"}), records(80, 90)]
+    *good, bad = prepared(*drop_skipped_records(again, {"p": [(70, 75)]}))
+    worker.learn(*good, with_overflowing_inputs(bad))
+
+    expected = {"trained": 73, "quarantined": 2, "skipped": 5, "in dropped batches": 10}
+    assert WorkerState.decode(worker.state.encode()).outcomes == expected
+    assert worker.ledger.examples == 73
+    assert LonelyWorker(shards, state=worker.state).state.outcomes == expected
+    assert merge_states([worker.state] * 2).outcomes["trained"] == 2 * 73
+
+
+def test_negatives_that_sampling_drops_are_sampled_out():
+    examples = replace(EXAMPLES, sampling=NegativeSampling(0.25))
+    [batch] = prepare_batches([records(0, 100)], examples, ManualClock())
+    assert outcomes_of(batch) == {
+        "trained": batch.batch.size,
+        "sampled out": 100 - batch.batch.size,
+    }
+
+
+def test_each_part_of_a_split_batch_counts_only_its_own_records():
+    raw = records(0, 10)
+    tallies = pa.array(["shown"] * 6 + ["not"] * 4)
+    raw = replace(raw, columns=raw.columns.append_column(COUNTER, tallies))
+    [whole] = prepared(raw)
+    assert [outcomes_of(part) for part in whole.split_every(5)] == [
+        {"count-only": 5},
+        {"count-only": 1, "trained": 4},
+    ]
+
+
+def test_a_record_that_vanishes_without_a_reason_is_unaccounted():
+    kept = records(0, 10).select_rows(np.arange(7)).with_outcome(Outcome.DELETED, np.array([9]))
+    [batch] = prepared(kept)
+    assert outcomes_of(batch) == {"trained": 7, "of deleted IDs": 1, "unaccounted": 2}
