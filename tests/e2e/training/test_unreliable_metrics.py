@@ -29,7 +29,7 @@ def verdict_of(plan):
     [
         WITH_STATE,
         {"train": {"workers": 2, "active_workers": "all", "metrics": {"group_by": ["item_id"]}}},
-        {"store": {"url": "kept"}},
+        {"store": {"url": "kept"}, "event_time": None},  # with event times, the export is an error
         {"label": {"column": "click", "delay": "1m"}},
     ],
     ids=["stateful", "workers", "resumed", "delayed"],
