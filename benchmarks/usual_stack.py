@@ -2,7 +2,7 @@
 
     python -m benchmarks.usual_stack      (needs the bench extra and redis-server)
 
-It uses uvicorn, orjson, a Unix socket for Redis, one deduplicated MGET per request, and a traced module on one thread.
+It uses uvicorn, orjson, a Unix socket for Redis, one deduplicated MGET per request, and a module in inference mode on one thread.
 It accepts the JSON of docs/reference/http-api.md, prints its port, and exits when standard input closes.
 """
 
@@ -72,7 +72,7 @@ def _wait_for(client: Any, rejection: type[Exception]) -> None:
     sys.exit(f"redis-server did not respond within {_START_S:g} s")
 
 
-def traced_deepfm(torch: Any) -> Any:
+def make_deepfm(torch: Any) -> Any:
     """Rows float32[u, 1 + dim] and places int64[n, fields] -> probabilities."""
     torch.set_num_threads(1)
     fields = len(CONTEXT) + len(CANDIDATES)
@@ -90,14 +90,13 @@ def traced_deepfm(torch: Any) -> Any:
         pairs = 0.5 * ((sums * sums).sum(1) - (vectors * vectors).sum((1, 2)))
         return torch.sigmoid(own[:, :, 0].sum(1) + pairs + mlp(vectors.flatten(1))[:, 0])
 
-    example = torch.zeros(2, 1 + _DIM), torch.zeros(2, fields, dtype=torch.int64)
-    return torch.jit.trace(forward, example)
+    return forward
 
 
 def application(client: Any) -> Any:
     """FastAPI with the one route."""
     fastapi, orjson, torch = map(importlib.import_module, ("fastapi", "orjson", "torch"))
-    model, app = traced_deepfm(torch), fastapi.FastAPI()
+    model, app = make_deepfm(torch), fastapi.FastAPI()
 
     async def predict(request: Any) -> Any:
         requested = orjson.loads(await request.body())

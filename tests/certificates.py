@@ -60,6 +60,15 @@ class Authority:
             .not_valid_after(now + _DAY)
             .add_extension(x509.SubjectAlternativeName(hosts), critical=False)
             .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
+            # Python's ssl module requires the following extensions.
+            .add_extension(
+                x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False
+            )
+            .add_extension(
+                x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()),
+                critical=False,
+            )
+            .add_extension(_key_usage(is_authority=is_authority), critical=True)
             .sign(self._key, hashes.SHA256())
         )
         private = key.private_bytes(
@@ -71,6 +80,20 @@ class Authority:
         files[0].write_bytes(cert.public_bytes(serialization.Encoding.PEM))
         files[1].write_bytes(private)
         return files
+
+
+def _key_usage(*, is_authority: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=True,
+        key_cert_sign=is_authority,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        crl_sign=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
 
 
 def make_certificate(folder: Path) -> tuple[Path, Path]:

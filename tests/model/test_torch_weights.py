@@ -160,11 +160,9 @@ def test_a_write_in_train_leaves_the_initial_weights_unchanged(plan) -> None:
     np.testing.assert_array_equal(initial, before)
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit")
-@pytest.mark.parametrize("how", ["script", *extra_cases(["compile"])])
-def test_compiled_layers_get_copies(how) -> None:
+def test_compiled_layers_get_copies() -> None:
     layer = nn.Embedding(1_024, 512, max_norm=1.0)
-    layer = torch.jit.script(layer) if how == "script" else torch.compile(layer, backend="eager")
+    layer = torch.compile(layer, backend="eager")
     pulled = np.ones((1_024, 512), np.float32)
     weights.ModuleWeights(layer).load([pulled])
     assert not np.shares_memory(layer.weight.detach().numpy(), pulled)

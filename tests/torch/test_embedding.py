@@ -371,10 +371,10 @@ def test_the_example_in_the_guide_learns():
     assert names["ids"].tolist() == ["ada", "bob", "eve"]
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
-def test_tracing_is_rejected():
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+def test_tracing_is_rejected(tmp_path):
     with pytest.raises(RuntimeError, match="as constants"):
-        torch.jit.trace(Embedding(2), IDS)
+        torch.onnx.export(Embedding(2), (IDS,), tmp_path / "model.onnx", dynamo=False)
 
 
 def test_missing_pytorch_error_names_the_extra_to_install(monkeypatch):

@@ -43,10 +43,6 @@ OFFSET_FETCH, GROUP_NOT_AUTHORIZED = 9, 30
 PRODUCE, INVALID_RECORD = 0, 87
 
 
-def deny_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(KafkaSink, "_init_transactions", lambda *_: "not authorized")
-
-
 class Machines:
     """Folders that stand for machines, and their broker. An impression's example is due at once."""
 
@@ -128,24 +124,11 @@ def assert_rejected(machines: Machines, machine: str, part: int = 0, parts: int 
             pass
 
 
-@pytest.mark.parametrize(
-    ("first", "second", "has_transactions"),
-    [
-        ((0, 1), (0, 1), True),
-        ((0, 1), (1, 2), True),
-        ((1, 2), (0, 1), False),
-        ((1, 2), (1, 2), False),
-    ],
-)
+@pytest.mark.parametrize("first", [(0, 1), (1, 2)])
+@pytest.mark.parametrize("second", [(0, 1), (1, 2)])
 def test_second_writer_is_rejected_before_the_first_example_and_after_the_last(
-    machines: Machines,
-    first: tuple[int, int],
-    second: tuple[int, int],
-    has_transactions: bool,
-    monkeypatch,
+    machines: Machines, first: tuple[int, int], second: tuple[int, int]
 ) -> None:
-    if not has_transactions:
-        deny_transactions(monkeypatch)
     with machines.joiner("a", *first) as healthy:
         assert_rejected(machines, "b", *second)
         machines.join(healthy)
@@ -206,8 +189,7 @@ def test_copy_of_a_folder_takes_over_only_after_the_original_has_died(
 def test_paused_joiner_that_was_replaced_neither_writes_nor_resumes(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No transaction fences it, and both joiners give different examples the same sequence number."""
-    deny_transactions(monkeypatch)
+    """The mock broker fences no producer, and both joiners give different examples the same sequence number."""
     monkeypatch.setattr(claim, "_EXPIRY_S", 0.2)
     monkeypatch.setattr(JoinerClaim, "_keep_renewed", lambda _: None)
     with machines.joiner("a") as paused:

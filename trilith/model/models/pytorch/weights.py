@@ -235,14 +235,11 @@ class ModuleWeights:
 
 
 def has_compiled_code(layer: Any) -> bool:
-    """Return whether a layer, its class or its file has a result of torch.jit or torch.compile()."""
-    jit = import_torch().jit
+    """Return whether a layer, its class or its file has a result of torch.compile()."""
     scopes = (layer, type(layer), inspect.getmodule(type(layer)) or layer)
     for scope in scopes:
         for value in (scope, *vars(scope).values()):
-            is_scripted = issubclass(type(value), jit.ScriptModule | jit.ScriptFunction)
-            is_compiled = type(value) is FunctionType and "get_compiler_config" in vars(value)
-            if is_scripted or is_compiled:
+            if type(value) is FunctionType and "get_compiler_config" in vars(value):
                 return True
     return False
 
