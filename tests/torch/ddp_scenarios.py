@@ -780,7 +780,9 @@ def unsupported_settings_are_rejected_by_name(group):
     with rejected("powerSGD_hook"):
         run.train()
 
-    with rejected("mixed_precision"):
+    # PyTorch's default build would create the stream on a GPU, even if the machine has none.
+    cpu_stream = partial(torch.Stream, device="cpu")
+    with mock.patch.object(torch, "Stream", cpu_stream), rejected("mixed_precision"):
         Run(group, mixed_precision=_MixedPrecision(param_dtype=torch.bfloat16)).train()
 
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"), rejected("python_reducer"):

@@ -14,6 +14,7 @@ import pytest
 
 from tests.cluster.fleet.local.operated import result
 from tests.e2e.jobs import write_job
+from tests.ingest.sources.iceberg_catalog import memory_catalog
 from tests.more import extra_cases
 from trilith.base.clock import ManualClock
 from trilith.cluster.fleet.local.run import LocalRun
@@ -114,7 +115,6 @@ def sagemaker(folder: Path) -> Path:
     The times are strings, the files of overwritten rows remain, and one entity is marked as deleted.
     """
     pytest.importorskip("pyiceberg", reason="pyiceberg is not installed")
-    from pyiceberg.catalog.memory import InMemoryCatalog
 
     plain = feature_rows(0, 200)
     added = [(name, pa.timestamp("us", "UTC")) for name in ("write_time", "api_invocation_time")]
@@ -125,7 +125,7 @@ def sagemaker(folder: Path) -> Path:
         for row in plain.to_pylist()
     ]
     deleted = {"driver_id": 999, "event_timestamp": f"{BEGIN:%FT%TZ}", "is_deleted": True}
-    catalog = InMemoryCatalog("here", warehouse=folder.as_uri())
+    catalog = memory_catalog(folder)
     catalog.create_namespace("d")
     table = catalog.create_table("d.stats", schema=schema)
     with table.update_spec() as spec:

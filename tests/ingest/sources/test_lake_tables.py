@@ -16,6 +16,7 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from tests.e2e.jobs import job_text
+from tests.ingest.sources.iceberg_catalog import memory_catalog
 from tests.ingest.sources.lake_tables import write_delta_by_hand
 from tests.ingest.sources.reading import rows
 from trilith.base.clock import ManualClock
@@ -49,9 +50,8 @@ def column(source: TableSource, name: str) -> list[Any]:
 def iceberg_table(folder: Path) -> Any:
     """An empty table at folder/d/clicks."""
     pytest.importorskip("pyiceberg", reason="pyiceberg is not installed")
-    from pyiceberg.catalog.memory import InMemoryCatalog
 
-    catalog = InMemoryCatalog("here", warehouse=folder.as_uri())
+    catalog = memory_catalog(folder)
     catalog.create_namespace("d")
     return catalog.create_table("d.clicks", schema=CLICKS.schema)
 

@@ -16,6 +16,7 @@ import pytest
 
 from tests.cluster.fleet.local.operated import result
 from tests.e2e.jobs import write_job
+from tests.ingest.sources.iceberg_catalog import memory_catalog
 from tests.more import extra_cases
 from tests.seeds import seed_of
 from tests.worker.streams import assert_chunk_consistent
@@ -85,9 +86,8 @@ class Delta:
 
 class Iceberg:
     def __init__(self, folder: Path, *, partitioned: bool = False) -> None:
-        from pyiceberg.catalog.memory import InMemoryCatalog
 
-        catalog = InMemoryCatalog("here", warehouse=folder.as_uri())
+        catalog = memory_catalog(folder)
         catalog.create_namespace("d")
         self.table = catalog.create_table("d.clicks", schema=clicks([0]).schema)
         if partitioned:
