@@ -156,9 +156,11 @@ def test_the_joiners_lines_fit_and_keep_every_count(rng) -> None:
             return random_count(rng)
 
     for _ in range(50):
-        text = join._format_progress(SimpleNamespace(counts=Counts(), waiting_count=1))
+        text = join._format_progress(
+            SimpleNamespace(counts=Counts(), waiting_count=1, waits_for=None)
+        )
         assert max(map(len, text.splitlines())) <= 100
-        assert len(re.findall(r"\d [a-z]", text)) == 15
+        assert len(re.findall(r"\d [a-z]", text)) == 19
 
 
 def test_the_steps_of_ps_admin_fit(rng, capsys) -> None:

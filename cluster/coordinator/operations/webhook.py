@@ -80,6 +80,7 @@ def _post_once(url: str, event: bytes) -> str | None:
         with urllib.request.urlopen(request, timeout=_TIMEOUT_S):  # noqa: S310
             return None
     except urllib.error.HTTPError as error:
+        error.close()
         return f"HTTP status {error.code}"
     except (OSError, ValueError) as error:
         # The error's message may contain the URL.

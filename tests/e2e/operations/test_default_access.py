@@ -62,7 +62,8 @@ def status_of(url, token=None):
         with urllib.request.urlopen(urllib.request.Request(url, headers=headers), timeout=60):
             return 200
     except urllib.error.HTTPError as error:
-        return error.code
+        with error:
+            return error.code
 
 
 @pytest.mark.system

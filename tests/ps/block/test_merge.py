@@ -132,10 +132,7 @@ def test_merged_headers_keep_the_newest_value_of_each_field() -> None:
     found = merged.filters["users"]
     assert dict(zip(found.lines.tolist(), map(bytes, found.cells), strict=True)) == lines
     assert found.lines.tolist() == sorted(lines)
-    assert (
-        replace(found, lines=last.filters["users"].lines, cells=last.filters["users"].cells)
-        == (last.filters["users"])
-    )
+    assert replace(found, lines=(), cells=()) == replace(last.filters["users"], lines=(), cells=())
 
 
 def test_merge_into_base_snapshot_drops_expired_admission_filter_lines() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import cProfile
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
@@ -14,6 +13,7 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.called_kernels import called_kernels
 from tests.model.pipelines import pipeline_of
 from tests.model.ratio import Ratio
 from tests.serving.world import MODEL, NOW_US, SEED
@@ -255,9 +255,11 @@ def test_serving_predicts_what_training_does_for_the_same_records(kind: str) -> 
 
 def test_warm_up_requests_reach_the_kernels_for_small_and_large_inputs() -> None:
     ways = Ways(FastPathReader(SPEC, 10_000, None), WAYS["logistic"].predictor)
-    with cProfile.Profile() as profile:
+
+    def warm_up():
         assert all(map(ways.predict_fast_path, ways.reader.warm_up_requests()))
-    called = {getattr(entry.code, "co_name", "") for entry in profile.getstats()}
+
+    called = called_kernels(warm_up)
     assert {"read_cells", "cells_to_fids", "cells_to_inputs", "pool_entries"} <= called
     for name in ("unique_fids", "add_weights", "normal_scores"):
         assert {name, f"{name}_small"} <= called

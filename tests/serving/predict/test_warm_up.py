@@ -1,15 +1,14 @@
 """A server's warm-up is cheap, loads the kernels of later requests, and lets every valid model serve."""
 
-import cProfile
 from unittest.mock import patch
 
 import numpy as np
 import pytest
 
+from tests.called_kernels import called_kernels
 from tests.e2e.shop import ITEM, USER, open_job_store, query, records, shop_job, train
 from tests.serving.predict.test_fast_path import MODELS, WAYS
 from trilith.base.clock import ManualClock
-from trilith.base.jit.decorators import KERNELS
 from trilith.model.features import FeatureSpec, Numeric
 from trilith.model.models.mlp import Mlp
 from trilith.serving.predict.warm_up import typical_numbers
@@ -20,13 +19,6 @@ from trilith.serving.server.metrics import ServingMetrics
 
 def handlers_of(predictor):
     return ModelHandlers(predictor, ServingMetrics(predictor.replica), ManualClock(), 10_000)
-
-
-def called_kernels(function, *arguments):
-    with cProfile.Profile() as profile:
-        function(*arguments)
-    called = {getattr(entry.code, "co_name", "") for entry in profile.getstats()}
-    return called & {name.rpartition(".")[2] for name in KERNELS}
 
 
 @pytest.mark.parametrize("kind", MODELS)
