@@ -102,6 +102,26 @@ def test_export_may_not_repeat_events_that_deduplication_has_forgotten(workers):
     assert train(**keys) == 400
 
 
+@pytest.mark.parametrize(
+    ("export", "order_by", "examples"),
+    [
+        (events(100, 700), None, None),
+        (events(550, 900)[::-1], None, None),
+        (events(550, 900)[::-1], "ts", 900),
+        (events(550, 900), None, 900),
+    ],
+    ids=["rolling", "newest first", "sorted by the job", "within the window"],
+)
+def test_overlap_is_rejected_unless_deduplication_remembers_all_of_it(export, order_by, examples):
+    source = JOB["source"] | {"unique": {"column": "ts", "within": "100s"}, "order_by": order_by}
+    keys = {"source": source, "train": {"batch_size": 10}}
+    write(events(0, 600))
+    train(**keys)
+    write(export, "next.csv")
+    outcome = train(**keys)
+    assert outcome == examples if examples else "too old for source.unique.within" in outcome
+
+
 def test_model_without_event_times_trains_on_similar_files_of_one_name():
     model = trilith.Model("logistic", features=["item"], label="click")
     for day in 1, 2:

@@ -8,12 +8,14 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-import numpy as np
-
-from trilith.ingest.arrow import filter_rows
 from trilith.ingest.errors import MovedError, SourceError
 from trilith.ingest.sources.changes.read_progress import ReadProgress
-from trilith.ingest.sources.changes.repeated_records import MOST_SAMPLED_COLUMNS, TrainedSamples
+from trilith.ingest.sources.changes.remembered_events import RememberedEvents
+from trilith.ingest.sources.changes.repeated_records import (
+    MOST_SAMPLED_COLUMNS,
+    Repeat,
+    TrainedSamples,
+)
 from trilith.ingest.sources.file_access.constant_columns import (
     hive_partition_values,
     hive_values_differ,
@@ -22,7 +24,6 @@ from trilith.ingest.sources.file_access.fingerprint import parse_partition_name
 from trilith.ingest.sources.file_access.parts import FilePart, in_file_order
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.file_marks import furthest_marks, hash_path
-from trilith.model.features.rows import InputRows
 from trilith.ps.stream import display_name
 
 if TYPE_CHECKING:
@@ -47,7 +48,7 @@ class ComparedColumns(NamedTuple):
 
     names: The columns, the most telling first. Without any, a new file may repeat records.
     time: The event time, if a column has it.
-    unique_within_s: If training drops duplicates, how long it remembers an event. Only older records are compared.
+    unique_within_s: If training drops duplicates, how long it remembers an event.
     """
 
     names: Sequence[str] = ()
@@ -175,8 +176,9 @@ class ChangeCheck:
         if not samples:
             return
 
-        rows = self._read_rows(file, None if gone else _SEARCHED_RECORDS)
-        for repeat in sorted(samples.repeated_by(map(self._without_remembered, rows))):
+        for repeat in sorted(
+            self._find_repeats(file, samples, None if gone else _SEARCHED_RECORDS)
+        ):
             mark = samples.marks[repeat.name]
             trained_title, _ = parse_partition_name(repeat.name)
             if hive_values_differ(trained_title, file.path):
@@ -198,14 +200,21 @@ class ChangeCheck:
                 problem += ". If they are new events, put the file into a subfolder of the source such as day=2"
                 raise SourceError(file.partition, 0, problem)
 
-    def _without_remembered(self, rows: pa.RecordBatch) -> pa.RecordBatch:
-        """Remove the rows that are recent enough for training to drop them if they are duplicates."""
-        time = self._time
-        if self._unique_within_s is None or time is None or time.column not in rows.schema.names:
-            return rows
-        times_us = time.extract(InputRows(rows, np.empty(0, np.int64)))  # 0 if invalid
-        forgotten_before_us = self._event_ts_us - self._unique_within_s * 1e6
-        return filter_rows(rows, (times_us > 0) & (times_us < forgotten_before_us))
+    def _find_repeats(
+        self, file: DataFile, samples: TrainedSamples, most: int | None
+    ) -> set[Repeat]:
+        """Return the trained files that a new one repeats, unless training would drop all its duplicates."""
+        rows = self._read_rows(file, most)
+        if self._time is None or self._unique_within_s is None:
+            return samples.repeated_by(rows)
+
+        # Only sorting closes the part of a new file with event times.
+        is_sorted = FilePart.from_name(file.partition).end is not None
+        events = RememberedEvents(
+            self._time, self._unique_within_s, self._event_ts_us, is_sorted=is_sorted
+        )
+        repeats = samples.repeated_by(events.watch(rows))
+        return repeats if events.has_forgotten else set()
 
     def _read_rows(self, file: DataFile, most: int | None) -> Iterator[pa.RecordBatch]:
         """Yield the rows that a file has now, or those of about its first `most` records."""
