@@ -50,7 +50,7 @@ help:
 	@echo "make constraints  Pin the newest versions of all development packages in constraints.txt"
 	@echo "make format       Format the code and apply ruff's automatic fixes"
 	@echo "make stubs        Regenerate the committed gRPC stubs from proto/"
-	@echo "make reference    Regenerate the job file, compatibility, command and gRPC references, and the Grafana dashboard"
+	@echo "make reference    Regenerate the references of job files, conflicting settings, commands and gRPC, and the Grafana dashboard"
 	@echo "make wheel        Build dist/*.whl with compiled kernels, for other machines and images"
 	@echo "make recipes      Test cluster/deploy/ as root: build and run the image, and apply the Kubernetes manifests"
 	@echo "make smoke        Test the wheel with the pinned libraries, and with the newest ones on Python 3.15"

@@ -1,4 +1,4 @@
-"""The outcomes of the records that training reads, and their balance (docs/reference/modeling.md#outcomes)."""
+"""The outcomes of the records that training reads, and their balance (docs/reference/events.md#outcomes)."""
 
 from __future__ import annotations
 
