@@ -5,9 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from trilith.api.errors import warn
 from trilith.api.inferred_features import DataSample, infer_kinds, strings_in
 from trilith.api.model_keys import job_from_keys, require_keys
 from trilith.api.table_data import required_columns, with_metrics_window
+from trilith.base.redaction import redact_url
 from trilith.ingest.errors import SourceSpecError
 from trilith.job.data_notes.notes import collect_data_warnings
 from trilith.job.opening.file import JobDataFile
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from trilith.job.plan import Plan
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.assembly.assemble import ExampleSpec
+    from trilith.tools.init.encoding import TextEncoding
 
 
 class FileData:
@@ -51,6 +54,8 @@ class FileData:
             self._first = sample.records
             self._is_sample_complete = sample.is_complete
             self._weight_column = sample.weight_column
+            if options.encoding is None and sample.encoding is not None:
+                _report_guess(path, sample.encoding)
 
         # The `source` section of the job that reads these files.
         self._section = {**inferred, **configured, "path": path}
@@ -127,3 +132,12 @@ class FileData:
         """Return the job that has these keys, but reads these files."""
         require_keys({"source": self._section}, "Model", SourceSpecError)
         return job_from_keys({**keys, "source": self._section}, self._folder)
+
+
+def _report_guess(path: str, encoding: TextEncoding) -> None:
+    """Show a decoded value if the encoding is a guess. A wrong guess gives IDs that differ from those in requests."""
+    if encoding.is_uncertain:
+        warn(
+            f"{redact_url(path)} is not valid UTF-8, so it is read as {encoding}; "
+            'to confirm or correct this, pass source={"encoding": NAME} to Model'
+        )

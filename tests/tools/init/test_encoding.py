@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+import trilith
 from trilith.cli.init import init
 from trilith.job import load_job
 from trilith.tools.init.sample import sample_data
@@ -76,3 +77,27 @@ def test_a_catalog_has_an_encoding_of_its_own(capsys):
     init("orders.csv", catalog="items.csv", online=True)
     assert "the catalog is in koi8-r, as in 'Москва'" in capsys.readouterr().out
     assert load_job("job.yaml").settings.stages.items.encoding == "koi8-r"
+
+
+def test_a_model_shows_a_decoded_value_unless_its_encoding_is_given():
+    write_log(RUSSIAN * 30, "cp1251")
+    write_log(RUSSIAN * 30, "utf-8", "clean.csv")
+    guess = "log.csv is not valid UTF-8, so it is read as cp1251, as in 'Москва'"
+
+    clean = trilith.Model(label="clicked").fit("clean.csv")
+    with pytest.warns(trilith.DataWarning, match=guess):
+        guessed = trilith.Model(label="clicked").fit("log.csv")
+    with pytest.warns(trilith.DataWarning, match=guess):
+        clean.predict("log.csv")
+    given = trilith.Model(label="clicked", source={"encoding": "cp1251"}).fit("log.csv")
+
+    assert guessed.digest() == given.digest() == clean.digest()
+
+
+def test_a_model_reports_that_a_stray_byte_changes_the_encoding():
+    write_log(POLISH * 30, "utf-8")
+    model = trilith.Model(label="clicked").fit("log.csv")
+    with Path("log.csv").open("ab") as log:
+        log.write(b"u1,caf\xe9,0\n")
+    with pytest.warns(trilith.DataWarning, match="not valid UTF-8"):
+        model.predict("log.csv")

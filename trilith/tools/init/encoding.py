@@ -34,6 +34,11 @@ class TextEncoding(NamedTuple):
     name: str
     example: str | None
 
+    @property
+    def is_uncertain(self) -> bool:
+        """Whether other encodings can decode the same bytes to other text. Unicode's encodings identify themselves."""
+        return not self.name.startswith("utf")
+
     def __str__(self) -> str:
         return self.name if self.example is None else f"{self.name}, as in {self.example!r}"
 
