@@ -128,6 +128,36 @@ def test_a_container_that_changes_under_another_name_keeps_its_digest(monkeypatc
     assert container_digest("notebook_cell:Ranker") == digest
 
 
+def test_a_container_that_changes_through_its_item_keeps_its_digest(monkeypatch) -> None:
+    code = """
+LOGS = {"train": ["start"]}
+
+def Ranker(x):
+    log = LOGS["train"]
+    log.append(x)
+"""
+    digest = digest_of(code, monkeypatch, container_digest)
+    sys.modules["notebook_cell"].Ranker(0)
+    assert sys.modules["notebook_cell"].LOGS == {"train": ["start", 0]}
+    assert container_digest("notebook_cell:Ranker") == digest
+
+
+@pytest.mark.parametrize(
+    ("one_line", "edited"),
+    [
+        ("return (a - b)", "return (b - a)"),
+        ("c = a; return b", "c = a; return a"),
+        ("(c, d) = divmod(a, b); return c", "(d, c) = divmod(a, b); return c"),
+    ],
+)
+def test_a_digest_ignores_that_one_line_fuses_instructions(monkeypatch, one_line, edited) -> None:
+    def digest(body):
+        return digest_of(f"def Ranker(a, b):\n    {body}", monkeypatch)
+
+    several_lines = one_line.replace("; ", "\n    ").replace(" - ", " -\n").replace(", ", ",\n")
+    assert digest(several_lines) == digest(one_line) != digest(edited)
+
+
 NEIGHBORS = """
 CITIES = {number: {"size": number} for number in range(20)}
 for city in CITIES.values():
