@@ -3,7 +3,7 @@
 
     python scripts/build_site.py [FOLDER]      default: runs/site; open its index.html
 
-Pages keep their paths from the repository, so their links work in both places. The menu comes from the table
+Pages keep their paths from the repository, so their links work in both places. The menu comes from the tables
 in docs/index.md. The exit code is 1 if a link is broken.
 """
 
@@ -167,7 +167,7 @@ def _ensure_parent(path: Path) -> Path:
 
 
 def menu() -> list[Any]:
-    """Return the site's menu, made from the table of pages in the manual's index."""
+    """Return the site's menu, made from the tables of pages in the manual's index."""
     index = (ROOT / INDEX).read_text("utf-8")
     sections: dict[str, list[dict[str, str]]] = {}
     pages: list[dict[str, str]] = []

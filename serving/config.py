@@ -158,7 +158,8 @@ class ServeSection:
     )
     sync_interval_s: Annotated[Duration, at_most("30d")] = key(
         "How often replicas receive a new model version, in wall-clock time. A job with more than 16 "
-        "shards waits at least 1/64 second per shard.",
+        "shards waits at least 1/64 second per shard. Under load, servers also buffer impressions for this "
+        "long, but for at most 250 ms.",
         "50ms",
         name="sync_interval",
         default=_SYNC_INTERVAL_S,
@@ -166,7 +167,7 @@ class ServeSection:
     layer_sync_interval_s: Annotated[Duration, at_most("30d")] | None = key(
         "How often replicas receive the dense weights, in wall-clock time. If null, up to a million weights "
         "are part of every model version, and larger layers wait 1 second per million weights. "
-        "A young model syncs them more often.",
+        "A young model syncs them more often. With 0s, every model version has them.",
         "10m",
         name="layer_sync_interval",
         default=None,

@@ -37,7 +37,7 @@ class TrainSection:
     batch_size: Annotated[int, written_as(Annotated[int, bounded(gt=0, le=1 << 20)] | None)] = key(
         "Examples per batch. With per-example updates, this is the number of examples between two "
         "writes to the shard. A record with `explode` is never split, so it may exceed this size. "
-        "null: a default for the model, which may grow in long streams.",
+        "null: a default for the model, which may grow in long streams. Set it to keep batches from growing.",
         256,
         default=None,
     )

@@ -2,7 +2,8 @@
 
 By default, gRPC gives each call a thread that then waits for the request, and a rejection needs a thread too. The
 public API offers no alternative, so servers receive requests and reject calls themselves. This gains under a tenth at
-normal load, but an overloaded server responds in time several times as often (docs/reference/benchmarks.md#private-apis).
+normal load, but an overloaded server responds in time several times as often
+(docs/design/rpc.md#the-gain-of-the-private-api).
 
 Any grpcio release may break this, so each process first makes a few test calls (private_api_works). If
 they fail, it logs a warning and falls back to the public API.
