@@ -11,6 +11,7 @@ from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import mock_cluster
 from trilith.cli.app import app
 from trilith.ingest.errors import OffsetsReusedError
+from trilith.ingest.kafka.identity import TopicIdentity
 from trilith.ps.store.formats.envelope import FileKind, encode_record
 from trilith.ps.store.names import PARTITIONS
 
@@ -69,6 +70,19 @@ def test_job_stops_at_a_longer_topic_of_the_same_name(tmp_path, cluster, is_from
 
     produce(cluster.servers, "impressions", messages(50))
     assert trilith.Job(make_job(tmp_path, cluster, "impressions")).train().examples == 80
+
+
+def test_job_stops_at_a_longer_topic_on_a_broker_without_topic_ids(tmp_path, cluster, monkeypatch):
+    record = TopicIdentity._record_topic_id
+    monkeypatch.setattr(TopicIdentity, "_record_topic_id", lambda self, _: record(self, None))
+    job = make_job(tmp_path, cluster)
+    for examples in 20, 40:
+        produce(cluster.servers, "examples", messages(20))
+        assert trilith.Job(job).train().examples == examples
+
+    recreate(cluster, "examples", 50)
+    with pytest.raises(OffsetsReusedError, match="deleted and recreated"):
+        trilith.Job(job).train()
 
 
 def test_joiner_stops_only_if_it_has_read_from_the_old_topic(tmp_path, cluster):

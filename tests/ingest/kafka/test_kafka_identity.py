@@ -9,8 +9,10 @@ import pytest
 
 from tests.ingest.kafka.broker import produce
 from tests.ingest.kafka.mock_cluster import FETCH, mock_cluster
+from trilith.base.clock import SystemClock
 from trilith.ingest.errors import SourceError
 from trilith.ingest.kafka.connection import KafkaTopic
+from trilith.ingest.kafka.first_messages import FirstMessages
 from trilith.ingest.kafka.source import KafkaSettings, KafkaTopicSource
 
 if TYPE_CHECKING:
@@ -59,6 +61,25 @@ def test_recreated_topic_has_a_new_identity(
 
         with pytest.raises(SourceError, match="recreated with the same name"):
             read_on()
+
+
+def test_only_another_message_at_the_same_offset_shows_a_recreated_topic() -> None:
+    with mock_cluster() as cluster:
+        cluster.make_topic("clicks")
+        topic = KafkaTopic(cluster.servers, "clicks")
+        assert not FirstMessages(topic, SystemClock()).describe([0])
+        produce(cluster.servers, "clicks", [MESSAGE] * 3)
+        messages = FirstMessages(topic, SystemClock())
+        described = messages.describe([0])
+        assert not messages.has_changed(described)
+        assert messages.has_changed({0: "1:0123456789abcdef"})
+        assert not messages.has_changed({0: "3:0123456789abcdef"})
+
+        # The mock cluster keeps only the latest 5 MiB of a partition.
+        for _ in range(12):
+            produce(cluster.servers, "clicks", [b"x" * 500_000], compression="none")
+        assert FirstMessages(topic, SystemClock()).describe([0]) != described
+        assert not messages.has_changed(described)
 
 
 @pytest.mark.system

@@ -24,6 +24,7 @@ from trilith.base.stopwatch import Stopwatch
 from trilith.ingest.errors import SKIP_DELETED, OffsetsReusedError, SourceError, SourceSpecError
 from trilith.ingest.kafka.connection import import_kafka
 from trilith.ingest.kafka.consumer import TopicConsumer
+from trilith.ingest.kafka.first_messages import FirstMessages
 from trilith.ingest.kafka.identity import TopicIdentity
 from trilith.ingest.kafka.open_transactions import OpenTransactions
 from trilith.ingest.kafka.payload import make_payload_decoder
@@ -119,6 +120,7 @@ class KafkaTopicSource(Source):
         self._names: dict[int, str] = {}
         self._names_lock = threading.Lock()
         self._identity = TopicIdentity(topic, self._clock)
+        self._first_messages = FirstMessages(topic, self._clock)
         self._transactions = OpenTransactions(topic.topic, self._clock)
         # The truncated partitions, each with the offset up to which it had been read.
         self._truncated: set[tuple[str, int]] = set()
@@ -154,30 +156,47 @@ class KafkaTopicSource(Source):
             self.match_partitions(names)
 
     def stream_ids(self) -> dict[str, str]:
-        """Return the topic's ID by its name, if it has one. Raises OffsetsReusedError if the ID has changed."""
+        """Return the topic's ID by its name. Raises OffsetsReusedError if the ID has changed.
+
+        If the broker has no topic IDs, return a description of each partition's oldest message by TOPIC/NUMBER.
+        """
+        topic = self._topic.topic
         topic_id = self._identity.wait_for_topic_id()
-        self._require_same_topic(self._topic.topic, 0)
-        return {self._topic.topic: topic_id} if topic_id else {}
+        self._require_same_topic(topic, 0)
+        if topic_id is None:
+            return {}
+        if topic_id:
+            return {topic: topic_id}
+        messages = self._first_messages.describe(list(self._names))
+        return {f"{topic}/{number}": message for number, message in messages.items()}
 
     def check_stream_ids(self, saved: Mapping[str, str], positions: Mapping[str, int]) -> None:
+        if not self._is_recreated(saved):
+            return
+
+        # Only Kafka offset 0 means the same in the new topic.
+        for partition, offset in positions.items():
+            if partition.rpartition("/")[0] == self._topic.topic:
+                _, first = self._parse_partition_name(partition)
+                if first or offset:
+                    raise self._recreation_error(partition, offset)
+
+    def _is_recreated(self, saved: Mapping[str, str]) -> bool:
+        """Return whether an earlier result of stream_ids() describes another topic. Raises SourceError."""
         topic = self._topic.topic
         if topic not in saved:
-            return
+            keys = {number: f"{topic}/{number}" for number in self._names}
+            return self._first_messages.has_changed(
+                {number: saved[key] for number, key in keys.items() if key in saved}
+            )
+
         topic_id = self._identity.wait_for_topic_id()
         if topic_id is None:
             reason = (
                 "the broker does not report the topic's ID, which shows whether it was recreated"
             )
             raise SourceError(topic, 0, f"{reason}; check the broker", is_outage=True)
-        if topic_id == saved[topic]:
-            return
-
-        # Only Kafka offset 0 means the same in the new topic.
-        for partition, offset in positions.items():
-            if partition.rpartition("/")[0] == topic:
-                _, first = self._parse_partition_name(partition)
-                if first or offset:
-                    raise self._recreation_error(partition, offset)
+        return topic_id != saved[topic]
 
     def resume(self, learned: Mapping[str, int], event_ts_us: int | None) -> None:
         """Record which messages were trained on, so that their deletion is not reported as a loss."""
