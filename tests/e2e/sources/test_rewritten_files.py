@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import threading
 from pathlib import Path
 
 import pytest
@@ -10,8 +11,12 @@ from typer.testing import CliRunner
 import trilith
 from tests.ingest.sources.test_changed_files import LONG, as_csv, events, users_on
 from tests.ingest.sources.tf_examples import tfrecords
+from trilith.base.clock import SystemClock
 from trilith.cli.app import app
+from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.errors import SourceError
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
 
 pytestmark = pytest.mark.system
 
@@ -120,6 +125,75 @@ def test_overlap_is_rejected_unless_deduplication_remembers_all_of_it(export, or
     write(export, "next.csv")
     outcome = train(**keys)
     assert outcome == examples if examples else "too old for source.unique.within" in outcome
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_exports_that_one_run_finds_stop_it_until_one_is_removed(workers):
+    keys = {"train": {"workers": workers, "active_workers": "all"}}
+    write(FIRST_EXPORT, "export.csv")
+    write(events(0, LONG), "export (1).csv")
+    assert "Remove one of the two files" in train(**keys)
+    Path("data/export.csv").unlink()
+    assert train(**keys) == LONG
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["oldest first", "newest first"])
+def test_exports_that_one_run_finds_may_overlap_if_duplicates_meet_within_the_window(step):
+    source = JOB["source"] | {"unique": {"column": "ts", "within": "100s"}}
+    write(events(0, 600)[::step])
+    write(events(100, 700)[::step], "next.csv")
+    outcome = train(source=source)
+    assert outcome == 700 if step == 1 else "too old for source.unique.within" in outcome
+
+
+@pytest.mark.parametrize("is_one_run", [False, True])
+@pytest.mark.parametrize("within", ["100s", "1h"])
+def test_overlap_must_be_within_a_window_that_counts_records(within, is_one_run):
+    keys = {
+        "source": JOB["source"] | {"unique": {"column": "ts", "within": within}},
+        "event_time": {"records_per_s": 1},
+    }
+    write(events(0, 600))
+    if not is_one_run:
+        train(**keys)
+    write(events(100, 700), "next.csv")
+    outcome = train(**keys)
+    assert outcome == 700 if within == "1h" else "too old for source.unique.within" in outcome
+
+
+def test_exports_may_overlap_by_any_distance_if_events_have_no_time():
+    keys = {"source": JOB["source"] | {"unique": "ts"}, "event_time": None}
+    write(events(0, 600))
+    train(**keys)
+    write(events(0, 700)[::-1], "next.csv")
+    assert train(**keys) == 700
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("name", ["log.csv", "next.csv"])
+@pytest.mark.parametrize(
+    "unique", [None, {"column": "ts", "within": "100s"}], ids=["all", "unique"]
+)
+def test_followed_job_rejects_a_repeat_of_a_file_from_the_same_run(caplog, workers, name, unique):
+    keys = {
+        "source": JOB["source"] | {"follow": True, "unique": unique},
+        "train": {"workers": workers, "active_workers": "all"},
+    }
+    Path("job.yaml").write_text(json.dumps(JOB | keys))
+    write(events(0, 600))
+    write(events(100, 700), ".export")
+    stop = threading.Event()
+
+    def export_once_trained(progress):
+        if progress.examples == 600 and Path("data/.export").exists():
+            Path("data/.export").rename(f"data/{name}")
+        if progress.examples > 600 or "repeats records" in caplog.text:
+            stop.set()
+
+    plan = resolve_plan(load_job(Path("job.yaml")))
+    with LocalRun(plan, clock=SystemClock(), serve=False, on_progress=export_once_trained) as run:
+        assert run.run(stop).examples == 600
+    assert "repeats records" in caplog.text
 
 
 def test_model_without_event_times_trains_on_similar_files_of_one_name():

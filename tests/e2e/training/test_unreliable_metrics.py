@@ -34,10 +34,14 @@ def verdict_of(plan):
     ],
     ids=["stateful", "workers", "resumed", "delayed"],
 )
-def test_duplicate_export_of_a_log_is_reported(tmp_path, sections):
+def test_corrected_export_of_a_log_is_reported(tmp_path, sections):
     log, sections = clicks(600), LABEL | sections
     assert "UNRELIABLE" not in verdict_of(plan_of(tmp_path, log, **sections))
-    pq.write_table(log, tmp_path / "second.parquet", compression="none")
+
+    # An exact export is an error. This one could also be the log of another shop.
+    rows = log.to_pylist()
+    rows[300]["click"] = 1 - rows[300]["click"]
+    pq.write_table(pa.Table.from_pylist(rows), tmp_path / "second.parquet")
     assert "remove the copies" in verdict_of(plan_of(tmp_path, **sections))
 
 

@@ -8,13 +8,14 @@ from collections import Counter
 from functools import partial
 
 import fsspec
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import ChangedFileError, SourceError
-from trilith.ingest.sources.changes import read_progress
+from trilith.ingest.sources.changes import read_progress, repeated_records
 from trilith.ingest.sources.changes.changed_files import ComparedColumns
 from trilith.ingest.sources.changes.repeated_records import TrainedSamples, record_hashes
 from trilith.ingest.sources.csv.delimited import DelimitedReader
@@ -82,7 +83,9 @@ class Job:
         self.filesystem, self.folder = fsspec.core.url_to_fs(self.url)
         self.suffix = suffix
         self.order = order
+        self.order_by = "ts"
         self.compared = COMPARED
+        self.event_ts_us = 0
         self.positions = {}
         self.state = WorkerState({}).encode()
         self.trained = Counter()
@@ -96,13 +99,14 @@ class Job:
     def run(self, most_chunks=None):
         reader = FORMATS[self.suffix][0](select=COLUMNS)
         if self.order == "sorted":
-            reader = OrderedReader(reader, "ts")
+            reader = OrderedReader(reader, self.order_by)
         shuffle = ShuffleRule(1, {}, is_forced=True) if self.order == "shuffled" else None
         source = FileSource(find_files(self.url), reader, shuffle=shuffle, compared=self.compared)
         source.resume(self.positions, 0)
         source.match_partitions(self.positions)
         files = TrainedFiles(WorkerState.decode(self.state).files)
         files.resumed = dict(self.positions)
+        files.event_ts_us = self.event_ts_us
         files.attach(source)
         try:
             for name in source.partitions():
@@ -295,6 +299,119 @@ def test_files_may_overlap_if_no_columns_are_compared(tmp_path):
     assert job.trained.total() == 400
 
 
+def test_edit_of_the_same_size_is_found_far_into_a_columnar_file(tmp_path):
+    count = 1_100
+
+    def write(last_click):
+        clicks = np.zeros(count, np.int64)
+        clicks[-1] = last_click
+        padding = pa.array([bytes(1 << 16)] * count)
+        columns = {"padding": padding, "ts": range(count), "click": clicks, "item": range(count)}
+        table = pa.table(columns)
+        with pa.ipc.new_file(job.path(), table.schema) as writer:
+            writer.write_table(table)
+
+    job = Job(tmp_path, "arrow")
+    write(0)
+    job.run()
+    write(1)
+    with pytest.raises(ChangedFileError):
+        job.run()
+
+
+# A first search covers fewer records than this.
+FAR = 40_000
+
+
+@pytest.mark.parametrize(
+    "export",
+    [events(0, FAR + 200)[::-1], events(100, FAR + 200) + events(0, 100)],
+    ids=["newest first", "old records last"],
+)
+def test_repeat_of_an_existing_file_is_found_far_into_a_new_one(tmp_path, export):
+    job = Job(tmp_path)
+    job.write(events(0, 100))
+    job.run()
+    job.write(export, "next")
+    with pytest.raises(SourceError, match="repeats records"):
+        job.run()
+
+
+def test_new_file_may_not_repeat_the_end_of_an_unfinished_one(tmp_path):
+    job = Job(tmp_path)
+    job.write(events(0, 100_000))
+    job.run(most_chunks=1)
+    job.write(events(99_000, 100_500), "a")
+    with pytest.raises(SourceError, match="repeats records"):
+        job.run()
+
+
+def without_late_rows(rows):
+    return [row for row in rows if row["ts"] % 50]
+
+
+OVERLAPS = {
+    "longer": (events(0, 300), events(0, 400)[::-1]),
+    "rolling": (events(0, 300), events(100, 400)),
+    "rolling with late rows": (without_late_rows(events(0, 300)), events(100, 400)),
+    "rolling by many records": (events(0, FAR + 500), events(FAR, FAR + 900)),
+    "rolling, newest first": (events(0, 900)[::-1], events(400, FAR + 900)[::-1]),
+}
+
+
+@pytest.mark.pairwise
+@pytest.mark.parametrize("overlap", OVERLAPS)
+@pytest.mark.parametrize("suffix", ["csv", "jsonl", "parquet"])
+@pytest.mark.parametrize("order", [None, "sorted", "shuffled"])
+def test_files_that_one_run_finds_may_not_repeat_each_other(tmp_path, overlap, suffix, order):
+    job = Job(tmp_path, suffix, order)
+    first, second = OVERLAPS[overlap]
+    job.write(first, "export")
+    job.write(second, "export (1)")
+    with pytest.raises(SourceError, match=r"repeats records of .*export"):
+        job.run()
+    assert max(job.trained.values(), default=1) == 1
+
+
+def test_files_that_one_run_finds_may_have_equal_times_and_mostly_equal_records(tmp_path):
+    job = Job(tmp_path)
+    for shop in range(3):
+        job.write(flipped(events(0, 300), 100 + shop), f"shop-{shop}")
+    job.run()
+    assert job.trained.total() == 900
+
+
+def test_consecutive_files_are_not_parsed_twice_in_a_first_run(tmp_path, monkeypatch):
+    job = Job(tmp_path)
+    for day in range(2):
+        job.write(events(day * 2 * FAR, (day + 1) * 2 * FAR), f"day-{day}")
+    searched = []
+
+    def count_and_hash(rows, columns):
+        searched.append(rows.num_rows)
+        return record_hashes(rows, columns)
+
+    monkeypatch.setattr(repeated_records, "record_hashes", count_and_hash)
+    job.run()
+    assert 0 < sum(searched) < 2 * FAR
+
+
+@pytest.mark.parametrize("order_by", ["ts", "click"])
+def test_deduplication_window_is_judged_in_the_order_of_training(tmp_path, order_by):
+    job = Job(tmp_path, order="sorted")
+    job.order_by = order_by
+    job.compared = COMPARED._replace(unique_within_s=100)
+    job.write(events(0, 300))
+    job.run()
+    job.event_ts_us = events(0, 300)[-1]["ts"] * 10**6
+    job.write(events(200, 900)[::-1], "next")
+    if order_by == "ts":
+        job.run()
+    else:
+        with pytest.raises(SourceError, match="too old"):
+            job.run()
+
+
 def users_on(day, count=300):
     """Return one row for each user, of which a tenth differ from the day before. `ts` only counts the rows."""
     return [
@@ -341,6 +458,38 @@ def test_replacement_without_event_times_stops_the_job_until_it_is_in_a_partitio
     untimed.filesystem.mv(untimed.path(name), untimed.path(f"day=2/{name}"))
     untimed.run()
     assert untimed.has_trained_once_on(users_on(1) + rows)
+
+
+@pytest.mark.parametrize("is_trained", [True, False], ids=["trained", "in the same run"])
+@pytest.mark.parametrize(
+    "rows",
+    [users_on(1, 400)[::-1], users_on(1, 400)[100:]],
+    ids=["all records", "rolling"],
+)
+def test_export_without_event_times_may_not_stand_beside_its_original(untimed, rows, is_trained):
+    if not is_trained:
+        untimed.positions.clear()
+    untimed.write(rows, "next")
+    with pytest.raises(SourceError, match=r"repeats records .* such as day=2"):
+        untimed.run()
+
+
+@pytest.mark.parametrize("is_one_run", [True, False])
+@pytest.mark.parametrize("distinct", [3, 40, 1_000])
+def test_daily_files_without_event_times_may_differ_in_one_record(tmp_path, is_one_run, distinct):
+    job = Job(tmp_path)
+    job.compared = ComparedColumns(["click", "item"])
+    rng = random.Random(distinct)  # noqa: S311
+    items = [rng.randrange(distinct) for _ in range(400)]
+    for day in range(4):
+        rows = [
+            {"item": item, "click": int(n == 100 + 20 * day), "ts": 1_000 * day + n}
+            for n, item in enumerate(items[: 300 + day])
+        ]
+        job.write(rows, f"day-{day}")
+        if not is_one_run or day == 3:
+            job.run()
+    assert job.trained.total() == 1_206
 
 
 def test_event_time_that_is_added_later_makes_no_repeat_of_earlier_records(untimed):

@@ -33,7 +33,11 @@ from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.stream.joiner_marks import ACTION_DELAY, COUNTER, FINAL_LABEL
 from trilith.job.opening.events import events_address, resolve_events_section
 from trilith.job.opening.formats import ReadOptions, make_reader
-from trilith.job.recipe.examples import resolve_timestamps
+from trilith.job.recipe.examples import (
+    resolve_deduplication,
+    resolve_event_time,
+    resolve_timestamps,
+)
 from trilith.job.schema.columns import (
     attribute_columns,
     interpreted_columns,
@@ -43,7 +47,6 @@ from trilith.job.schema.columns import (
 )
 from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
-from trilith.job.schema.event_source import unique_section
 from trilith.job.schema.live_sources import EmbeddedLogSource, KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.schema.sources import (
@@ -54,6 +57,7 @@ from trilith.job.schema.sources import (
 )
 from trilith.job.tasks import task_of
 from trilith.model.assembly.catalog_updates import CLEARED, MARK
+from trilith.model.assembly.event_time import OffsetClock
 from trilith.model.columns.arrow import is_list
 from trilith.model.columns.packed import packed_statistic_names
 
@@ -328,12 +332,19 @@ def _essential_columns(job: LoadedJob, wanted: Sequence[str]) -> Sequence[str]:
 
 def _compared_columns(job: LoadedJob, wanted: Sequence[str]) -> ComparedColumns:
     time = resolve_timestamps(job)
-    unique = unique_section(job.settings.source)
-    if unique is not None and time is None:
-        return NOT_COMPARED  # files may overlap, because training drops the duplicates
-
     names = list(dict.fromkeys([*_essential_columns(job, wanted), *wanted]))
-    return ComparedColumns(names, time, None if unique is None else unique.within)
+    unique = resolve_deduplication(job)
+    if unique is None:
+        return ComparedColumns(names, time)
+    if unique.within_s is None:
+        return NOT_COMPARED  # files may overlap, because training remembers every event
+
+    clock = resolve_event_time(job)
+    if not isinstance(clock, OffsetClock):
+        return ComparedColumns(names, time, unique.within_s)
+    records = unique.within_s * 1e6 / (clock.step_us * unique.each)
+    names = list(dict.fromkeys([unique.column, *names]))
+    return ComparedColumns(names, unique_within_records=records)
 
 
 def _check_no_output_overlap(job: LoadedJob, source: str) -> None:

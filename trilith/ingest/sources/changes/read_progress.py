@@ -14,7 +14,6 @@ from trilith.ingest.sources.changes.repeated_records import HASH, SAMPLED_RECORD
 from trilith.ingest.sources.file_access.content import BrokenStreamError, TextContent, read_error
 from trilith.ingest.sources.file_access.digest import ContentDigest
 from trilith.ingest.sources.file_access.files import READ_ERRORS, is_local
-from trilith.ingest.sources.file_access.fingerprint import WRITTEN_ONCE
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.file_access.stamps import read_stamp
 from trilith.ingest.stream.closing import close_stream
@@ -30,9 +29,6 @@ if TYPE_CHECKING:
     from trilith.ingest.sources.file_access.stamps import FileStamp
     from trilith.ingest.stream.events import EventChunk
 
-# The reader of a Parquet or Arrow file may need only a few of its columns, so hashing all of a large file could cost more
-# than reading it. The file's fingerprint has its size and its end, which change with almost any edit.
-_MOST_WRITTEN_ONCE_BYTES = 64 << 20
 # Without this limit, the marks that training has not reached yet could pile up.
 _MOST_MARKS = 256
 _SAMPLE_BYTES = SAMPLED_RECORDS * HASH.itemsize
@@ -123,7 +119,10 @@ class ReadProgress:
         digest = self._digest
         stamp = self._stamp
         chunks = reader.read(replace(file, digest=digest), begin)
-        is_hashed = False
+        # The merge may open a file many times, and hashing a large one is slow.
+        is_hashed = (
+            stamp is not None and 0 < stamp.size_bytes == digest.position and file.bookmarks is None
+        )
         end = begin
         # The chunks that hold the latest SAMPLED_RECORDS rows.
         latest: list[EventChunk] = []
@@ -241,14 +240,10 @@ def _verified_digest(file: DataFile, mark: FileMark) -> ContentDigest:
 def _hash_whole_file(file: DataFile, digest: ContentDigest) -> None:
     """Add the bytes of a file whose reader does not add them. That reader reports any damage."""
     position = 0
-    is_written_once = False
     with (
         suppress(BrokenStreamError, MovedError),
         TextContent(replace(file, bookmarks=None)) as content,
     ):
         for block in content.read_bytes():
-            is_written_once |= position == 0 and block.startswith(WRITTEN_ONCE)
             digest.add(position, block)
             position += len(block)
-            if is_written_once and position >= _MOST_WRITTEN_ONCE_BYTES:
-                break

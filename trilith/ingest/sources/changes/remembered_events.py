@@ -1,4 +1,4 @@
-"""Decide whether source.unique would drop all trained records that a new file repeats."""
+"""Decide whether source.unique would drop all records that a new file repeats."""
 
 from __future__ import annotations
 
@@ -6,47 +6,29 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.model.features.rows import InputRows
-
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
 
-    import pyarrow as pa
-
-    from trilith.model.assembly.event_time import EventTimeSpec
+    from trilith.base.arrays import I64
 
 
-class RememberedEvents:
-    """Follows the event clock through one file.
+def has_forgotten_events(
+    times_us: Iterable[I64], within_s: float, clock_us: int, *, repeated_until_us: int | None
+) -> bool:
+    """Return whether a record that may be a duplicate has left the window by the time that training reaches it.
 
-    has_forgotten: Whether a row may have been trained on, and is too old to be recognized when training reaches it.
+    times_us: The file's event times in the order of training, or 0 for a record that has none.
+    clock_us: The latest event time that was trained on before the file.
+    repeated_until_us: The latest event time that a duplicate can have, if it is known.
     """
+    within_us = round(within_s * 1e6)
+    for batch_us in filter(len, times_us):
+        clocks_us = np.maximum(np.maximum.accumulate(batch_us), clock_us)
+        clock_us = int(clocks_us[-1])
 
-    def __init__(
-        self, time: EventTimeSpec, within_s: float, trained_until_us: int, *, is_sorted: bool
-    ) -> None:
-        """is_sorted: Whether training sorts the file by time, so that its later rows expire no earlier ones."""
-        self._time = time
-        self._within_us = round(within_s * 1e6)
-        self._trained_until_us = trained_until_us
-        self._is_sorted = is_sorted
-        self._clock_us = trained_until_us
-        self.has_forgotten = False
-
-    def watch(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Yield the file's rows unchanged, and update `has_forgotten`."""
-        for rows in batches:
-            if rows.num_rows and self._time.column in rows.schema.names:
-                self._add(rows)
-            yield rows
-
-    def _add(self, rows: pa.RecordBatch) -> None:
-        times_us = self._time.extract(InputRows(rows, np.empty(0, np.int64)))  # 0 if invalid
-        clocks_us = np.full_like(times_us, self._clock_us)
-        if not self._is_sorted:
-            clocks_us = np.maximum(clocks_us, np.maximum.accumulate(times_us))
-            self._clock_us = int(clocks_us[-1])
-
-        may_be_trained = (times_us > 0) & (times_us <= self._trained_until_us)
-        is_forgotten = times_us < clocks_us - self._within_us
-        self.has_forgotten |= bool((may_be_trained & is_forgotten).any())
+        is_forgotten = (batch_us > 0) & (batch_us < clocks_us - within_us)
+        if repeated_until_us is not None:
+            is_forgotten &= batch_us <= repeated_until_us
+        if is_forgotten.any():
+            return True
+    return False

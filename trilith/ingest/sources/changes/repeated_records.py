@@ -44,10 +44,14 @@ class Repeat(NamedTuple):
     """A trained file whose records another file repeats.
 
     is_whole: Whether the other file has all sampled records, and not only half of one sample.
+    has_whole_sample: Whether it has all records of this sample, which is the first or the last records.
+    run_length: The length of the runs that were found.
     """
 
     name: str
     is_whole: bool
+    has_whole_sample: bool
+    run_length: int
 
 
 def record_hashes(rows: pa.RecordBatch, columns: Sequence[str]) -> U32:
@@ -136,7 +140,7 @@ class _SampledRuns:
         run_bytes = length * HASH.itemsize
         counts = [len(sample) // run_bytes for _, sample in samples]
         joined = b"".join(sample[: len(sample) - len(sample) % run_bytes] for _, sample in samples)
-        keys = _run_hashes(np.frombuffer(joined, HASH), length)[::length]
+        keys = run_hashes(np.frombuffer(joined, HASH), length)[::length]
         indices = np.repeat(np.arange(len(samples)), counts)
 
         _, distinct = np.unique(salted_hash(keys, indices.astype(np.uint64)), return_index=True)
@@ -155,7 +159,7 @@ class _Search:
 
     def add(self, hashes: U32) -> None:
         """Search one segment of the file."""
-        distinct, counts = np.unique(_run_hashes(hashes, self._runs.length), return_counts=True)
+        distinct, counts = np.unique(run_hashes(hashes, self._runs.length), return_counts=True)
         if not len(distinct):
             return
         keys = self._runs.keys
@@ -177,10 +181,15 @@ class _Search:
             probability = math.comb(int(totals[index]), count) * min(self._chance, 1.0) ** count
             if probability * len(runs.names) < _FALSE_ALARM_RATE:
                 name = runs.names[index]
-                yield Repeat(name, is_whole=name not in incomplete)
+                yield Repeat(
+                    name,
+                    is_whole=name not in incomplete,
+                    has_whole_sample=count == int(totals[index]),
+                    run_length=runs.length,
+                )
 
 
-def _run_hashes(hashes: U32, length: int) -> U64:
+def run_hashes(hashes: U32, length: int) -> U64:
     """Return a hash of the `length` records that start at each position."""
     count = max(len(hashes) - length + 1, 0)
     runs = np.zeros(count, np.uint64)

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from glob import glob
 from io import BytesIO
+from itertools import takewhile
+from operator import eq
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Any, BinaryIO, Literal, NoReturn, cast
 
@@ -333,7 +335,7 @@ def _is_finished(path: str, root: str) -> bool:
     """
     names = path.split("/")
     patterns = root.split("/")
-    n_shared = len(os.path.commonprefix([names, patterns]))  # noqa: RUF071  # compares whole names
+    n_shared = sum(takewhile(bool, map(eq, names, patterns, strict=False)))
 
     for name in filter(_WORKING_NAME.fullmatch, names[n_shared:]):
         explicit_patterns = filter(_WORKING_NAME.fullmatch, patterns[n_shared:])
