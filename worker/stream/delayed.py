@@ -26,6 +26,7 @@ import numpy as np
 
 from trilith.ingest.errors import SourceError
 from trilith.ingest.joiner.delayed import (
+    COLUMNS,
     KNOWN,
     NONE_LEFT,
     NOT_YET,
@@ -49,6 +50,7 @@ from trilith.ingest.stream.events import (
     replace_bad_times,
 )
 from trilith.ingest.stream.hashing import salted_hash
+from trilith.ingest.stream.spill import LongRecords
 from trilith.model.features.slates import is_in_slate
 from trilith.ps.stream import min_positions
 from trilith.worker.stream.reader import StreamReader
@@ -311,21 +313,23 @@ class DelayedReader(StreamReader):
         # From here on, `next_offset` is the offset of the next label, and `reached` that of the next source record.
         reached = next_offset
         clock_us = BEFORE_ALL
+        # `waiting` releases thousands of records at once, so it gets only stand-ins for the long ones.
+        long_records = LongRecords()
 
         def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
             """Yield the labels that arrive by `until_us`, with event times of at most `latest_us`."""
             nonlocal next_offset
             for rows in waiting.take_due(until_us, MEMORY_BYTES // self._open_count):
-                chunk = EventChunk.from_rows(partition, next_offset, rows)
-                next_offset = chunk.span.end
-                known_us = delay_column(rows, KNOWN)
-                yield TimedChunk(chunk, np.minimum(known_us, latest_us), known_us)
+                due = EventChunk.from_rows(partition, next_offset, rows)
+                next_offset = due.span.end
+                for chunk in _restore_long_records(due, long_records):
+                    known_us = delay_column(chunk.columns, KNOWN)
+                    yield TimedChunk(chunk, np.minimum(known_us, latest_us), known_us)
 
         for timed, known_us, shown_us in self._read_with_label_times(name, next_offset, end):
             chunk = timed.chunk
-            waiting.add(
-                chunk.columns, known_us, shown_us, chunk.offsets, self._tie_break_keys(chunk)
-            )
+            records = long_records.set_aside(chunk.columns)
+            waiting.add(records, known_us, shown_us, chunk.offsets, self._tie_break_keys(chunk))
             reached = chunk.span.end
             clock_us = int(timed.keys.max(initial=clock_us))
             yield from release_labels(until_us=clock_us, latest_us=clock_us)
@@ -361,6 +365,19 @@ class DelayedReader(StreamReader):
         """The latest event time of that partition, which takes a whole read of it to find."""
         chunks = super()._timed_chunks(self._last_partition, 0, limit=None)
         return max((int(chunk.keys.max(initial=0)) for chunk in chunks), default=0)
+
+
+def _restore_long_records(due: EventChunk, long_records: LongRecords) -> Iterator[EventChunk]:
+    """Yield labeled records in parts of bounded size, with the long ones in place of their stand-ins."""
+    # The records were set aside without the delay columns, so these are added again.
+    records = replace(due, columns=due.columns.drop_columns(list(COLUMNS)))
+    for part in long_records.restore(records):
+        if part is records:  # it has no stand-ins
+            yield due
+        else:
+            rows = part.offsets - due.span.begin
+            values = (delay_column(due.columns, name)[rows] for name in COLUMNS)
+            yield replace(part, columns=with_delay_columns(part.columns, *values))
 
 
 def _batch_end_limit(held: MicroBatch, size: int) -> int:

@@ -15,7 +15,7 @@ import sys
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -85,6 +85,7 @@ def merge_by_event_time(
     *,
     most_open: int = MOST_OPEN,
     waiting_records: int = _WAITING_RECORDS,
+    keeps_all_open: bool = False,
     wait: Wait | None = None,
     on_broken: Callable[[SourceError], object] | None = None,
 ) -> Iterator[MicroBatch | None]:
@@ -95,11 +96,16 @@ def merge_by_event_time(
     fails, the others continue, and its SourceError is raised after they end.
 
     place: The stream position of the first record.
-    wait: Set for a live stream, which keeps all files open. If all partitions are idle, the merge yields None and
-        then calls this function.
+    keeps_all_open: Whether no partition may be closed, whatever the size of its chunks.
+    wait: Set for a live stream. If all partitions are idle, the merge yields None and then calls this function. Live
+        files are closed only if their chunks are large, because a file that is deleted stays readable while it is open.
     on_broken: Called as soon as a partition of a live stream fails.
     """
-    buffers = _Buffers(feeds, most_open, waiting_records, is_live=wait is not None)
+    open_limit = _OpenLimit(
+        partitions=most_open if wait is None and not keeps_all_open else math.inf,
+        size_bytes=math.inf if keeps_all_open else _OPEN_BYTES,
+    )
+    buffers = _Buffers(feeds, most_open, waiting_records, open_limit)
     failures = buffers.failures
     try:
         while buffers.active or buffers.upcoming or wait is not None:
@@ -136,6 +142,13 @@ def _report_and_clear(
             on_broken(failure)
 
 
+class _OpenLimit(NamedTuple):
+    """How many partitions may stay open while they have records, and how large their chunks may be together."""
+
+    partitions: float
+    size_bytes: float
+
+
 class _Buffers:
     """The buffers of all partitions. See merge_by_event_time() for the arguments.
 
@@ -144,7 +157,11 @@ class _Buffers:
     """
 
     def __init__(
-        self, feeds: Sequence[MergeInput], most_open: int, waiting_records: int, *, is_live: bool
+        self,
+        feeds: Sequence[MergeInput],
+        most_open: int,
+        waiting_records: int,
+        open_limit: _OpenLimit,
     ) -> None:
         spill = Spill()
         self.upcoming = [MergeBuffer(rank, feed, spill) for rank, feed in enumerate(feeds)]
@@ -154,8 +171,8 @@ class _Buffers:
 
         self._most_open = most_open
         self._waiting_records = waiting_records
-        self._is_live = is_live
-        # The size of each open partition's latest chunk.
+        self._open_limit = open_limit
+        # The size of each open partition's latest chunk. An idle partition has none.
         self._open_bytes: dict[MergeBuffer, int] = {}
 
     def read_next_step(self) -> Limit:
@@ -206,15 +223,19 @@ class _Buffers:
             self.failures.append(error)
             buffer.has_ended = True
             buffer.close()
-        if buffer.is_open:
+        if buffer.is_open and not buffer.is_quiet:
             self._open_bytes[buffer] = buffer.last_bytes
 
     def _share_for(self, chunk_bytes: int) -> Share | None:
         """Return None if one more partition, whose chunk has this size, may stay open. Otherwise return its share."""
         others = self._open_bytes
-        if self._is_live or not others:
+        limit = self._open_limit
+        if not others:
             return None
-        if len(others) < self._most_open and sum(others.values()) + chunk_bytes <= _OPEN_BYTES:
+        if (
+            len(others) < limit.partitions
+            and sum(others.values()) + chunk_bytes <= limit.size_bytes
+        ):
             return None
 
         count = len(self.active)

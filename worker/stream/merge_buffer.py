@@ -113,9 +113,12 @@ class MergeBuffer:
             self._append(chunk)
         else:
             # The pieces before an error are delivered first. The next read will raise the same error again.
+            is_idle = False
             with suppress(SourceError):
-                self._read_ahead(chain([chunk], self._chunks), share)
-            self.close()
+                is_idle = self._read_ahead(chain([chunk], self._chunks), share)
+            # An idle partition holds no chunk. It stays open, so that its file may still be deleted or replaced.
+            if not is_idle:
+                self.close()
 
     def take_up_to(self, limit: Limit) -> list[TimedChunk]:
         """Remove and return the buffered records that sort at or before `limit`."""
@@ -149,18 +152,18 @@ class MergeBuffer:
         self.last_records = len(piece.keys)
         self.last_bytes = memory_bytes(piece.chunk.columns)
 
-    def _read_ahead(self, chunks: Iterator[TimedChunk], share: Share) -> None:
+    def _read_ahead(self, chunks: Iterator[TimedChunk], share: Share) -> bool:
         """Buffer one piece, and write further ones to the temporary file, as far as it has space.
 
         Opening a text file again scans it from its start. Each read therefore covers at least as many records as all
-        earlier reads, which keeps the total work linear.
+        earlier reads, which keeps the total work linear. Return whether it reached a live partition's current end.
         """
         begin = self._read_end
         wanted_end = begin + max(begin - self.feed.begin, DEFAULT_CHUNK_ROWS)
         spilled_bytes = 0
         for chunk in chunks:
             if chunk.chunk.is_idle_marker:
-                return
+                return True
             for piece in _split_into_pieces(chunk, share):
                 if self._read_end == begin:
                     self._append(piece.copy())
@@ -169,13 +172,14 @@ class MergeBuffer:
                         self._spill.put(piece) if spilled_bytes < share.spilled_bytes else None
                     )
                     if spilled is None:
-                        return
+                        return False
                     self._spilled.append(spilled)
                     spilled_bytes += spilled.size_bytes
                 self._read_end = piece.chunk.span.end
             if self._read_end >= wanted_end:
-                return
+                return False
         self._is_read_to_end = True
+        return False
 
 
 def _split_into_pieces(timed: TimedChunk, share: Share) -> Iterator[TimedChunk]:

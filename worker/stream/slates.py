@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 from functools import cache, partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -28,6 +28,10 @@ if TYPE_CHECKING:
     SlateKeys = Callable[[pa.RecordBatch], U64]
 
 logger = logging.getLogger(__name__)
+
+# A slate is held and trained on as a whole, so it is cut at this training size. Only records above 64 KiB can reach it
+# within SLATE_REACH records.
+_SLATE_BYTES = 4 * CHUNK_BYTES
 
 
 def identify_slates(
@@ -89,7 +93,8 @@ def _yield_complete_slates(
     """Yield the buffered records whose slates are complete, and return the remaining records."""
     # A record joins a slate only within SLATE_REACH of the slate's previous record. So a slate that ends before
     # `settled_end` can get no more records.
-    settled_end = held.end if flush else max(held.end - SLATE_REACH, _start_of_last_bytes(held))
+    sizes = _Sizes(held.begin, cumulative_bytes(held, CHUNK_BYTES))
+    settled_end = held.end if flush else max(held.end - SLATE_REACH, sizes.start_of_last_bytes())
     keys = keys_of(held.columns) if held.begin < settled_end else np.empty(0, np.uint64)
     while held.begin < settled_end:
         if inferred:
@@ -99,13 +104,13 @@ def _yield_complete_slates(
         with_slates = replace(held, slates=starts)
         cuts = slate_boundaries(with_slates)
 
-        # Overlapping slates may leave no boundary for a long stretch. Cut such a stretch within SLATE_REACH records.
-        too_long = np.flatnonzero(
-            (np.diff(cuts) > SLATE_REACH) & (cuts[:-1] + SLATE_REACH <= settled_end)
-        )
+        # A huge slate or overlapping ones may leave no boundary for a long stretch. Cut such a stretch at its limit.
+        limits = sizes.stretch_limits(cuts[:-1])
+        too_long = np.flatnonzero((cuts[1:] > limits) & (limits <= settled_end))
         if len(too_long):
             on_split()
-            end = _forced_cut(with_slates, begin=int(cuts[too_long[0]]))
+            first = too_long[0]
+            end = _forced_cut(with_slates, begin=int(cuts[first]), limit=int(limits[first]))
         else:  # end at the last boundary that is settled
             end = int(cuts[np.searchsorted(cuts, settled_end, "right") - 1])
         if end == held.begin:
@@ -118,29 +123,44 @@ def _yield_complete_slates(
     return held if held.begin < held.end else None
 
 
-def _start_of_last_bytes(records: MicroBatch) -> int:
-    """Return the position from which the records take at most CHUNK_BYTES. Long records reach back only that far."""
-    before = cumulative_bytes(records, CHUNK_BYTES)
-    if before is None:
-        return records.begin
-    return records.begin + int(before.searchsorted(before[-1] - CHUNK_BYTES))
+class _Sizes(NamedTuple):
+    """The cumulative sizes of the records from the position `begin` on. `before` is None if they are all small."""
+
+    begin: int
+    before: I64 | None
+
+    def start_of_last_bytes(self) -> int:
+        """Return the position from which the records take at most CHUNK_BYTES. Long records reach back only that far."""
+        if self.before is None:
+            return self.begin
+        return self.begin + int(self.before.searchsorted(self.before[-1] - CHUNK_BYTES))
+
+    def stretch_limits(self, starts: I64) -> I64:
+        """Return the position by which a stretch from each start must end. A stretch has at least one record."""
+        limits = starts + SLATE_REACH
+        if self.before is None or self.before[-1] <= _SLATE_BYTES:
+            return limits
+        most_bytes = self.before[starts - self.begin] + _SLATE_BYTES
+        fitting_ends = self.begin + self.before.searchsorted(most_bytes, "right") - 1
+        return np.clip(fitting_ends, starts + 1, limits)
 
 
-def _forced_cut(records: MicroBatch, begin: int) -> int:
-    """Return where to cut a stretch that starts at `begin`, and has no boundary within SLATE_REACH records.
+def _forced_cut(records: MicroBatch, begin: int, limit: int) -> int:
+    """Return where to cut a stretch that starts at `begin`, and has no boundary up to `limit`.
 
     Ignoring the later records can leave boundaries within that reach. The first one is the cut. With a later cut, a
     batch could end at that boundary, and a stream that resumed there would get other batches.
     """
-    within_reach, _ = records.split_at(begin + SLATE_REACH)
+    within_reach, _ = records.split_at(limit)
     cuts = slate_boundaries(within_reach)
     return int(cuts[cuts > begin][0])
 
 
 def _warn_of_split_slates() -> None:
     logger.warning(
-        "slates overlap without a break for more than %s records, so some are trained on in two parts, and metrics may "
-        "be too good. Sort the log so that the records of a slate are adjacent, and check that train.metrics.impression "
-        "identifies one request, not a user or a session",
+        "slates overlap without a break for more than %s records or %d MiB, so some are trained on in parts, and "
+        "metrics may be too good. Sort the log so that the records of a slate are adjacent, and check that "
+        "train.metrics.impression identifies one request, not a user or a session",
         f"{SLATE_REACH:,}",
+        _SLATE_BYTES >> 20,
     )

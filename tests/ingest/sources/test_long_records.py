@@ -2,6 +2,7 @@
 
 import gzip
 from contextlib import suppress
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -17,6 +18,7 @@ from trilith.ingest.sources import memory
 from trilith.ingest.sources.file_access.parts import FilePart, RecordOrder
 from trilith.ingest.sources.formats import columnar, expansion, row_groups
 from trilith.ingest.sources.formats.columnar import ArrowReader, ParquetReader
+from trilith.ingest.sources.formats.list_rows import ListPages
 from trilith.ingest.sources.formats.tfrecord import TfRecordReader
 from trilith.ingest.sources.ordering.ordered import OrderedReader
 from trilith.ingest.sources.ordering.shuffled import Shuffler
@@ -122,6 +124,68 @@ def test_a_parquet_record_above_the_limit_is_rejected_without_being_decoded(
     assert sum(decoded_bytes) < CHUNK
 
 
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"data_page_version": "2.0"},
+        {"use_dictionary": False},
+        *({"compression": name} for name in ("none", "snappy", "gzip", "brotli", "zstd", "lz4")),
+    ],
+    ids=str,
+)
+def test_a_run_of_oversized_lists_is_decoded_in_bounded_steps(tmp_path, decoded_bytes, options):
+    lists = [[1]] * 5_000 + [[0] * 20_000] * 60 + [[2]] * 5_000
+    path = write_parquet(tmp_path, pa.table({"ids": lists}), **options)
+    chunks = read(files(path, ParquetReader(max_record_bytes=8_192)))
+
+    assert values_of(chunks, "ids") == [[1]] * 5_000 + [[2]] * 5_000
+    rejected = [record.offset for chunk in chunks for record in chunk.rejected]
+    assert rejected == list(range(5_000, 5_060))
+    assert max(decoded_bytes) <= 4 * CHUNK
+
+
+@pytest.mark.parametrize("compression", ["none", "snappy", "gzip", "brotli", "zstd", "lz4"])
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_ordinary_lists_keep_their_steps_and_their_rows_are_counted(
+    tmp_path, compression, is_nested
+):
+    lengths = np.random.default_rng(0).integers(0, 40, 10_000)
+    lists = [[[1], [2] * length] if is_nested else [1] * length for length in lengths]
+    path = write_parquet(tmp_path, pa.table({"ids": lists}), compression=compression)
+
+    with path.open("rb") as raw:
+        file = pq.ParquetFile(raw)
+        assert row_groups.RowGroupDecoder(raw, file, None, raw.name).plan(0).step_rows == 128
+
+        stored = file.metadata.row_group(0).column(0)
+        pages = row_groups._Leaf(raw, 0, file.schema.column(0), stored).list_pages
+        assert sum(stretch.rows for stretch in pages.stretches(1, 10_000)) == 10_000
+
+
+def test_many_list_columns_of_even_lengths_keep_their_steps(tmp_path):
+    columns = {f"short{number}": [[1]] * 1_000 for number in range(40)}
+    path = write_parquet(
+        tmp_path, pa.table({"long": [[1] * 80] * 1_000, **columns}), data_page_size=64
+    )
+    with path.open("rb") as raw:
+        plan = row_groups.RowGroupDecoder(raw, pq.ParquetFile(raw), None, raw.name).plan(0)
+    assert plan.step_rows == 128
+
+
+def test_a_huge_list_that_spans_pages_is_rejected(monkeypatch):
+    monkeypatch.setattr(row_groups, "_MOST_PAGE_VALUES", 250)
+    # pyarrow begins each page with a row, but other writers need not.
+    pages = [expansion.Page(1, 1, values=100, rows=rows) for rows in (9, 0, 0, 1, 0, 0, 0)]
+
+    def fewest_rows(pages):
+        leaf = Mock(path="ids", list_pages=ListPages(Mock(), pages, "UNCOMPRESSED", 1))
+        return row_groups._fewest_rows(leaf, 100, 8)
+
+    assert fewest_rows(pages[:-1]) == 0
+    with pytest.raises(expansion.ExpansionError, match=r"at least 300 elements .* limit is 250"):
+        fewest_rows(pages)
+
+
 def test_parquet_pages_that_expand_too_far_are_rejected(tmp_path, monkeypatch, decoded_bytes):
     path = write_parquet(tmp_path, TABLE, use_dictionary=False, data_page_size=1 << 30)
     with pytest.raises(SourceError, match=r"has a set of pages .* Write smaller pages"):
@@ -150,6 +214,22 @@ def test_arrow_dictionaries_are_split_and_compressed_batches_are_limited(tmp_pat
     noise = pa.table({"x": np.random.default_rng(0).random(CHUNK)})
     path = write_arrow(tmp_path, noise, new, compression="lz4")
     assert read(files(path, ArrowReader()))[-1].span.end == CHUNK
+
+
+@pytest.mark.parametrize("new", [pa.ipc.new_file, pa.ipc.new_stream])
+@pytest.mark.parametrize("compression", [None, "zstd"])
+def test_a_huge_arrow_batch_is_rejected_before_it_is_read(tmp_path, monkeypatch, new, compression):
+    monkeypatch.setattr(expansion, "_MOST_BATCH_BYTES", 1 << 20)
+    table = pa.table({"x": np.random.default_rng(0).integers(0, 1 << 16, 150_000)})
+    halves = pa.Table.from_batches(table.to_batches(75_000))
+    path = write_arrow(tmp_path, halves, new, compression=compression)
+    assert read(files(path, ArrowReader()))[-1].span.end == 150_000
+
+    path = write_arrow(tmp_path, table, new, compression=compression)
+    with pytest.raises(
+        SourceError, match=r"takes 1,200,000 bytes .* limit is 1 MiB. Write smaller"
+    ):
+        next(files(path, ArrowReader()).read("a.arrow", 0))
 
 
 def test_damaged_page_headers_and_metadata_cause_only_source_errors(tmp_path):

@@ -11,16 +11,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.worker.stream.test_live_streams import GrowingSource
 from tests.worker.stream.test_merge import feeds_of, reference_order
-from tests.worker.streams import TIMED, ListSource, order_of, timed_source
-from trilith.ingest.stream import event_times
+from tests.worker.streams import TIMED, UNTIMED, ListSource, order_of, timed_source
+from trilith.ingest.sources.file_access.files import find_files
+from trilith.ingest.sources.followed_files import FollowedFiles
+from trilith.ingest.sources.formats.jsonl import JsonLinesReader
+from trilith.ingest.stream import event_times, spill
 from trilith.ingest.stream.events import EventChunk
 from trilith.ingest.stream.prefetch import Prefetcher
+from trilith.model.assembly.label_delay import LabelDelay
 from trilith.worker.pacing import window_buffer
-from trilith.worker.stream import batching, merge
+from trilith.worker.stream import batching, merge, merge_buffer, slates
+from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.merge_buffer import MergeBuffer
 from trilith.worker.stream.micro_batch import MicroBatch
 from trilith.worker.stream.pacing import BatchingRules
+from trilith.worker.stream.reader import StreamReader
 from trilith.worker.stream.shared_stream import SharedStream
 
 
@@ -80,6 +87,104 @@ def test_partitions_with_large_chunks_do_not_stay_open(monkeypatch):
     before = pa.total_allocated_bytes()
     assert max(pa.total_allocated_bytes() - before for _ in merged(source)) < 600_000
     assert source.most_open <= 3
+
+
+def follow_overlapping_files(folder, records):
+    """Return the batches of 20 followed files with records of 1,000 bytes. The stream ends once it is idle."""
+    for name, times in interleaved(20, records).items():
+        lines = [f'{{"ts": {10**15 + time}, "text": "{"x" * 1_000}"}}\n' for time in times]
+        (folder / f"{name}.jsonl").write_text("".join(lines))
+    source = FollowedFiles(JsonLinesReader(chunk_rows=100), lambda: find_files(str(folder)))
+    reader = StreamReader(source, TIMED, columns=("ts",), batch_size=50, is_over=lambda: True)
+    return reader.read(source.partitions(), ())
+
+
+@pytest.mark.parametrize("records_per_read", [100, 8_192], ids=["reopened", "read to the end"])
+def test_followed_files_that_overlap_take_bounded_memory(tmp_path, monkeypatch, records_per_read):
+    monkeypatch.setattr(merge, "CHUNK_BYTES", 100_000)
+    monkeypatch.setattr(merge, "_OPEN_BYTES", 200_000)
+    monkeypatch.setattr(merge_buffer, "DEFAULT_CHUNK_ROWS", records_per_read)
+
+    before = pa.total_allocated_bytes()
+    times = []
+    for batch in follow_overlapping_files(tmp_path, 5_600):
+        assert pa.total_allocated_bytes() - before < 1_000_000
+        times += (batch.event_ts_us - 10**15).tolist()
+    assert times == list(range(5_600))
+
+
+def test_a_followed_file_that_was_read_ahead_to_its_end_may_be_deleted(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr(merge, "_OPEN_BYTES", 0)
+    batches = follow_overlapping_files(tmp_path, 1_000)
+    ends = [next(batches).end for _ in range(10)]
+    for path in tmp_path.iterdir():
+        path.unlink()
+
+    ends += [batch.end for batch in batches]
+    assert ends[-1] == 1_000
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("trait", ["needs_saved_names", "has_retention"])
+def test_live_partitions_of_kafka_and_of_event_logs_stay_open(monkeypatch, trait):
+    monkeypatch.setattr(merge, "_OPEN_BYTES", 0)
+    monkeypatch.setattr(merge_buffer, "DEFAULT_CHUNK_ROWS", 1)
+    times = interleaved(3, 90)
+    sizes = {name: len(times[name]) for name in times}
+    source = GrowingSource(sizes, times=times, there=sizes)
+    setattr(source, trait, True)
+    source.preview = lambda name: iter([source.chunk(name, 0, 16)])
+    source.read = Mock(wraps=source.read)
+
+    reader = StreamReader(source, TIMED, columns=("ts",), batch_size=90, is_over=lambda: True)
+    assert [batch.end for batch in reader.read(list(times), ())] == [90]
+    assert source.read.call_count == 3
+
+
+@pytest.mark.parametrize("chunk", [1, 7, 1_000])
+@pytest.mark.parametrize("begin", [0, 50])
+def test_a_huge_slate_is_cut_at_its_bytes_for_any_chunks(monkeypatch, caplog, chunk, begin):
+    monkeypatch.setattr(batching, "CHUNK_BYTES", 10_000)
+    monkeypatch.setattr(slates, "CHUNK_BYTES", 10_000)
+    monkeypatch.setattr(slates, "_SLATE_BYTES", 50_000)
+    source = LongSource({"p": 220}, [chunk])
+    reader = StreamReader(
+        source,
+        UNTIMED,
+        columns=("value",),
+        batch_size=4,
+        slate_keys=lambda columns: np.ones(columns.num_rows, np.uint64),
+    )
+
+    ends = []
+    for batch in reader.read(["p"], [{"p": begin}], place=begin):
+        assert source.reached["p"] <= batch.end + 20 + chunk
+        ends.append(batch.end)
+    assert ends == [*range(begin + 50, 220, 50), 220]
+    assert caplog.text.count("so some are trained on in parts") == 1
+
+
+def test_long_records_wait_for_their_labels_on_disk_and_return_in_bounded_parts(monkeypatch):
+    def read_with_delay():
+        source = LongSource({"p": 2_000}, [50], frozenset([7]), times={"p": range(2_000)})
+        # Half of the labels are still due at the end of the log, where they are all released at once.
+        delay = LabelDelay(delay_us=1_000)
+        reader = DelayedReader(
+            source, TIMED, delay=delay, folder=None, columns=("value",), batch_size=32
+        )
+        return reader.read(["p"], [{}])
+
+    expected = [(batch.spans, batch.columns.to_pylist()) for batch in read_with_delay()]
+    monkeypatch.setattr(spill, "CHUNK_BYTES", 50_000)
+    monkeypatch.setattr(spill, "_LONG_RECORD_BYTES", 100)
+
+    before = pa.total_allocated_bytes()
+    for batch, (spans, rows) in zip(read_with_delay(), expected, strict=True):
+        assert pa.total_allocated_bytes() - before < 700_000
+        assert batch.spans == spans
+        assert batch.columns.to_pylist() == rows
 
 
 def test_the_check_of_event_times_does_not_hold_the_records_that_it_reads_ahead(monkeypatch):

@@ -1,4 +1,4 @@
-"""Read how far the compressed blocks of Parquet and Arrow files expand, before any of them is decompressed.
+"""Read how much memory the blocks of Parquet and Arrow files take, before any of them is loaded.
 
 pyarrow decompresses a Parquet page or an Arrow batch as a whole, and offers neither their sizes nor a limit on its
 memory. So this module reads the few header fields that hold these sizes.
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 # A block is rejected only if it exceeds both limits, so a large block of ordinary data is still read.
 MOST_EXPANDED_BYTES = 256 << 20
 _MOST_RATIO = 16
+# An Arrow batch is loaded as a whole, compressed or not. Some programs write a whole table as one batch, so this is high.
+_MOST_BATCH_BYTES = 2 << 30
 # Arrow's own readers reject a page header above this size. A batch's header is far smaller too.
 _MOST_HEADER_BYTES = 16 << 20
 
@@ -31,6 +33,8 @@ _PAGE_SIZE = 2
 _PAGE_STORED_SIZE = 3
 _DATA_PAGE = 5
 _DATA_PAGE_V2 = 8
+# The field of DataPageHeaderV2 that has the number of rows.
+_PAGE_ROWS = 3
 
 # The field numbers and the message types in Arrow's Message.fbs and File.fbs.
 _MESSAGE_TYPE = 1
@@ -47,6 +51,7 @@ _BATCH_MESSAGE = 3
 _TRAILER_BYTES = 10
 # Damaged Arrow headers cause these errors. They are ignored here, because pyarrow then describes the damage.
 _HEADER_ERRORS = (struct.error, OverflowError, OSError, LookupError)
+_BATCH_REMEDY = "Write smaller record batches, for example with max_chunksize=8192 in pyarrow"
 
 
 class ExpansionError(ValueError):
@@ -63,11 +68,18 @@ def check_expansion(stored_bytes: int, expanded_bytes: int, block: str, remedy: 
 
 
 class Page(NamedTuple):
-    """The sizes of a Parquet page. `values` is 0 for a dictionary."""
+    """The sizes of a Parquet page.
+
+    values: The number of values, which is 0 for a dictionary.
+    rows: The number of rows, which only the header of a version 2 page has.
+    position: The position in the file that follows the header.
+    """
 
     stored_bytes: int
     size_bytes: int
     values: int
+    rows: int | None = None
+    position: int = 0
 
 
 def parquet_pages(raw: IOBase, column: Any) -> Iterator[Page]:
@@ -84,7 +96,9 @@ def parquet_pages(raw: IOBase, column: Any) -> Iterator[Page]:
         if not all(isinstance(number, int) and number >= 0 for number in (*sizes, values)):
             raise ValueError("a page has an invalid header")
 
-        page = Page._make([*sizes, values])
+        rows = data_page.get(_PAGE_ROWS) if _DATA_PAGE_V2 in header else None
+        rows = rows if isinstance(rows, int) else None
+        page = Page._make([*sizes, values, rows, position + header_bytes])
         yield page
         position += header_bytes + page.stored_bytes
 
@@ -93,7 +107,7 @@ def _read_page_header(raw: IOBase, position: int) -> tuple[dict[int, Any], int]:
     """Return a page header's fields and its size, which is unknown until it has been parsed."""
     for size_bytes in (1 << 10, 1 << 16, _MOST_HEADER_BYTES):
         with suppress(IndexError, RecursionError):
-            return _parse_thrift_struct(_read_at(raw, position, size_bytes), 0)
+            return _parse_thrift_struct(read_at(raw, position, size_bytes), 0)
     raise ValueError("a page has an invalid header")
 
 
@@ -114,14 +128,15 @@ def _parse_thrift_struct(data: bytes, at: int) -> tuple[dict[int, Any], int]:
         elif kind == _THRIFT_STRUCT:
             fields[number], at = _parse_thrift_struct(data, at)
         elif kind == _THRIFT_BINARY:
-            length, at = _parse_varint(data, at)
+            length, at = parse_varint(data, at)
             at += length
         elif kind not in _THRIFT_BOOLEANS:
             raise ValueError("a page has an invalid header")
     return fields, at + 1
 
 
-def _parse_varint(data: bytes, at: int) -> tuple[int, int]:
+def parse_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Return the unsigned integer of variable length at a position, and its end. Raises IndexError or ValueError."""
     value = 0
     for digit in range(10):
         value |= (data[at + digit] & 0x7F) << 7 * digit
@@ -131,7 +146,7 @@ def _parse_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _parse_signed(data: bytes, at: int) -> tuple[int, int]:
-    zigzag, end = _parse_varint(data, at)
+    zigzag, end = parse_varint(data, at)
     return (zigzag >> 1) ^ -(zigzag & 1), end
 
 
@@ -173,8 +188,8 @@ def check_arrow_dictionaries(raw: IOBase) -> list[int]:
     positions = []
     with suppress(*_HEADER_ERRORS):
         trailer = raw.seek(-_TRAILER_BYTES, os.SEEK_END)
-        footer_bytes = _unpack("<I", _read_at(raw, trailer, 4), 0)
-        footer = _FlatTable.at_offset(_read_at(raw, trailer - footer_bytes, footer_bytes))
+        footer_bytes = _unpack("<I", read_at(raw, trailer, 4), 0)
+        footer = _FlatTable.at_offset(read_at(raw, trailer - footer_bytes, footer_bytes))
         positions = [block[0] for block in footer.structs(_FOOTER_BATCHES, "<qqq")]
         for block in footer.structs(_FOOTER_DICTIONARIES, "<qqq"):
             _check_arrow_message(raw, block[0])
@@ -195,11 +210,11 @@ def _check_arrow_message(raw: IOBase, position: int) -> int | None:
     following = None
     with suppress(*_HEADER_ERRORS):
         # The header's size follows a marker of -1, except in the oldest streams.
-        first, second = struct.unpack("<ii", _read_at(raw, position, 8))
+        first, second = struct.unpack("<ii", read_at(raw, position, 8))
         header_bytes, header_at = (second, position + 8) if first == -1 else (first, position + 4)
         if not 0 < header_bytes <= _MOST_HEADER_BYTES:
             return None
-        message = _FlatTable.at_offset(_read_at(raw, header_at, header_bytes))
+        message = _FlatTable.at_offset(read_at(raw, header_at, header_bytes))
         body_at = header_at + header_bytes
 
         kind = message.number(_MESSAGE_TYPE, "<B")
@@ -210,17 +225,28 @@ def _check_arrow_message(raw: IOBase, position: int) -> int | None:
             batch = batch.table(_DICTIONARY_DATA)
         elif kind != _BATCH_MESSAGE:
             return None
-        batch.find(_BATCH_COMPRESSION)  # an uncompressed batch needs no check
+        _check_batch_size(message.number(_MESSAGE_BODY_SIZE, "<q"))
+        batch.find(_BATCH_COMPRESSION)  # an uncompressed batch needs no further check
 
         # A compressed buffer begins with its expanded size.
         buffers = [buffer for buffer in batch.structs(_BATCH_BUFFERS, "<qq") if buffer[1] > 0]
-        sizes = (_unpack("<q", _read_at(raw, body_at + offset, 8), 0) for offset, _ in buffers)
+        sizes = (_unpack("<q", read_at(raw, body_at + offset, 8), 0) for offset, _ in buffers)
         stored_bytes = sum(length for _, length in buffers)
-        check_expansion(stored_bytes, sum(sizes), "a batch", "Write smaller record batches")
+        expanded_bytes = sum(sizes)
+        check_expansion(stored_bytes, expanded_bytes, "a batch", _BATCH_REMEDY)
+        _check_batch_size(expanded_bytes)
     return following
 
 
-def _read_at(raw: IOBase, position: int, size_bytes: int) -> bytes:
+def _check_batch_size(size_bytes: int) -> None:
+    if size_bytes > _MOST_BATCH_BYTES:
+        raise ExpansionError(
+            f"a batch that takes {size_bytes:,} bytes of memory; the limit is "
+            f"{_MOST_BATCH_BYTES >> 20:,} MiB. {_BATCH_REMEDY}"
+        )
+
+
+def read_at(raw: IOBase, position: int, size_bytes: int) -> bytes:
     raw.seek(position)
     data: bytes = raw.read(size_bytes)
     return data

@@ -108,6 +108,7 @@ class JsonLinesReader:
                 chunk = self._parse_text(file.partition, text)
                 if self._last_lines.is_complete_chunk(file, text, chunk):
                     yield chunk
+                del chunk  # a followed file may stay idle for good
 
     def _parse_text(self, partition: str, text: RecordText) -> EventChunk:
         span = Span(partition, text.begin, text.end)

@@ -23,6 +23,7 @@ from trilith.ingest.sources.formats.expansion import (
     check_expansion,
     parquet_pages,
 )
+from trilith.ingest.sources.formats.list_rows import ListPages
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 
 if TYPE_CHECKING:
@@ -81,7 +82,8 @@ class _Leaf:
 
         physical_type = column.physical_type
         self.is_text = physical_type == "BYTE_ARRAY"
-        self.is_list = column.max_repetition_level > 0
+        self._max_repetition_level: int = column.max_repetition_level
+        self.is_list = self._max_repetition_level > 0
         self.width: int = _WIDTHS.get(physical_type, 8) + _LEVEL_BYTES * self.is_list
         if physical_type == "FIXED_LEN_BYTE_ARRAY":
             self.width += column.length
@@ -101,6 +103,12 @@ class _Leaf:
         return list(parquet_pages(self._raw, self._stored))
 
     @property
+    def list_pages(self) -> ListPages:
+        return ListPages(
+            self._raw, self.pages, self._stored.compression, self._max_repetition_level
+        )
+
+    @property
     def largest_page(self) -> Page:
         return max(self.pages, key=lambda page: page.size_bytes, default=Page(0, 0, 0))
 
@@ -108,7 +116,7 @@ class _Leaf:
 class RowGroupDecoder:
     """A decoder of some columns of an open Parquet file, or of all if `columns` is None.
 
-    name: Identifies the file, so that its dictionaries are measured only once.
+    name: Identifies the file, so that its dictionaries and lists are measured only once.
     Its methods raise ExpansionError, and the errors of reading a damaged file.
     """
 
@@ -145,7 +153,8 @@ class RowGroupDecoder:
 
         # `row_bytes` bounds a row whose lists have their average lengths.
         row_bytes = 1.0
-        list_bytes = 0.0
+        # The bytes of one element, for each leaf of lists.
+        element_bytes: dict[_Leaf, float] = {}
         step_rows = batch_rows
         dictionaries = []
         for leaf in leaves:
@@ -165,12 +174,20 @@ class RowGroupDecoder:
                 value_bytes += longest
 
             row_bytes += values_per_row * value_bytes
-            list_bytes += leaf.values * value_bytes if leaf.is_list else 0
+            if leaf.is_list:
+                element_bytes[leaf] = value_bytes
 
         step_rows = min(step_rows, int(CHUNK_BYTES / row_bytes))
-        if list_bytes > MOST_EXPANDED_BYTES:
+        if sum(leaf.values * size for leaf, size in element_bytes.items()) > MOST_EXPANDED_BYTES:
             # No header tells which rows have the long lists, so any row may have the largest allowed size.
             step_rows = min(step_rows, MOST_EXPANDED_BYTES // MAX_RECORD_BYTES)
+            # Lists may also exceed that size. A step reaches into two stretches of each leaf, which share the limit.
+            stretch_bytes = MOST_EXPANDED_BYTES / 2 / len(element_bytes)
+            for leaf, size in element_bytes.items():
+                # A stretch covers at least two average steps, so that lists of even lengths never shorten the step.
+                average_step_values = step_rows * leaf.values / group.num_rows
+                stretch_values = max(stretch_bytes / size, 2 * average_step_values)
+                step_rows = self._limit_to_stretches(number, leaf, stretch_values, step_rows)
 
         # A power of two adds up to whole chunks.
         step_rows = (
@@ -214,11 +231,24 @@ class RowGroupDecoder:
         if leaf.shares_prefixes:  # pyarrow cannot read such pages as a dictionary
             return None
 
-        key = (self._name, number, leaf.path, leaf.values, leaf.stored_bytes, leaf.size_bytes)
-        measured = _measured_entries(key)
+        measured = _measurement(self._leaf_key(number, leaf))
         if not measured:
             measured.append(self._measure_dictionary(number, leaf, row_bytes))
         return measured[0]
+
+    def _limit_to_stretches(
+        self, number: int, leaf: _Leaf, stretch_values: float, step_rows: int
+    ) -> int:
+        """Lower `step_rows` to the fewest rows that begin in any stretch of a leaf with this many elements."""
+        if leaf.values < stretch_values:
+            return step_rows
+        measured = _measurement((*self._leaf_key(number, leaf), stretch_values, step_rows))
+        if not measured:
+            measured.append(_fewest_rows(leaf, stretch_values, max(step_rows, 1)))
+        return measured[0] or 1
+
+    def _leaf_key(self, number: int, leaf: _Leaf) -> tuple[object, ...]:
+        return (self._name, number, leaf.path, leaf.values, leaf.stored_bytes, leaf.size_bytes)
 
     def _measure_dictionary(self, number: int, leaf: _Leaf, row_bytes: float) -> int | None:
         # The first row that has a value comes with the whole dictionary.
@@ -251,8 +281,8 @@ class RowGroupDecoder:
 
 
 @lru_cache(4_096)
-def _measured_entries(_leaf_key: tuple[object, ...]) -> list[int | None]:
-    """Return the list that holds a leaf's longest entry once it is known. A job opens a file many times as it starts."""
+def _measurement(_key: tuple[object, ...]) -> list[int | None]:
+    """Return the list that holds a measurement of a leaf once it is known. A job opens a file many times as it starts."""
     return []
 
 
@@ -278,6 +308,22 @@ def _check_pages(leaves: Sequence[_Leaf], *, is_large: bool) -> None:
                     f"a page with {values:,} elements of the list {leaf.path}; the limit is "
                     f"{_MOST_PAGE_VALUES:,}. {_REMEDY}"
                 )
+
+
+def _fewest_rows(leaf: _Leaf, stretch_values: float, most_rows: int) -> int:
+    """Return the fewest rows that begin in any stretch, up to `most_rows`. Raises ExpansionError for a huge list."""
+    fewest = most_rows
+    # A list may span pages. This counts the elements of the latest stretches in which no row begins.
+    list_values = 0
+    for stretch in leaf.list_pages.stretches(stretch_values, most_rows):
+        fewest = min(fewest, stretch.rows)
+        list_values = 0 if stretch.rows else list_values + stretch.values
+        if list_values > _MOST_PAGE_VALUES:
+            raise ExpansionError(
+                f"a row with at least {list_values:,} elements of the list {leaf.path}; the limit "
+                f"is {_MOST_PAGE_VALUES:,}. Remove that row, or shorten its list"
+            )
+    return fewest
 
 
 def _stored_text_bytes(leaf: _Leaf, *, is_large: bool) -> float:
