@@ -105,9 +105,17 @@ def sorted_union(*parts: U64) -> U64:
 
 def _missing_from(ascending: U64, values: U64) -> U64:
     """Return the values that a sorted array lacks."""
-    if np.array_equal(ascending, values):
-        return values[:0]
+    # Two versions of a long list mostly differ in one place, so their common start and end need no search.
+    values = values[_common_length(ascending, values) :]
+    values = values[: len(values) - _common_length(ascending[::-1], values[::-1])]
     return values[~is_among(values, ascending)] if len(ascending) else values
+
+
+def _common_length(first: U64, second: U64) -> int:
+    """Return the number of values with which both arrays begin."""
+    length = min(len(first), len(second))
+    is_different = first[:length] != second[:length]
+    return int(is_different.argmax()) if is_different.any() else length
 
 
 def is_among(values: U64, ascending: U64) -> Bool:

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from trilith.model.deleted_ids import own_row_keys
 from trilith.model.features import Categorical, FeatureSpec
+from trilith.ps import deletions as deletions_module
 from trilith.ps.deletions import NO_DELETIONS, sorted_union
 from trilith.serving.replica.deleted_rows import DeletedRows
 from trilith.serving.replica.shard_tables import ShardTables
@@ -31,6 +32,18 @@ def test_only_new_and_pending_ids_get_the_epoch(changes):
         expected |= {value: expected.get(value) or epoch for value in ids}
         listed = zip(deletions.ids["user"], deletions.purged_at["user"], strict=True)
         assert list(listed) == sorted(expected.items())
+
+
+def test_two_versions_of_a_list_are_searched_only_where_they_differ(monkeypatch):
+    earlier = NO_DELETIONS.with_ids({"user": as_ids(range(0, 2_000, 2))})
+    later = earlier.with_ids({"user": as_ids([501, 505])})
+    search = Mock(wraps=deletions_module.is_among)
+    monkeypatch.setattr(deletions_module, "is_among", search)
+
+    assert earlier.unlisted(later.ids)["user"].tolist() == [501, 505]
+    assert not later.unlisted(earlier.ids)
+    searched = [call.args[0].tolist() for call in search.call_args_list]
+    assert searched == [[501, 502, 504, 505], [502, 504]]
 
 
 @given(st.lists(IDS, min_size=1, max_size=3), st.sampled_from([0, 2_000]))
