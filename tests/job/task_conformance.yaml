@@ -34,7 +34,6 @@ not trained:
   - slates(\.column)?$  # without statistics, they change only the metrics
   - tables\.default\.on_full  # without it, a full table stops training
   - train\.seed  # a bandit draws only to shuffle, admit or downsample
-  - train\.keep_adapting  # false changes only kalman so soon; see tests/ps/test_aging.py
 # These keys change the ModelSpec, but only for one run, so the stored definition omits them.
 not stored:
   - train\.quarantine

@@ -138,6 +138,7 @@ pair counts: {pairs: auto}
 init_from.embeddings: {init_from: {embeddings: {item: items.parquet}}}
 init_from.state_dict: {init_from: {state_dict: module.pt}}
 init_from.resume: {init_from: {store: other, resume: true}}
+"train.keep_adapting: false": {train: {keep_adapting: false}}
 stacking off: {statistics: {stacking: false}}
 downsampling: {negatives: {keep: 0.5}}
 stateful feature: {features: {seen: {kind: history, of: item, by: user}}}

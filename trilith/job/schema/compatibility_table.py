@@ -78,6 +78,9 @@ TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
         "statistics",
         lambda statistics: statistics != "auto" and statistics.get("stacking") is False,
     ),
+    # A key that is false counts as absent, so the first term locates the key and the second tells the two apart.
+    "train.keep_adapting: false": "no train.keep_adapting and explicit keep_adapting",
+    "explicit keep_adapting": ("train", lambda train: train.get("keep_adapting") is not None),
     "Kalman": ("tables.*.optimizer", lambda optimizer: optimizer["kind"] == "kalman"),
     "dense step settings": "dense.clip_norm|weight_decay|warm_up_steps > 0",
     "random initializer": (
@@ -373,6 +376,7 @@ IGNORED = {
         "serve.recommend.shortlist": "a recommender ranks all its candidates",
         "features.*.pooling": "a recommender has no embeddings to pool",
         "quantization": "a recommender has no embeddings to quantize",
+        "train.keep_adapting: false": "a recommender's counts and ranker always follow recent events",
     },
     "recommender and no feed": {
         "features.*.transform|mean|scale|missing": "a recommender without a label uses numbers only in filters",
@@ -385,7 +389,10 @@ IGNORED = {
         "empty slates": "a recommender compares no items within a slate",
         "cluster.staleness > 0": "a recommender's worker always reads its own latest updates",
     },
-    "bandit": {"serve.uncertainty": "a bandit always has its own uncertainty"},
+    "bandit": {
+        "serve.uncertainty": "a bandit always has its own uncertainty",
+        "train.keep_adapting: false": "a bandit derives its step sizes from its uncertainty",
+    },
     "no model.kind: deepfm|dcn": {
         "train.precision: bfloat16": "only the layers of deepfm and dcn can train in bfloat16",
     },
