@@ -1,6 +1,8 @@
 """A recommender with `repeats` remembers the items that each user keeps coming back to."""
 
 from collections import Counter
+from contextlib import contextmanager
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -19,7 +21,9 @@ from tests.e2e.retrieval.test_recommender import (
 from tests.e2e.serving import serving
 from trilith.cli.admin.app import app as ps_admin
 from trilith.job.recipe.defaults import Defaults
+from trilith.model.recommender.clicks import ClickModel
 from trilith.model.recommender.requests import Requests
+from trilith.model.recommender.sources import Habits
 from trilith.model.recommender.tables import USERS
 from trilith.model.recommender.updates import _sample_visits
 from trilith.serving.client import PredictClient
@@ -59,6 +63,80 @@ def highest_counts(run):
         .counts.max(axis=1)
         .tolist()
     ]
+
+
+@contextmanager
+def without_smoothed_share():
+    """Build models as the releases did whose ranker lacked the last input of Habits."""
+    create, write = Habits.__init__, Habits.write_features
+
+    def create_earlier(self, state):
+        create(self, state)
+        self.inputs = self.inputs[:3]
+
+    def write_earlier(self, requests, listed, proposed, out):
+        rows = np.empty((4, out.shape[1]), np.float32)
+        support = write(self, requests, listed, proposed, rows)
+        out[:] = rows[:3]
+        return support
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Habits, "__init__", create_earlier)
+        patch.setattr(Habits, "write_features", write_earlier)
+        yield
+
+
+@pytest.mark.system
+def test_smoothed_share_adds_the_users_repeats_to_a_part_of_the_items_popularity(monkeypatch):
+    pairs = [(1, 7), (1, 7), (1, 7), (1, 8), (2, 9), (3, 9), (4, 9), (5, 9), (6, 9), (7, 9)]
+    events = [(*pair, FIRST_S + HOUR_S * hour) for hour, pair in enumerate(pairs)]
+    model = new_model().fit(columns_of(events))
+
+    written = []
+    write = Habits.write_features
+
+    def record(self, requests, listed, proposed, out):
+        support = write(self, requests, listed, proposed, out)
+        written.append(dict(zip(listed.own_counts(requests).tolist(), out[3], strict=True)))
+        return support
+
+    monkeypatch.setattr(Habits, "write_features", record)
+    model.recommend(1)
+
+    # With the imaginary events, the user has 24 events, of which 2 are repeats, and all users have 20.
+    # Each item has 0.02 imaginary events too.
+    rest = 22 / 24
+    by_own_count = {3: 2 / 24 + rest * 3.02 / 20, 1: rest * 1.02 / 20, 0: rest * 6.02 / 20}
+    assert written[-1] == pytest.approx(by_own_count)
+
+
+def test_click_model_has_the_inputs_that_earlier_impressions_logged():
+    state = SimpleNamespace(keeps_habits=True)
+    with without_smoothed_share():
+        logged = ClickModel([Habits(state)]).column
+    assert ClickModel([Habits(state)]).column == logged
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("is_feed", [False, True])
+def test_model_that_was_stored_without_the_smoothed_share_predicts_the_same(tmp_path, is_feed):
+    columns = columns_of(baskets(6))
+    columns["genre"] = columns["item"] % 3
+    keys = {"features": [{"name": "genre", "kind": "categorical", "attribute_of": "item"}]}
+    if is_feed:
+        columns["click"] = (columns["item"] % 4 > 0).astype(int)
+        keys["label"] = "click"
+
+    def predictions():
+        model = trilith.load(tmp_path / "model")
+        # The request's ID seeds a feed's random candidates.
+        responses = [model.recommend(user, 5, request_id="r") for user in range(1, SHOPPERS)]
+        return np.array([response.probabilities for response in responses])
+
+    with without_smoothed_share():
+        new_model(**keys).fit(columns).save(tmp_path / "model")
+        stored = predictions()
+    np.testing.assert_allclose(predictions(), stored, rtol=1e-5)
 
 
 def test_every_second_request_precedes_its_basket_and_continued_baskets_come_last():

@@ -157,6 +157,8 @@ class RankerInput(NamedTuple):
     """An input of the ranker, which gets (log2(value + floor) - middle) / scale. Values are not negative.
 
     is_optional: Whether only some jobs have it. Its weights start at 0, so adding it changes no score at first.
+    predicts_clicks: Whether a feed's click model reads it too. If the list of those inputs changes, the values that
+        earlier impressions have logged become unusable.
     """
 
     name: str
@@ -164,6 +166,7 @@ class RankerInput(NamedTuple):
     middle: float
     scale: float
     is_optional: bool = False
+    predicts_clicks: bool = True
 
 
 class ClickInput(NamedTuple):

@@ -55,9 +55,11 @@ class ClickModel:
     def __init__(self, sources: Sequence[CandidateSource], scored: Sequence[str] = ()) -> None:
         """List the inputs. The last ones, `scorer_inputs`, are a scorer's logits of the labels `scored`."""
         ranked = [feature for source in sources for feature in source.inputs]
+        shared = [feature for feature in ranked if feature.predicts_clicks]
+        self._ranker_only_rows = np.flatnonzero([not feature.predicts_clicks for feature in ranked])
         inputs = [
             *_LEADING_INPUTS,
-            *(ClickInput(feature.name.replace("\t", ": ")) for feature in ranked),
+            *(ClickInput(feature.name.replace("\t", ": ")) for feature in shared),
             *(feature for source in sources for feature in source.click_inputs),
             *(ClickInput(f"logit of {label}") for label in scored),
         ]
@@ -104,8 +106,11 @@ class ClickModel:
         all_events = listed.totals.item(-1)
         trust = max(1 - (all_clicks + 1) / (all_events + 1), 0.0)
 
+        rows = x[1:]
+        if len(self._ranker_only_rows):
+            rows = np.delete(rows, self._ranker_only_rows, axis=0)
         inputs = np.empty((len(related), self.scorer_inputs.start), np.float32)
-        write_inputs(x[1:].ravel(), related, next_event, listed.offsets, trust, inputs.ravel())
+        write_inputs(rows.ravel(), related, next_event, listed.offsets, trust, inputs.ravel())
 
         # A scorer's logits are not known yet.
         scorer_width = len(self.names) - inputs.shape[1]

@@ -241,6 +241,8 @@ class Habits(CandidateSource):
     own share: The item's share of the user's events.
     own repeats: The number of times that the user came back to the item.
     repeat share: The share of the user's events that came back to an item of the history.
+    smoothed share: An estimate of the probability that the item is next, by absolute discounting. Only the user's
+        repeats count for an item. The share of all other events is spread over the items by their popularity.
     """
 
     name = OwnItems.name
@@ -254,6 +256,15 @@ class Habits(CandidateSource):
             RankerInput("own share", floor=1 / 1024, middle=-10, scale=2, is_optional=True),
             RankerInput("own repeats", floor=1 / 4, middle=-2, scale=2, is_optional=True),
             RankerInput("repeat share", floor=1 / 32, middle=-3, scale=2, is_optional=True),
+            # This floor is lower than that of "own share", because items without repeats must differ too.
+            RankerInput(
+                "smoothed share",
+                floor=1e-4,
+                middle=-10,
+                scale=1,
+                is_optional=True,
+                predicts_clicks=False,
+            ),
         )
         self.inputs = inputs if state.keeps_habits else ()
 
@@ -271,10 +282,15 @@ class Habits(CandidateSource):
         counts = listed.own_counts(requests)
         events = requests.events + self._PRIOR_EVENTS
         repeated_events = (requests.counts - 1).sum(axis=1, where=requests.items >= 0)
+        repeats = np.maximum(counts - 1, 0)
+        repeat_shares = (repeated_events / events)[listed.requests]
+        # The last half-life is infinite.
+        popularity = event_shares(listed.counts, listed.totals)[-1, listed.places]
 
         out[0] = counts / events[listed.requests]
-        out[1] = np.maximum(counts - 1, 0)
-        out[2] = (repeated_events / events)[listed.requests]
+        out[1] = repeats
+        out[2] = repeat_shares
+        out[3] = repeats / events[listed.requests] + (1 - repeat_shares) * popularity
         return SourceSupport(out[0].copy())
 
 
