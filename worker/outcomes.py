@@ -5,14 +5,14 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import TYPE_CHECKING
 
-from trilith.ingest.joiner.balance import UNACCOUNTED, Balance
+from trilith.ingest.joiner.balance import BEFORE_UPGRADE, UNACCOUNTED, Balance
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
 
 class Outcome(StrEnum):
-    """What became of a record in the first pass. Checkpoints store counts under these values."""
+    """The outcome of a record in the first pass. Checkpoints store counts under these values."""
 
     TRAINED = "trained"
     QUARANTINED = "quarantined"
@@ -24,6 +24,8 @@ class Outcome(StrEnum):
     COUNT_ONLY = "count-only"
     PREDICTED = "predicted"
     DROPPED = "in dropped batches"
+    # A release that counted no outcomes has read the record.
+    UNITEMIZED = BEFORE_UPGRADE
     # The record has vanished without a reason, which is a bug.
     UNKNOWN = UNACCOUNTED
 

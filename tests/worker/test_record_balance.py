@@ -1,7 +1,9 @@
 """Each record that training reads has exactly one outcome."""
 
+import zlib
 from dataclasses import replace
 
+import msgpack
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -19,8 +21,8 @@ from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.model.calibration import NegativeSampling
 from trilith.worker.accounting.merging import merge_states
 from trilith.worker.accounting.outcomes import count_outcomes
-from trilith.worker.accounting.state import WorkerState
-from trilith.worker.outcomes import Outcome
+from trilith.worker.accounting.state import _HEADER, WorkerState
+from trilith.worker.outcomes import Outcome, training_balances
 from trilith.worker.stream.preparation import prepare_batches
 from trilith.worker.stream.transformations import drop_skipped_records
 
@@ -45,6 +47,32 @@ def test_records_that_are_read_again_in_other_batches_keep_one_outcome():
     assert worker.ledger.examples == 73
     assert LonelyWorker(shards, state=worker.state).state.outcomes == expected
     assert merge_states([worker.state] * 2).outcomes["trained"] == 2 * 73
+
+
+def as_saved_by_an_earlier_release(state):
+    fields = msgpack.unpackb(zlib.decompress(state.encode()[_HEADER.size :]))
+    fields.pop("outcomes", None)
+    plain = msgpack.packb(fields)
+    return WorkerState.decode(_HEADER.pack(1, len(plain)) + zlib.compress(plain))
+
+
+@pytest.mark.system
+def test_the_balance_includes_the_records_that_an_earlier_release_read():
+    shards = [make_shard()]
+    earlier = LonelyWorker(shards)
+    earlier.learn(*prepared(records(0, 50).reject({40: "torn"})))
+
+    worker = LonelyWorker(shards, state=as_saved_by_an_earlier_release(earlier.state))
+    worker.learn(*prepared(records(50, 80)))
+    [balance] = training_balances(WorkerState.decode(worker.state.encode()).outcomes)
+    assert str(balance) == "80 records = 50 before the upgrade + 30 trained"
+
+
+def test_only_the_first_pass_of_an_earlier_release_counts():
+    state = WorkerState(metrics={}, positions={"p": 50, "p#labels": 40, "p#1": 20, "q": 3})
+    assert as_saved_by_an_earlier_release(state).outcomes == {"before the upgrade": 93}
+    # A further worker has the offsets of the others, and no outcomes of its own yet.
+    assert WorkerState.decode(state.encode()).outcomes == {}
 
 
 def test_negatives_that_sampling_drops_are_sampled_out():

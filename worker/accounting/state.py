@@ -13,10 +13,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgpack
 
+from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.file_marks import FileMark
 from trilith.worker.accounting.quarantine import QuarantineState
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
+from trilith.worker.outcomes import Outcome
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -84,7 +86,7 @@ class WorkerState:
     prior_examples: The part of `examples` that the shards' own count does not include. The coordinator sets it. If a
         state was saved without it, decode() takes all its examples for such.
     files: The mark of each partition that is a file, in the order in which they were first trained on.
-    outcomes: The number of records by the value of their Outcome. Earlier releases did not count them.
+    outcomes: The number of records by the value of their Outcome.
     """
 
     metrics: Mapping[str, Any]
@@ -124,6 +126,8 @@ class WorkerState:
             **dict.fromkeys(_REQUIRED, 0),
             "examples": self.examples,
             "event_ts_us": self.event_ts_us,
+            # It is saved even if empty, because its absence marks the state of an earlier release.
+            "outcomes": self.outcomes,
         }
         fields |= {
             _SAVED_AS[name]: count for name, count in self.counters.counts().items() if count
@@ -134,8 +138,6 @@ class WorkerState:
             fields["passes"] = self.passes[:-1]  # without `generation`
         if self.prior_examples is not None:
             fields["prior"] = self.prior_examples
-        if self.outcomes:
-            fields["outcomes"] = self.outcomes
         if self.files:
             unsampled = len(self.files) - _MOST_SAMPLED_FILES
             fields["files"] = {
@@ -170,7 +172,7 @@ class WorkerState:
                 passes=PassProgress(*fields["passes"]) if "passes" in fields else None,
                 prior_examples=int(fields.get("prior", fields.get("examples", 0))),
                 files=_parse_marks(fields.get("files", {})),
-                outcomes=_parse_counts(fields.get("outcomes", {})),
+                outcomes=_parse_outcomes(fields),
             )
         except (ValueError, TypeError, KeyError, OverflowError, zlib.error, struct.error) as error:
             raise WorkerStateError(f"invalid worker state: {error!r}") from error
@@ -198,6 +200,18 @@ def _parse_first_event_time(fields: Mapping[str, Any]) -> int | None:
     if "first_event_ts_us" in fields:
         return int(fields["first_event_ts_us"])
     return 0 if fields.get("examples") else None
+
+
+def _parse_outcomes(fields: Mapping[str, Any]) -> dict[str, int]:
+    """Return the saved outcomes. An earlier release saved none, so each offset of its first pass gets the same one.
+
+    Its count of examples would not do, because that includes later passes, and lacks the records that did not train.
+    """
+    if "outcomes" in fields:
+        return _parse_counts(fields["outcomes"])
+    positions = _parse_counts(fields["positions"])
+    records = sum(offset for name, offset in positions.items() if pass_number(name) in (0, LABELS))
+    return {Outcome.UNITEMIZED.value: records} if records else {}
 
 
 def _parse_quarantine(fields: Mapping[str, Any]) -> QuarantineState:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 WAITING = "waiting"
 # The difference between the accepted records and their outcomes. It is listed only if a bug has made it nonzero.
 UNACCOUNTED = "unaccounted"
-_BEFORE_UPGRADE = "before the upgrade"
+BEFORE_UPGRADE = "before the upgrade"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +54,14 @@ def join_balances(counts: JoinCounts | None) -> tuple[Balance, ...]:
         "forwarded": counts.forwarded,
         "unusable": counts.unusable_actions,
         "lost": counts.lost_actions,
-        _BEFORE_UPGRADE: counts.actions_unitemized,
+        BEFORE_UPGRADE: counts.actions_unitemized,
         WAITING: counts.actions_waiting,
     }
     candidates = {
         "shown": counts.candidates_shown,
         "not shown": counts.candidates_not_shown,
         "duplicate": counts.candidates_repeated,
-        _BEFORE_UPGRADE: counts.candidates_unitemized,
+        BEFORE_UPGRADE: counts.candidates_unitemized,
         WAITING: counts.candidates_waiting,
     }
     examples = {
