@@ -18,6 +18,7 @@ from tests.ingest.joiner.test_reports import candidates, output_rows, record, re
 from trilith.base.clock import ManualClock
 from trilith.ingest.joiner import instants
 from trilith.ingest.joiner.balance import UNACCOUNTED, WAITING, join_balances
+from trilith.ingest.joiner.entries import JoinEntries
 from trilith.ingest.joiner.fields import MOST_UNREAD_FIELDS, FieldLimit
 from trilith.ingest.joiner.joiner import Joiner
 from trilith.ingest.joiner.process import JoinerProcess, JoinPlan
@@ -139,6 +140,41 @@ def test_a_record_without_an_outcome_is_shown():
     assert str(impressions) == "5 impressions = 3 joined + 1 waiting + 1 unaccounted"
 
 
+def test_a_long_chain_in_reverse_order_needs_few_lookups(monkeypatch):
+    lookups = []
+    look_up = JoinEntries.look_up
+
+    def counted_look_up(table, keys):
+        lookups.append(len(keys))
+        return look_up(table, keys)
+
+    monkeypatch.setattr(JoinEntries, "look_up", counted_look_up)
+    joiner = Joiner(SPEC)
+    pages_us = range(20, 4_020, 20)
+    step(joiner, [record("session", at_us) for at_us in reversed(pages_us)])
+    assert len(lookups) < 10
+
+    joined = step(joiner, [click("session", 1_010)], AFTER_ALL)
+    expected = [(at_us, int(at_us == 1_000)) for at_us in pages_us]
+    assert output_rows(joined, "event_ts_us", "click") == expected
+
+
+@pytest.mark.parametrize("instant_count", [40, 2_000])
+def test_instants_with_one_impression_in_each_batch_are_spread(instant_count):
+    crowded = instants.CrowdedInstants()
+    times_us = 1_000 * np.arange(instant_count)
+    row_bytes = instants.SHARE_BYTES // 100
+    spread_us = [crowded.spread(times_us, row_bytes * instant_count) for _ in range(1_000)]
+    assert np.unique(spread_us, return_counts=True)[1].max() <= 200
+
+
+def test_instants_below_a_share_keep_their_times():
+    crowded = instants.CrowdedInstants()
+    for batch in range(100):
+        times_us = np.repeat(10 * batch + np.arange(10), 5)
+        assert (crowded.spread(times_us, instants.SHARE_BYTES) == times_us).all()
+
+
 def test_impressions_of_one_instant_are_written_in_bounded_steps(monkeypatch):
     monkeypatch.setattr(instants, "SHARE_BYTES", 50_000)
     monkeypatch.setattr("trilith.ingest.joiner.joiner._MOST_EXAMPLE_BYTES", 50_000)
@@ -151,6 +187,21 @@ def test_impressions_of_one_instant_are_written_in_bounded_steps(monkeypatch):
         steps.append(output_rows(step(joiner, [], AFTER_ALL), "event_ts_us"))
     assert max(map(len, steps)) <= 110
     assert [row for rows in steps for row in rows] == [(5,)] * 600
+
+
+def test_wide_impressions_between_narrow_ones_are_written_in_bounded_steps(monkeypatch):
+    monkeypatch.setattr("trilith.ingest.joiner.joiner._MOST_EXAMPLE_BYTES", 50_000)
+    joiner = Joiner(SPEC)
+    for begin in range(10, 610, 30):
+        times_us = range(begin, begin + 30)
+        step(joiner, [record(f"r{at_us}", at_us, text="x" * 1_000) for at_us in times_us])
+    step(joiner, [record("narrow", 700)])
+
+    steps = []
+    while joiner.waiting:
+        steps.append(output_rows(step(joiner, [], AFTER_ALL), "event_ts_us"))
+    assert max(map(len, steps)) <= 60
+    assert sum(map(len, steps)) == 601
 
 
 def test_only_unread_fields_are_limited_and_unused_ones_free_their_places():

@@ -10,6 +10,8 @@ builds the chains again. No method renumbers the table's entries.
 
 from __future__ import annotations
 
+from bisect import bisect
+from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -91,7 +93,6 @@ class ImpressionChains:
         table = self._table
         inserted = np.full(len(keys), NO_ENTRY, np.int32)
         distances_us = np.zeros(len(keys), np.int64)
-        neighbors = [np.empty(0, np.int32)]
 
         # Most impressions are the first of their key.
         heads = table.look_up(keys)
@@ -100,23 +101,25 @@ class ImpressionChains:
         inserted[rows] = heads[rows]
         self._fill(heads[rows], shown_us[rows])
 
-        # Each round drops the repeats, and inserts the first remaining impression of each key.
         rows = np.flatnonzero(inserted == NO_ENTRY)
-        while len(rows):
-            entries, successors = self.locate(keys[rows], shown_us[rows])
-            distances_us[rows] = np.minimum(
-                self.distances_us(entries, shown_us[rows]),
-                self.distances_us(successors, shown_us[rows]),
-            )
-            new = np.flatnonzero(distances_us[rows] > retry_us)
-            first = new[np.unique(keys[rows[new], 0], return_index=True)[1]]
+        if not len(rows):
+            return Insertion(inserted, distances_us, np.empty(0, np.int32))
 
-            position = Position(entries[first], successors[first])
-            chosen = rows[first]
-            inserted[chosen] = self._link(keys[chosen], shown_us[chosen], position)
-            neighbors += [position.entries, position.successors[position.successors != NO_ENTRY]]
-            rows = rows[np.setdiff1d(new, first)]
-        return Insertion(inserted, distances_us, np.concatenate(neighbors))
+        # Drop the repeats of the chains' impressions, and then those among the remaining ones.
+        entries, successors = self.locate(keys[rows], shown_us[rows])
+        distances_us[rows] = np.minimum(
+            self.distances_us(entries, shown_us[rows]),
+            self.distances_us(successors, shown_us[rows]),
+        )
+        unseen = rows[distances_us[rows] > retry_us]
+        distances_us[unseen] = _distances_within_batch_us(heads[unseen], shown_us[unseen], retry_us)
+        is_new = distances_us[rows] > retry_us
+
+        rows = rows[is_new]
+        position = Position(entries[is_new], successors[is_new])
+        inserted[rows] = self._link_all(keys[rows], shown_us[rows], position)
+        neighbors = np.concatenate(position)
+        return Insertion(inserted, distances_us, neighbors[neighbors != NO_ENTRY])
 
     def distances_us(self, entries: I32, times_us: I64) -> I64:
         """Return how far each time is from its entry's impression. It is huge for NO_ENTRY or a vacant head."""
@@ -124,8 +127,36 @@ class ImpressionChains:
         is_shown = (entries != NO_ENTRY) & (shown_us != NOT_SHOWN)
         return np.where(is_shown, np.abs(times_us - shown_us), _FAR_US)
 
+    def _link_all(self, keys: U64, shown_us: I64, position: Position) -> I32:
+        """Insert impressions into chains that already have an impression. Return their entries."""
+        table = self._table
+        inserted = np.empty(len(keys), np.int32)
+        if not len(keys):
+            return inserted
+
+        # A gap is the place before or after an entry. Sort the impressions by gap and time.
+        is_after_entry = shown_us > table.shown_us[position.entries]
+        gaps = 2 * position.entries.astype(np.int64) + is_after_entry
+        order = np.lexsort((shown_us, gaps))
+        is_last = np.append(np.diff(gaps[order]) != 0, True)
+        is_first = np.roll(is_last, 1)
+
+        # The last impression of each gap joins the chain.
+        last = order[is_last]
+        last_position = Position(position.entries[last], position.successors[last])
+        inserted[last] = self._link(keys[last], shown_us[last], last_position)
+
+        # The others go between it and its predecessor.
+        others = order[~is_last]
+        inserted[others] = self._superseded_entries(keys[others], shown_us[others])
+        self._fill(inserted[others], shown_us[others])
+        previous_us = np.roll(shown_us[order], 1)
+        previous_us[is_first] = table.previous_us[inserted[last]]
+        table.previous_us[inserted[order]] = previous_us
+        return inserted
+
     def _link(self, keys: U64, shown_us: I64, position: Position) -> I32:
-        """Insert impressions with distinct keys into chains that already have an impression. Return their entries."""
+        """Like _link_all(), for at most one impression between any two entries."""
         table = self._table
         entries, successors = position
         # An impression before the earliest one has that one as its successor, and has no predecessor.
@@ -161,3 +192,23 @@ class ImpressionChains:
         table.phase[missing] = ENDED
         table.is_superseded[missing] = True
         return entries
+
+
+def _distances_within_batch_us(heads: I32, shown_us: I64, retry_us: int) -> I64:
+    """Return how far each impression is from the nearest one of its chain that precedes it in the batch.
+
+    An impression within `retry_us` of another is a repeat, and later ones are not compared with it.
+    """
+    distances_us = np.full(len(heads), _FAR_US)
+    _, chains, sizes = np.unique(heads, return_inverse=True, return_counts=True)
+    kept_by_chain: defaultdict[int, list[int]] = defaultdict(list)
+
+    for row in np.flatnonzero(sizes[chains] > 1).tolist():
+        time_us = int(shown_us[row])
+        kept_us = kept_by_chain[int(chains[row])]
+        index = bisect(kept_us, time_us)
+        neighbors_us = kept_us[max(index - 1, 0) : index + 1]
+        distances_us[row] = min((abs(time_us - us) for us in neighbors_us), default=_FAR_US)
+        if distances_us[row] > retry_us:
+            kept_us.insert(index, time_us)
+    return distances_us

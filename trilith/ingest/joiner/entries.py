@@ -196,7 +196,9 @@ class JoinEntries:
 
     def sort_by_arrival(self, entries: I32) -> I32:
         """Return the distinct entries in the order of their arrival."""
-        return entries[np.unique(self.serial[entries], return_index=True)[1]]
+        serials = self.serial[entries]
+        is_sorted = (serials[1:] > serials[:-1]).all()
+        return entries if is_sorted else entries[np.unique(serials, return_index=True)[1]]
 
     def new_impression_indices(self, entries: I32) -> I64:
         """Return the index of the first occurrence of each entry that has no impression yet.
@@ -257,7 +259,7 @@ class JoinEntries:
             pass
         entries = np.empty(self.used, np.int32)
         n = int(take_due(self.due_us, self._bounds_us, self.used, until_us, entries))
-        return self.sort_by_arrival(entries[:n])
+        return self.sort_by_arrival(entries[:n].copy())
 
     def take_due_in_batches(self, until_us: int) -> Iterator[I32]:
         """Yield the result of take_due() in parts of bounded size. Each part may renumber the entries."""

@@ -2,6 +2,9 @@
 
 A join step cannot divide the examples of one instant. If a sender's times are coarse, such as dates, the joiner
 therefore treats each further share of an instant as one microsecond later. The records keep their own times.
+
+Most instants have a single request, so only a sample of them is tracked. The sample is drawn by bytes, which finds
+every large instant, however thinly it is spread over batches ("sample and hold").
 """
 
 from __future__ import annotations
@@ -14,32 +17,56 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64
 
 SHARE_BYTES = 8 << 20
-# A time is tracked only if it has at least this fraction of a batch, because most times have a single request.
-_LEAST_TRACKED_SHARE = 1 / 32
-_MOST_TRACKED = 1_024
+# An instant fills a share without being sampled with a probability of e^-32.
+_SAMPLES_PER_SHARE = 32
 
 
 class CrowdedInstants:
-    """The sizes of the recent instants that have many impressions. Not thread-safe."""
+    """The sizes of the instants that have many impressions. Not thread-safe."""
 
     def __init__(self) -> None:
-        # The bytes so far by event time, with the most recently seen time last.
-        self._bytes: dict[int, int] = {}
+        # The tracked event times in ascending order, and the bytes of each since it was sampled.
+        self._instants_us: I64 = np.empty(0, np.int64)
+        self._bytes: I64 = np.empty(0, np.int64)
+        # Regular samples could miss an instant that recurs with their period.
+        self._rng = np.random.default_rng(0)
 
     def spread(self, shown_us: I64, batch_bytes: int) -> I64:
         """Return the times at which to join a batch of impressions that has this size."""
-        row_bytes = batch_bytes // max(1, len(shown_us))
-        instants_us, counts = np.unique(shown_us, return_counts=True)
+        if not len(shown_us):
+            return shown_us
+        self._track_sample(shown_us, batch_bytes)
+        if not len(self._instants_us):
+            return shown_us
+
+        indices = self._instants_us.searchsorted(shown_us)
+        rows = np.flatnonzero(self._instants_us.take(indices, mode="clip") == shown_us)
+        if not len(rows):
+            return shown_us
+
+        # Group the rows by instant. A row's rank is the number of earlier rows in its group.
+        rows = rows[np.argsort(indices[rows], kind="stable")]
+        indices = indices[rows]
+        ranks = np.arange(len(rows)) - indices.searchsorted(indices)
+
+        row_bytes = batch_bytes // len(shown_us)
         spread_us = shown_us.copy()
-
-        for index in np.flatnonzero(counts >= _LEAST_TRACKED_SHARE * len(shown_us)).tolist():
-            instant_us = int(instants_us[index])
-            earlier_bytes = self._bytes.pop(instant_us, 0)
-            self._bytes[instant_us] = earlier_bytes + int(counts[index]) * row_bytes
-            if self._bytes[instant_us] > SHARE_BYTES:
-                offsets = earlier_bytes + np.arange(counts[index]) * row_bytes
-                spread_us[shown_us == instant_us] += offsets // SHARE_BYTES
-
-        while len(self._bytes) > _MOST_TRACKED:
-            del self._bytes[next(iter(self._bytes))]
+        spread_us[rows] += (self._bytes[indices] + ranks * row_bytes) // SHARE_BYTES
+        np.add.at(self._bytes, indices, row_bytes)
         return spread_us
+
+    def drop_before(self, time_us: int) -> None:
+        """Stop tracking the instants before this time."""
+        first = self._instants_us.searchsorted(time_us)
+        self._instants_us = self._instants_us[first:]
+        self._bytes = self._bytes[first:]
+
+    def _track_sample(self, shown_us: I64, batch_bytes: int) -> None:
+        samples = self._rng.poisson(_SAMPLES_PER_SHARE * batch_bytes / SHARE_BYTES)
+        if not samples:
+            return
+        sampled_us = np.unique(self._rng.choice(shown_us, samples))
+        indices = self._instants_us.searchsorted(sampled_us)
+        is_new = indices == self._instants_us.searchsorted(sampled_us, side="right")
+        self._instants_us = np.insert(self._instants_us, indices[is_new], sampled_us[is_new])
+        self._bytes = np.insert(self._bytes, indices[is_new], 0)

@@ -71,6 +71,7 @@ from trilith.ingest.joiner.records import (
 from trilith.ingest.joiner.reports import HeldCandidates
 from trilith.ingest.joiner.segments import Segments
 from trilith.ingest.joiner.spec import PLANNED, REPORT, UNUSED
+from trilith.ingest.joiner.waiting_bytes import WaitingBytes
 from trilith.ingest.joiner.written_keys import WrittenKeys
 from trilith.ingest.kernels.joining import NEVER
 from trilith.model.columns.arrow import null_mask
@@ -170,6 +171,8 @@ class Joiner:
             spec, self._entries, self._chains, self._written_keys, self.counts
         )
         self._instants = CrowdedInstants()
+        self._waiting_bytes = WaitingBytes(_MOST_EXAMPLE_BYTES)
+        self._output_delays_us = spec.output_delays_us
         # The items and requests that clients reported as not shown. A join key has two hashes. An item is stored
         # under the first, which covers the request and the item, and a whole request under the second.
         self._unused_keys = WrittenKeys(spec.keep_delay_us + spec.remember_us)
@@ -278,6 +281,10 @@ class Joiner:
         if self.spec.tallied is not None:
             counters = self._labeler.count_only_records(shown, touched)
 
+        # The marks of `_waiting_bytes` cover this run's impressions, and the size of recent rows covers restored ones.
+        for delay_us in self._output_delays_us:
+            step_end_us = self._waiting_bytes.step_end_us(self.watermark_us, delay_us)
+            watermark_us = min(watermark_us, step_end_us)
         row_bytes = self.segments.row_bytes or _ASSUMED_ROW_BYTES
         most_examples = min(MOST_EXAMPLES, _MOST_EXAMPLE_BYTES // row_bytes)
         cutoff_us = self._entries.due_cutoff_us(watermark_us, most_examples)
@@ -296,6 +303,8 @@ class Joiner:
             self.counts.reports_unmatched += self._expire_held_candidates()
         self._written_keys.drop_before(self.dedup_horizon_us)
         self._unused_keys.drop_before(self.dedup_horizon_us)
+        self._instants.drop_before(self.dedup_horizon_us)
+        self._waiting_bytes.drop_before(self.dedup_horizon_us)
 
     @property
     def is_reloading(self) -> bool:
@@ -507,6 +516,7 @@ class Joiner:
             records, keys, shown_us, rows[is_new], is_held=False
         )
         self._schedule_impressions(entries, shown, places)
+        self._waiting_bytes.add(shown.shown_us, new.get_total_buffer_size())
         self._remember_superseded(entries)
         affected = np.append(entries, insertion.neighbors)
         touched.append(self._matcher.reassign(affected, self.watermark_us))
@@ -578,7 +588,7 @@ class Joiner:
             *extract_actions(records, self.spec.labels, self._latest_us)
         )
         usable = len(actions.keys)
-        for number in np.unique(actions.labels[actions.values != 1]).tolist():
+        for number in np.bincount(actions.labels[actions.values != 1]).nonzero()[0].tolist():
             label = self.spec.labels[number]
             is_of_label = actions.labels == number
             if label.keep == "occurred" and not label.ignores_value:

@@ -189,6 +189,14 @@ class JoinSpec:
             if label.is_deferred
         }
 
+    @property
+    def output_delays_us(self) -> set[int]:
+        """The times after an impression at which the watermark can make a record with its columns due."""
+        if self.write_delay_us is None:
+            return set()
+        delays_us = {self.write_delay_us, *self.deferred_delays_us.values()}
+        return delays_us | {self.close_delay_us} if self.emits_corrections else delays_us
+
     def _deferred_delay_us(self, label: LabelSpec) -> int:
         """Return the delay of a label that waits for the example, its own window and the windows of `given`."""
         if self.first_us is not None:
