@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.spec import JoinSpec
 
 _READ_FIELDS = frozenset({"request_id", "item", "event_ts_us", "action", "value", "page", "serial"})
+_IDLE_S = 2
 
 
 class _RejectedError(Exception):
@@ -65,7 +66,7 @@ class _LogWithoutWaits(LogSource):
 
 @contextmanager
 def small_and_inline(rng: random.Random) -> Iterator[None]:
-    """Remove the joiner's threads and waits, and draw sizes at which a few records are parked, deleted and reloaded."""
+    """Remove the joiner's threads and waits, and draw sizes at which a few records fill a step, or are parked and reloaded."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(inputs, "Prefetcher", _PolledInline)
         patch.setattr(process, "_TAKE_S", 0.0)
@@ -76,16 +77,20 @@ def small_and_inline(rng: random.Random) -> Iterator[None]:
         patch.setattr(entries, "_LOWEST_LIMIT", rng.choice([16, 1_000]))
         patch.setattr(segments, "SEGMENT_ROWS", rng.choice([1, 1_000]))
         patch.setattr(reloading, "ROWS_PER_STEP", rng.choice([1, 1_000]))
+        patch.setattr(
+            "trilith.ingest.joiner.joiner._MOST_EXAMPLE_BYTES", rng.choice([400, 1 << 20])
+        )
         patch.setattr(store, "_TIDY_EVERY", 2)
         yield
 
 
 class Service:
-    """An events service that can be restarted."""
+    """An events service that can be restarted. `rejection` is the message with which it last rejected a request."""
 
     def __init__(self, folder: Path, spec: JoinSpec, clock: Clock) -> None:
         self._folder = folder
         self._clock = clock
+        self.rejection = ""
         self._rules = JoinRules(
             impressions="impressions",
             actions="actions",
@@ -96,6 +101,8 @@ class Service:
             max_ahead_us=300 * SECOND_US,
             max_behind_us=spec.close_delay_us + spec.remember_us + 10 * SECOND_US,
             read_fields=_READ_FIELDS,
+            idle_us=_IDLE_S * SECOND_US,
+            windows_us={label.action: label.window_us for label in spec.labels},
         )
         self._start()
         for name in ("impressions", "actions"):
@@ -111,7 +118,8 @@ class Service:
     def append(self, request: pb.AppendRequest) -> pb.AppendResponse | None:
         try:
             return self._service.Append(request, _Call())
-        except _RejectedError:
+        except _RejectedError as error:
+            self.rejection = str(error)
             return None
 
     def restart(self) -> None:
@@ -147,7 +155,7 @@ class RestartedJoiner:
             memory_bytes=0,
             commit_every_s=0.0,
             lateness_us=SECOND_US,
-            idle_s=2.0,
+            idle_s=_IDLE_S,
             part=self._part,
             parts=self._parts,
             read_fields=_READ_FIELDS,

@@ -1,0 +1,133 @@
+"""The events service accepts impressions that lag, and rejects those that would be dropped or mislabeled."""
+
+import json
+import random
+import threading
+from contextlib import closing
+
+import pytest
+
+from tests.simulation.balance.loop import RestartedJoiner, Service, read_stream, small_and_inline
+from trilith.base.clock import ManualClock
+from trilith.ingest import events_pb2 as pb
+from trilith.ingest.events_service import clock_evidence
+from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
+
+pytestmark = pytest.mark.system
+
+SECOND_US = 1_000_000
+START_S = 1_700_000_000
+# The service takes an impression that is over 23 s behind for too late.
+SPEC = JoinSpec((LabelSpec("click", "click", 3 * SECOND_US),), remember_us=10 * SECOND_US)
+
+
+class Site:
+    """The senders of a site. Their times are in seconds since the start."""
+
+    def __init__(self, folder):
+        self.clock = ManualClock(START_S * SECOND_US)
+        self.service = Service(folder, SPEC, self.clock)
+
+    def show(self, request, at_s, item="lamp"):
+        return self._send("impressions", at_s, request_id=f"r{request}", item=item)
+
+    def click(self, request, at_s, item="lamp"):
+        assert self._send("actions", at_s, request_id=f"r{request}", item=item, action="click")
+
+    def _send(self, stream, at_s, **fields):
+        line = json.dumps(fields | {"event_ts_us": (START_S + at_s) * SECOND_US})
+        request = pb.AppendRequest(stream=stream, json_lines=line.encode())
+        return self.service.append(request) is not None
+
+    def seconds(self, count):
+        for second in range(count):
+            yield second
+            self.clock.advance_s(1)
+
+
+@pytest.fixture
+def site(tmp_path):
+    site = Site(tmp_path)
+    with closing(site.service):
+        yield site
+
+
+def test_a_sender_that_lags_steadily_gets_all_its_labels(site, tmp_path):
+    lag_s = 30
+    joiner = RestartedJoiner(tmp_path, SPEC, site.clock, 0, 1)
+    with small_and_inline(random.Random(0)), closing(joiner):  # noqa: S311
+        joiner.restart()
+        for now_s in site.seconds(lag_s + 20):
+            assert site.show(now_s - lag_s, now_s - lag_s), site.service.rejection
+            if now_s % 2 == 0:
+                site.click(now_s, now_s)
+            joiner.process.process_next_chunk()
+            joiner.process.process_next_chunk()
+        joiner.restart(follow=False)
+        joiner.process.run(threading.Event())
+
+    examples = read_stream(tmp_path / "examples")
+    assert len(examples) == lag_s + 20
+    clicked = [example["request_id"] for example in examples if example["click"]]
+    assert clicked == [f"r{second}" for second in range(0, 20, 2)]
+
+
+@pytest.mark.parametrize("has_other_sender", [False, True])
+def test_a_sender_that_the_joiner_has_passed_is_told_the_remedy(site, has_other_sender):
+    for now_s in site.seconds(30):
+        site.click(now_s, now_s)
+        if has_other_sender:
+            assert site.show(now_s, now_s)
+
+    assert site.show("recent", 10)
+    assert not site.show("old", 0)
+    assert "If the sender lags, raise join.remember" in site.service.rejection
+
+
+@pytest.mark.parametrize("error_s", [8, 5 * 3_600])
+def test_impressions_with_a_clock_behind_are_rejected_until_it_is_corrected(site, error_s):
+    accepted = []
+    for now_s in site.seconds(40):
+        accepted.append(site.show(now_s, now_s - error_s))
+        site.click(now_s, now_s)
+
+    assert accepted == [True] * 15 + [False] * 25
+    assert "correct the sender's clock or time zone, or omit" in site.service.rejection
+    assert site.show("corrected", 40)
+
+
+def test_a_wrong_clock_is_found_in_a_sample_of_the_impressions(site, monkeypatch):
+    monkeypatch.setattr(clock_evidence, "_MOST_OVERDUE", 16)
+    for request in range(100):
+        assert site.show(request, -8)
+    assert len(site.service._service._live_time._evidence._overdue) <= 16
+
+    for now_s in site.seconds(8):
+        for request in range(20):
+            site.show((now_s, request), now_s - 8)
+            site.click((now_s, request), now_s)
+    assert not site.show("next", 0)
+
+
+def test_a_lagging_sender_is_accepted_although_a_third_of_its_clicks_are_late(site):
+    for now_s in site.seconds(60):
+        assert site.show(now_s - 8, now_s - 8), site.service.rejection
+        site.click(now_s - 8 if now_s % 3 == 0 else now_s, now_s)
+
+
+@pytest.mark.parametrize("repeats_item", [False, True])
+def test_a_lagging_sender_is_accepted_although_its_request_ids_are_sessions(site, repeats_item):
+    def item(at_s):
+        return "lamp" if repeats_item else f"item{at_s}"
+
+    for now_s in site.seconds(4):
+        for session in range(20):
+            assert site.show(session, now_s - 8, item(now_s - 8)), site.service.rejection
+            if now_s:
+                site.click(session, now_s, item(now_s))
+
+
+def test_a_backfill_is_accepted_although_its_clicks_are_late(site):
+    for now_s in site.seconds(30):
+        assert site.show(now_s, now_s - 86_400), site.service.rejection
+        site.click(now_s, now_s - 86_000)
