@@ -78,6 +78,7 @@ _PRINTED_TERMS = {
     "two known_at": "different `labels.*.known_at`",
     "different delays": "different `labels.*.delay`",
     "empty slates": "`slates: {}`",
+    "train.keep_adapting: false": "`train.keep_adapting: false`",
     "host with Predict": "challenger of a job that serves `Predict`",
     "host with Recommend": "challenger of a job that serves `Recommend`",
     "argument y": "the argument `y` of a `Model`",
