@@ -151,6 +151,7 @@ def table_to_batch(table: pa.Table) -> pa.RecordBatch:
         batches = table.combine_chunks().to_batches()
         if len(batches) == 1:
             return batches[0]
+        del batches  # this copy would double the memory of the concatenation below
     columns = [_concat_arrays(column.chunks) for column in table.columns]
     return pa.RecordBatch.from_arrays(columns, names=table.schema.names)
 

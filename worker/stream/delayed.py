@@ -36,6 +36,7 @@ from trilith.ingest.joiner.delayed import (
     delay_column,
     with_delay_columns,
 )
+from trilith.ingest.record_sizes import CHUNK_BYTES, record_sizes
 from trilith.ingest.sources.ordering.passes import (
     LABELS,
     partition_name_in_pass,
@@ -313,13 +314,16 @@ class DelayedReader(StreamReader):
         # From here on, `next_offset` is the offset of the next label, and `reached` that of the next source record.
         reached = next_offset
         clock_us = BEFORE_ALL
-        # `waiting` releases thousands of records at once, so it gets only stand-ins for the long ones.
+        # `waiting` releases thousands of records at once, so beyond CHUNK_BYTES it gets only stand-ins for the long ones.
+        # Their file is freed only at the end, so it is not used while few records wait.
         long_records = LongRecords()
+        waiting_bytes = 0
 
         def release_labels(until_us: int, latest_us: int) -> Iterator[TimedChunk]:
             """Yield the labels that arrive by `until_us`, with event times of at most `latest_us`."""
-            nonlocal next_offset
+            nonlocal next_offset, waiting_bytes
             for rows in waiting.take_due(until_us, MEMORY_BYTES // self._open_count):
+                waiting_bytes -= int(record_sizes(rows).sum())
                 due = EventChunk.from_rows(partition, next_offset, rows)
                 next_offset = due.span.end
                 for chunk in _restore_long_records(due, long_records):
@@ -328,7 +332,10 @@ class DelayedReader(StreamReader):
 
         for timed, known_us, shown_us in self._read_with_label_times(name, next_offset, end):
             chunk = timed.chunk
-            records = long_records.set_aside(chunk.columns)
+            records = chunk.columns
+            if waiting_bytes > CHUNK_BYTES:
+                records = long_records.set_aside(records)
+            waiting_bytes += int(record_sizes(records).sum())
             waiting.add(records, known_us, shown_us, chunk.offsets, self._tie_break_keys(chunk))
             reached = chunk.span.end
             clock_us = int(timed.keys.max(initial=clock_us))

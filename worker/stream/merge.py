@@ -85,7 +85,7 @@ def merge_by_event_time(
     *,
     most_open: int = MOST_OPEN,
     waiting_records: int = _WAITING_RECORDS,
-    keeps_all_open: bool = False,
+    may_read_ahead: bool = True,
     wait: Wait | None = None,
     on_broken: Callable[[SourceError], object] | None = None,
 ) -> Iterator[MicroBatch | None]:
@@ -96,14 +96,16 @@ def merge_by_event_time(
     fails, the others continue, and its SourceError is raised after they end.
 
     place: The stream position of the first record.
-    keeps_all_open: Whether no partition may be closed, whatever the size of its chunks.
+    may_read_ahead: Whether partitions with large chunks may use the temporary file.
     wait: Set for a live stream. If all partitions are idle, the merge yields None and then calls this function. Live
-        files are closed only if their chunks are large, because a file that is deleted stays readable while it is open.
+        partitions read ahead only if their chunks are large. They stay open, because only an open file stays readable
+        after it is deleted or rotated away.
     on_broken: Called as soon as a partition of a live stream fails.
     """
     open_limit = _OpenLimit(
-        partitions=most_open if wait is None and not keeps_all_open else math.inf,
-        size_bytes=math.inf if keeps_all_open else _OPEN_BYTES,
+        partitions=most_open if wait is None else math.inf,
+        size_bytes=_OPEN_BYTES if may_read_ahead else math.inf,
+        closes_excess=wait is None,
     )
     buffers = _Buffers(feeds, most_open, waiting_records, open_limit)
     failures = buffers.failures
@@ -143,10 +145,11 @@ def _report_and_clear(
 
 
 class _OpenLimit(NamedTuple):
-    """How many partitions may stay open while they have records, and how large their chunks may be together."""
+    """How many partitions may keep whole chunks, how large these may be together, and whether the others are closed."""
 
     partitions: float
     size_bytes: float
+    closes_excess: bool
 
 
 class _Buffers:
@@ -227,7 +230,7 @@ class _Buffers:
             self._open_bytes[buffer] = buffer.last_bytes
 
     def _share_for(self, chunk_bytes: int) -> Share | None:
-        """Return None if one more partition, whose chunk has this size, may stay open. Otherwise return its share."""
+        """Return None if one more partition, whose chunk has this size, may keep it. Otherwise return its share."""
         others = self._open_bytes
         limit = self._open_limit
         if not others:
@@ -244,6 +247,7 @@ class _Buffers:
             # More partitions may follow, so even the first ones get only a small share.
             size_bytes=CHUNK_BYTES // max(count, MOST_OPEN),
             spilled_bytes=MOST_SPILLED_BYTES // 2 // count,
+            may_close=limit.closes_excess,
         )
 
 

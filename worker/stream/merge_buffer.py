@@ -42,15 +42,17 @@ class MergeInput:
 
 
 class Share(NamedTuple):
-    """How much a partition that cannot stay open may keep.
+    """How much a partition may keep if its whole chunk does not fit.
 
     records, size_bytes: The limits of each piece, of which one is in memory. A piece has at least one record.
     spilled_bytes: The limit of its further pieces in the temporary file.
+    may_close: Whether the partition may be closed between reads.
     """
 
     records: int
     size_bytes: int
     spilled_bytes: int
+    may_close: bool
 
 
 class MergeBuffer:
@@ -78,6 +80,8 @@ class MergeBuffer:
         # The pieces in memory, and those that follow them in the temporary file.
         self._waiting: deque[TimedChunk] = deque()
         self._spilled: deque[Spilled[TimedChunk]] = deque()
+        # The pieces of one chunk that follow these, and for which the temporary file had no space.
+        self._unspilled: deque[TimedChunk] = deque()
         # The offset that follows all pieces, and whether it is the partition's end.
         self._read_end = feed.begin
         self._is_read_to_end = False
@@ -93,11 +97,14 @@ class MergeBuffer:
     def extend(self, share_for: Callable[[int], Share | None]) -> None:
         """Buffer the next piece, or set `is_quiet` or `has_ended`. Raises SourceError.
 
-        share_for: Given a chunk's size in bytes, returns None if the partition may stay open, or else its share.
+        share_for: Given a chunk's size in bytes, returns None if the partition may keep it, or else its share.
         """
         self.is_quiet = False
         if self._spilled:
             self._append(self._spilled.popleft().load())
+            return
+        if self._unspilled:
+            self._append(self._unspilled.popleft())
             return
 
         if self._chunks is None and not self._is_read_to_end:
@@ -113,12 +120,14 @@ class MergeBuffer:
             self._append(chunk)
         else:
             # The pieces before an error are delivered first. The next read will raise the same error again.
-            is_idle = False
+            chunks = chain([chunk], self._chunks)
             with suppress(SourceError):
-                is_idle = self._read_ahead(chain([chunk], self._chunks), share)
-            # An idle partition holds no chunk. It stays open, so that its file may still be deleted or replaced.
-            if not is_idle:
-                self.close()
+                if share.may_close:
+                    self._read_ahead(chunks, share)
+                else:
+                    self._read_until_idle(chunks, share)
+                    return
+            self.close()
 
     def take_up_to(self, limit: Limit) -> list[TimedChunk]:
         """Remove and return the buffered records that sort at or before `limit`."""
@@ -152,18 +161,18 @@ class MergeBuffer:
         self.last_records = len(piece.keys)
         self.last_bytes = memory_bytes(piece.chunk.columns)
 
-    def _read_ahead(self, chunks: Iterator[TimedChunk], share: Share) -> bool:
+    def _read_ahead(self, chunks: Iterator[TimedChunk], share: Share) -> None:
         """Buffer one piece, and write further ones to the temporary file, as far as it has space.
 
         Opening a text file again scans it from its start. Each read therefore covers at least as many records as all
-        earlier reads, which keeps the total work linear. Return whether it reached a live partition's current end.
+        earlier reads, which keeps the total work linear.
         """
         begin = self._read_end
         wanted_end = begin + max(begin - self.feed.begin, DEFAULT_CHUNK_ROWS)
         spilled_bytes = 0
         for chunk in chunks:
             if chunk.chunk.is_idle_marker:
-                return True
+                return
             for piece in _split_into_pieces(chunk, share):
                 if self._read_end == begin:
                     self._append(piece.copy())
@@ -172,14 +181,36 @@ class MergeBuffer:
                         self._spill.put(piece) if spilled_bytes < share.spilled_bytes else None
                     )
                     if spilled is None:
-                        return False
+                        return
                     self._spilled.append(spilled)
                     spilled_bytes += spilled.size_bytes
                 self._read_end = piece.chunk.span.end
             if self._read_end >= wanted_end:
-                return False
+                return
         self._is_read_to_end = True
-        return False
+
+    def _read_until_idle(self, chunks: Iterator[TimedChunk], share: Share) -> None:
+        """Buffer one piece of a partition that stays open, and write further ones to the temporary file.
+
+        A reader holds its latest chunk until it is idle, so this reads to the current end if the share allows that. It
+        stops only between chunks, because an open partition cannot read a record again.
+        """
+        begin = self._read_end
+        spilled_bytes = 0
+        for chunk in chunks:
+            if chunk.chunk.is_idle_marker:
+                return
+            for piece in _split_into_pieces(chunk, share):
+                if self._read_end == begin:
+                    self._append(piece.copy())
+                elif not self._unspilled and (spilled := self._spill.put(piece)) is not None:
+                    self._spilled.append(spilled)
+                    spilled_bytes += spilled.size_bytes
+                else:
+                    self._unspilled.append(piece)
+                self._read_end = piece.chunk.span.end
+            if self._unspilled or spilled_bytes >= share.spilled_bytes:
+                return
 
 
 def _split_into_pieces(timed: TimedChunk, share: Share) -> Iterator[TimedChunk]:

@@ -287,14 +287,13 @@ class StreamReader:
             feeds = mix_in_groups(feeds, list(begins))
 
         wait = self._wait_for_records if self.source.is_live and limits is None else None
-        # Only followed files may be closed while they are live. A Kafka partition that is opened again seems idle until
-        # its first response, which would change the order. An event log may delete the records of a closed partition.
+        # Reading ahead frees memory only if it reaches the end, which a busy Kafka topic or event log may never do.
         is_message_log = self.source.needs_saved_names or self.source.has_retention
         pieces = merge_by_event_time(
             feeds,
             place,
             most_open=self._most_open,
-            keeps_all_open=wait is not None and is_message_log,
+            may_read_ahead=wait is None or not is_message_log,
             wait=wait,
             on_broken=self.on_broken,
         )

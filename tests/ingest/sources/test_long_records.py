@@ -162,6 +162,15 @@ def test_ordinary_lists_keep_their_steps_and_their_rows_are_counted(
         assert sum(stretch.rows for stretch in pages.stretches(1, 10_000)) == 10_000
 
 
+@pytest.mark.parametrize("version", ["1.0", "2.0"])
+def test_one_long_list_does_not_slow_down_its_row_group(tmp_path, version):
+    table = pa.table({"ids": [[0] * 100_000] + [[1]] * 10_000})
+    path = write_parquet(tmp_path, table, data_page_version=version)
+    with path.open("rb") as raw:
+        plan = row_groups.RowGroupDecoder(raw, pq.ParquetFile(raw), None, raw.name).plan(0)
+    assert plan.step_rows == 128
+
+
 def test_many_list_columns_of_even_lengths_keep_their_steps(tmp_path):
     columns = {f"short{number}": [[1]] * 1_000 for number in range(40)}
     path = write_parquet(
@@ -220,6 +229,7 @@ def test_arrow_dictionaries_are_split_and_compressed_batches_are_limited(tmp_pat
 @pytest.mark.parametrize("compression", [None, "zstd"])
 def test_a_huge_arrow_batch_is_rejected_before_it_is_read(tmp_path, monkeypatch, new, compression):
     monkeypatch.setattr(expansion, "_MOST_BATCH_BYTES", 1 << 20)
+    monkeypatch.setattr(expansion, "memory_limit_bytes", lambda: 1 << 20)
     table = pa.table({"x": np.random.default_rng(0).integers(0, 1 << 16, 150_000)})
     halves = pa.Table.from_batches(table.to_batches(75_000))
     path = write_arrow(tmp_path, halves, new, compression=compression)
@@ -227,9 +237,12 @@ def test_a_huge_arrow_batch_is_rejected_before_it_is_read(tmp_path, monkeypatch,
 
     path = write_arrow(tmp_path, table, new, compression=compression)
     with pytest.raises(
-        SourceError, match=r"takes 1,200,000 bytes .* limit is 1 MiB. Write smaller"
+        SourceError, match=r"takes 1,200,000 bytes .* limit is 1 MiB on this machine. Write smaller"
     ):
         next(files(path, ArrowReader()).read("a.arrow", 0))
+
+    monkeypatch.setattr(expansion, "memory_limit_bytes", lambda: 8 << 20)
+    assert read(files(path, ArrowReader()))[-1].span.end == 150_000
 
 
 def test_damaged_page_headers_and_metadata_cause_only_source_errors(tmp_path):

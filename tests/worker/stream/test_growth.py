@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from tests.worker.stream.test_live_streams import GrowingSource
 from tests.worker.stream.test_merge import feeds_of, reference_order
 from tests.worker.streams import TIMED, UNTIMED, ListSource, order_of, timed_source
+from trilith.ingest.errors import SourceError
+from trilith.ingest.sources.csv.delimited import DelimitedReader
 from trilith.ingest.sources.file_access.files import find_files
 from trilith.ingest.sources.followed_files import FollowedFiles
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
@@ -22,7 +24,7 @@ from trilith.ingest.stream.events import EventChunk
 from trilith.ingest.stream.prefetch import Prefetcher
 from trilith.model.assembly.label_delay import LabelDelay
 from trilith.worker.pacing import window_buffer
-from trilith.worker.stream import batching, merge, merge_buffer, slates
+from trilith.worker.stream import batching, delayed, merge, merge_buffer, slates
 from trilith.worker.stream.delayed import DelayedReader
 from trilith.worker.stream.merge_buffer import MergeBuffer
 from trilith.worker.stream.micro_batch import MicroBatch
@@ -89,58 +91,76 @@ def test_partitions_with_large_chunks_do_not_stay_open(monkeypatch):
     assert source.most_open <= 3
 
 
-def follow_overlapping_files(folder, records):
+def follow_overlapping_files(folder, records, suffix="jsonl"):
     """Return the batches of 20 followed files with records of 1,000 bytes. The stream ends once it is idle."""
+    text = "x" * 1_000
     for name, times in interleaved(20, records).items():
-        lines = [f'{{"ts": {10**15 + time}, "text": "{"x" * 1_000}"}}\n' for time in times]
-        (folder / f"{name}.jsonl").write_text("".join(lines))
-    source = FollowedFiles(JsonLinesReader(chunk_rows=100), lambda: find_files(str(folder)))
+        if suffix == "csv":
+            lines = ["ts,text\n", *(f"{10**15 + time},{text}\n" for time in times)]
+        else:
+            lines = [f'{{"ts": {10**15 + time}, "text": "{text}"}}\n' for time in times]
+        (folder / f"{name}.{suffix}").write_text("".join(lines))
+
+    file_reader = (DelimitedReader if suffix == "csv" else JsonLinesReader)(chunk_rows=100)
+    source = FollowedFiles(file_reader, lambda: find_files(f"{folder}/*.{suffix}"))
+    source.check_files({}, 0)
     reader = StreamReader(source, TIMED, columns=("ts",), batch_size=50, is_over=lambda: True)
     return reader.read(source.partitions(), ())
 
 
-@pytest.mark.parametrize("records_per_read", [100, 8_192], ids=["reopened", "read to the end"])
-def test_followed_files_that_overlap_take_bounded_memory(tmp_path, monkeypatch, records_per_read):
+@pytest.mark.parametrize("suffix", ["jsonl", "csv"])
+def test_followed_files_that_overlap_take_bounded_memory(tmp_path, monkeypatch, suffix):
     monkeypatch.setattr(merge, "CHUNK_BYTES", 100_000)
     monkeypatch.setattr(merge, "_OPEN_BYTES", 200_000)
-    monkeypatch.setattr(merge_buffer, "DEFAULT_CHUNK_ROWS", records_per_read)
 
     before = pa.total_allocated_bytes()
     times = []
-    for batch in follow_overlapping_files(tmp_path, 5_600):
+    for batch in follow_overlapping_files(tmp_path, 5_600, suffix):
         assert pa.total_allocated_bytes() - before < 1_000_000
         times += (batch.event_ts_us - 10**15).tolist()
     assert times == list(range(5_600))
 
 
-def test_a_followed_file_that_was_read_ahead_to_its_end_may_be_deleted(
-    tmp_path, monkeypatch, caplog
+@pytest.mark.parametrize("is_deleted", [True, False], ids=["deleted", "rotated"])
+@pytest.mark.parametrize(
+    ("module", "spilled_bytes"),
+    [(merge, 1 << 30), (merge, 1_000), (spill, 200_000), (spill, 0)],
+    ids=["space for all", "small shares", "disk fills up", "full disk"],
+)
+def test_followed_files_that_vanish_lose_no_records(
+    tmp_path, monkeypatch, caplog, is_deleted, module, spilled_bytes
 ):
+    monkeypatch.setattr(merge, "CHUNK_BYTES", 1_000_000)
     monkeypatch.setattr(merge, "_OPEN_BYTES", 0)
-    batches = follow_overlapping_files(tmp_path, 1_000)
-    ends = [next(batches).end for _ in range(10)]
-    for path in tmp_path.iterdir():
-        path.unlink()
+    monkeypatch.setattr(merge_buffer, "DEFAULT_CHUNK_ROWS", 100)
+    monkeypatch.setattr(module, "MOST_SPILLED_BYTES", spilled_bytes)
+    batches = follow_overlapping_files(tmp_path, 5_600)
+    times = [next(batches).event_ts_us for _ in range(10)]
+    for path in list(tmp_path.iterdir()):
+        if is_deleted:
+            path.unlink()
+        else:
+            path.rename(f"{path}.1")
+            path.touch()
 
-    ends += [batch.end for batch in batches]
-    assert ends[-1] == 1_000
+    times += [batch.event_ts_us for batch in batches]
+    assert (np.concatenate(times) - 10**15).tolist() == list(range(5_600))
     assert not caplog.records
 
 
 @pytest.mark.parametrize("trait", ["needs_saved_names", "has_retention"])
-def test_live_partitions_of_kafka_and_of_event_logs_stay_open(monkeypatch, trait):
+def test_live_partitions_of_kafka_and_of_event_logs_do_not_read_ahead(monkeypatch, trait):
     monkeypatch.setattr(merge, "_OPEN_BYTES", 0)
-    monkeypatch.setattr(merge_buffer, "DEFAULT_CHUNK_ROWS", 1)
+    put = Mock(return_value=None)
+    monkeypatch.setattr(spill.Spill, "put", put)
     times = interleaved(3, 90)
     sizes = {name: len(times[name]) for name in times}
     source = GrowingSource(sizes, times=times, there=sizes)
     setattr(source, trait, True)
-    source.preview = lambda name: iter([source.chunk(name, 0, 16)])
-    source.read = Mock(wraps=source.read)
 
     reader = StreamReader(source, TIMED, columns=("ts",), batch_size=90, is_over=lambda: True)
     assert [batch.end for batch in reader.read(list(times), ())] == [90]
-    assert source.read.call_count == 3
+    put.assert_not_called()
 
 
 @pytest.mark.parametrize("chunk", [1, 7, 1_000])
@@ -166,25 +186,76 @@ def test_a_huge_slate_is_cut_at_its_bytes_for_any_chunks(monkeypatch, caplog, ch
     assert caplog.text.count("so some are trained on in parts") == 1
 
 
-def test_long_records_wait_for_their_labels_on_disk_and_return_in_bounded_parts(monkeypatch):
-    def read_with_delay():
-        source = LongSource({"p": 2_000}, [50], frozenset([7]), times={"p": range(2_000)})
-        # Half of the labels are still due at the end of the log, where they are all released at once.
-        delay = LabelDelay(delay_us=1_000)
-        reader = DelayedReader(
-            source, TIMED, delay=delay, folder=None, columns=("value",), batch_size=32
-        )
-        return reader.read(["p"], [{}])
+def read_with_delay(source, delay_us, state=None):
+    reader = DelayedReader(
+        source,
+        TIMED,
+        delay=LabelDelay(delay_us=delay_us),
+        folder=None,
+        columns=("value",),
+        batch_size=32,
+    )
+    return reader.read(source.partitions(), [state or {}])
 
-    expected = [(batch.spans, batch.columns.to_pylist()) for batch in read_with_delay()]
+
+def set_aside_early(monkeypatch):
+    monkeypatch.setattr(delayed, "CHUNK_BYTES", 20_000)
     monkeypatch.setattr(spill, "CHUNK_BYTES", 50_000)
     monkeypatch.setattr(spill, "_LONG_RECORD_BYTES", 100)
 
+
+def test_long_records_wait_for_their_labels_on_disk_and_return_in_bounded_parts(monkeypatch):
+    source = LongSource({"p": 2_000}, [50], frozenset([7]), times={"p": range(2_000)})
+    # Half of the labels are still due at the end of the log, where they are all released at once.
+    expected = [
+        (batch.spans, batch.columns.to_pylist()) for batch in read_with_delay(source, 1_000)
+    ]
+    set_aside_early(monkeypatch)
+
     before = pa.total_allocated_bytes()
-    for batch, (spans, rows) in zip(read_with_delay(), expected, strict=True):
+    for batch, (spans, rows) in zip(read_with_delay(source, 1_000), expected, strict=True):
         assert pa.total_allocated_bytes() - before < 700_000
         assert batch.spans == spans
         assert batch.columns.to_pylist() == rows
+
+
+class ChangingSource(ListSource):
+    """A source with short and long records, whose column `id` has numbers in some chunks and strings in others."""
+
+    def chunk(self, partition, begin, end):
+        chunk = super().chunk(partition, begin, end)
+        offsets = chunk.offsets.tolist()
+        texts = pa.array([str(offset) * (300 if offset % 3 else 1) for offset in offsets])
+        ids = pa.array(offsets).cast("string" if (begin // 100 + len(partition)) % 2 else "int64")
+        columns = chunk.columns.append_column("text", texts).append_column("id", ids)
+        return replace(chunk, columns=columns)
+
+
+@pytest.mark.parametrize("state", [{}, {"p": 500, "qq": 500}], ids=["start", "restart"])
+def test_waiting_on_disk_changes_no_record(monkeypatch, state):
+    times = {"p": range(0, 1_600, 2), "qq": range(1, 1_600, 2)}
+    source = ChangingSource({"p": 800, "qq": 800}, [50], times=times)
+
+    def read_rows():
+        return [
+            (batch.spans, [row | {"id": str(row["id"])} for row in batch.columns.to_pylist()])
+            for batch in read_with_delay(source, 700, state)
+        ]
+
+    expected = read_rows()
+    set_aside_early(monkeypatch)
+    monkeypatch.setattr(delayed, "MEMORY_BYTES", 0)
+    assert read_rows() == expected
+
+
+def test_long_records_need_a_temporary_folder_only_if_many_wait(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    set_aside_early(monkeypatch)
+    source = LongSource({"p": 2_000}, [50], times={"p": range(2_000)})
+    assert list(read_with_delay(source, 10))[-1].end == 4_000
+
+    with pytest.raises(SourceError, match=r"cannot hold labels back: .* set TMPDIR"):
+        list(read_with_delay(source, 1_000))
 
 
 def test_the_check_of_event_times_does_not_hold_the_records_that_it_reads_ahead(monkeypatch):

@@ -116,6 +116,7 @@ class DelimitedReader:
                     chunk = self._numbers.normalize(chunk)
                 if self._last_lines.is_complete_chunk(file, text, chunk):
                     yield chunk
+                del chunk  # a followed file may stay idle for good
 
     def _chunk_parser(
         self, file: DataFile, file_format: DelimitedFormat, encoding: str, names: Sequence[str]

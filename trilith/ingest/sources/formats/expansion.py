@@ -11,6 +11,8 @@ import struct
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from trilith.base.machine import memory_limit_bytes
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from io import IOBase
@@ -18,8 +20,10 @@ if TYPE_CHECKING:
 # A block is rejected only if it exceeds both limits, so a large block of ordinary data is still read.
 MOST_EXPANDED_BYTES = 256 << 20
 _MOST_RATIO = 16
-# An Arrow batch is loaded as a whole, compressed or not. Some programs write a whole table as one batch, so this is high.
+# An Arrow batch is loaded as a whole, compressed or not. Some programs write a whole table as one batch, so a batch is
+# rejected only if it exceeds both this size and this share of the memory, which several workers may need at once.
 _MOST_BATCH_BYTES = 2 << 30
+_MOST_MEMORY_SHARE = 0.25
 # Arrow's own readers reject a page header above this size. A batch's header is far smaller too.
 _MOST_HEADER_BYTES = 16 << 20
 
@@ -239,10 +243,13 @@ def _check_arrow_message(raw: IOBase, position: int) -> int | None:
 
 
 def _check_batch_size(size_bytes: int) -> None:
-    if size_bytes > _MOST_BATCH_BYTES:
+    if size_bytes <= _MOST_BATCH_BYTES:
+        return
+    most_bytes = max(_MOST_BATCH_BYTES, int(_MOST_MEMORY_SHARE * memory_limit_bytes()))
+    if size_bytes > most_bytes:
         raise ExpansionError(
             f"a batch that takes {size_bytes:,} bytes of memory; the limit is "
-            f"{_MOST_BATCH_BYTES >> 20:,} MiB. {_BATCH_REMEDY}"
+            f"{most_bytes >> 20:,} MiB on this machine. {_BATCH_REMEDY}"
         )
 
 

@@ -181,7 +181,7 @@ class RowGroupDecoder:
         if sum(leaf.values * size for leaf, size in element_bytes.items()) > MOST_EXPANDED_BYTES:
             # No header tells which rows have the long lists, so any row may have the largest allowed size.
             step_rows = min(step_rows, MOST_EXPANDED_BYTES // MAX_RECORD_BYTES)
-            # Lists may also exceed that size. A step reaches into two stretches of each leaf, which share the limit.
+            # Lists may also exceed that size. A step covers about two stretches of each leaf, which share the limit.
             stretch_bytes = MOST_EXPANDED_BYTES / 2 / len(element_bytes)
             for leaf, size in element_bytes.items():
                 # A stretch covers at least two average steps, so that lists of even lengths never shorten the step.
@@ -239,7 +239,7 @@ class RowGroupDecoder:
     def _limit_to_stretches(
         self, number: int, leaf: _Leaf, stretch_values: float, step_rows: int
     ) -> int:
-        """Lower `step_rows` to the fewest rows that begin in any stretch of a leaf with this many elements."""
+        """Lower `step_rows` so that a step covers no two whole stretches of a leaf with this many elements."""
         if leaf.values < stretch_values:
             return step_rows
         measured = _measurement((*self._leaf_key(number, leaf), stretch_values, step_rows))
@@ -311,12 +311,18 @@ def _check_pages(leaves: Sequence[_Leaf], *, is_large: bool) -> None:
 
 
 def _fewest_rows(leaf: _Leaf, stretch_values: float, most_rows: int) -> int:
-    """Return the fewest rows that begin in any stretch, up to `most_rows`. Raises ExpansionError for a huge list."""
+    """Return the fewest rows that begin in the fuller of two adjacent stretches, up to `most_rows`.
+
+    A single stretch with few rows thus sets no limit, because its long lists must be decoded in any case. Raises
+    ExpansionError for a huge list.
+    """
     fewest = most_rows
+    previous_rows = most_rows
     # A list may span pages. This counts the elements of the latest stretches in which no row begins.
     list_values = 0
     for stretch in leaf.list_pages.stretches(stretch_values, most_rows):
-        fewest = min(fewest, stretch.rows)
+        fewest = min(fewest, max(previous_rows, stretch.rows))
+        previous_rows = stretch.rows
         list_values = 0 if stretch.rows else list_values + stretch.values
         if list_values > _MOST_PAGE_VALUES:
             raise ExpansionError(
