@@ -196,6 +196,17 @@ def test_followed_job_rejects_a_repeat_of_a_file_from_the_same_run(caplog, worke
     assert "repeats records" in caplog.text
 
 
+@pytest.mark.parametrize("is_one_run", [False, True])
+@pytest.mark.parametrize("clicks", [0, 1, 20])
+def test_daily_files_without_event_times_may_be_equal_if_they_have_few_clicks(is_one_run, clicks):
+    for day in 1, 2:
+        rows = [row | {"click": int(n < clicks)} for n, row in enumerate(users_on(day, 50))]
+        write(rows, f"day-{day}.csv")
+        if day == 2 or not is_one_run:
+            outcome = train(event_time=None)
+    assert outcome == 100 if clicks < 20 else "repeats records" in outcome
+
+
 def test_model_without_event_times_trains_on_similar_files_of_one_name():
     model = trilith.Model("logistic", features=["item"], label="click")
     for day in 1, 2:

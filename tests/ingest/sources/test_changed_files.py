@@ -15,7 +15,7 @@ import pytest
 
 from trilith.base.clock import ManualClock
 from trilith.ingest.errors import ChangedFileError, SourceError
-from trilith.ingest.sources.changes import read_progress, repeated_records
+from trilith.ingest.sources.changes import read_progress
 from trilith.ingest.sources.changes.changed_files import ComparedColumns
 from trilith.ingest.sources.changes.repeated_records import TrainedSamples, record_hashes
 from trilith.ingest.sources.csv.delimited import DelimitedReader
@@ -381,19 +381,82 @@ def test_files_that_one_run_finds_may_have_equal_times_and_mostly_equal_records(
     assert job.trained.total() == 900
 
 
-def test_consecutive_files_are_not_parsed_twice_in_a_first_run(tmp_path, monkeypatch):
+@pytest.fixture
+def parsed(monkeypatch):
+    """Return a list that gets the size of each chunk that is parsed from a CSV file."""
+    sizes = []
+    read = DelimitedReader.read
+
+    def read_and_count(reader, file, begin):
+        for chunk in read(reader, file, begin):
+            sizes.append(chunk.columns.num_rows)
+            yield chunk
+
+    monkeypatch.setattr(DelimitedReader, "read", read_and_count)
+    return sizes
+
+
+@pytest.mark.parametrize(("size", "most_extra"), [(300, 0), (FAR, FAR // 4)])
+def test_consecutive_files_are_not_parsed_twice_in_a_first_run(tmp_path, parsed, size, most_extra):
     job = Job(tmp_path)
-    for day in range(2):
-        job.write(events(day * 2 * FAR, (day + 1) * 2 * FAR), f"day-{day}")
-    searched = []
-
-    def count_and_hash(rows, columns):
-        searched.append(rows.num_rows)
-        return record_hashes(rows, columns)
-
-    monkeypatch.setattr(repeated_records, "record_hashes", count_and_hash)
+    for day in range(3):
+        job.write(events(day * size, (day + 1) * size), f"day-{day}")
     job.run()
-    assert 0 < sum(searched) < 2 * FAR
+    assert job.has_trained_once_on(events(0, 3 * size))
+    assert sum(parsed) <= 3 * (size + most_extra)
+
+    job.write(events(0, size + 1)[:-2], "day-0")
+    with pytest.raises(SourceError):
+        job.run()
+
+
+def test_file_that_grows_after_its_comparison_is_read_whole(tmp_path, monkeypatch):
+    job = Job(tmp_path)
+    job.write(events(0, 300), "day-1")
+    job.write(events(300, 600), "day-2")
+    check_unchanged = read_progress.ReadProgress.check_unchanged
+
+    def grow_and_check(progress, file):
+        job.write(events(300, 700), "day-2")
+        check_unchanged(progress, file)
+
+    monkeypatch.setattr(read_progress.ReadProgress, "check_unchanged", grow_and_check)
+    job.run()
+    assert job.has_trained_once_on(events(0, 700))
+
+
+@pytest.fixture
+def hashed(monkeypatch):
+    """Return a list that gets the size of each block that is added to a file's hash."""
+    sizes = []
+    add = read_progress.ContentDigest.add
+
+    def count_and_add(digest, position, block):
+        sizes.append(len(block))
+        add(digest, position, block)
+
+    monkeypatch.setattr(read_progress.ContentDigest, "add", count_and_add)
+    return sizes
+
+
+def test_remote_parquet_file_is_not_downloaded_whole_for_its_hash(tmp_path, monkeypatch, hashed):
+    monkeypatch.setattr(read_progress, "_MOST_DOWNLOADED_BYTES", 1 << 20, raising=False)
+    job = Job(f"memory://{tmp_path}", "parquet")
+    rng = np.random.default_rng(0)
+    job.write([row | {"unused": rng.bytes(1 << 16)} for row in events(0, 128)])
+    job.run()
+    assert 0 < sum(hashed) < job.filesystem.size(job.path()) / 2
+    job.filesystem.rm(job.path())
+
+
+def test_unchanged_parquet_file_is_hashed_only_in_the_first_run(tmp_path, hashed):
+    job = Job(tmp_path, "parquet")
+    job.write(events(0, FAR))
+    job.run(most_chunks=1)
+    hashed.clear()
+    job.run()
+    assert not hashed
+    assert job.has_trained_once_on(events(0, FAR))
 
 
 @pytest.mark.parametrize("order_by", ["ts", "click"])

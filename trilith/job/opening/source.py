@@ -335,7 +335,8 @@ def _compared_columns(job: LoadedJob, wanted: Sequence[str]) -> ComparedColumns:
     names = list(dict.fromkeys([*_essential_columns(job, wanted), *wanted]))
     unique = resolve_deduplication(job)
     if unique is None:
-        return ComparedColumns(names, time)
+        labels = [label.column for label in job.settings.label_sections]
+        return ComparedColumns(names, time, labels=labels)
     if unique.within_s is None:
         return NOT_COMPARED  # files may overlap, because training remembers every event
 

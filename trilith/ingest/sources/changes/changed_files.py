@@ -115,7 +115,9 @@ class ChangeCheck:
             self._parts[file.partition] = part
             if part.file not in self._progress:
                 self._progress[part.file] = ReadProgress(
-                    self._compared.sampled, trained.get(part.file)
+                    self._compared.sampled,
+                    trained.get(part.file),
+                    self._new_files.take_parsed(part.file),
                 )
             progress = self._progress[part.file]
         progress.check_unchanged(file)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import math
+import threading
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import dropwhile
-from typing import TYPE_CHECKING
+from functools import lru_cache
+from itertools import chain, dropwhile
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -30,7 +32,11 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from trilith.base.arrays import I64, Bool
-    from trilith.ingest.sources.changes.compared_records import ComparedColumns
+    from trilith.ingest.sources.changes.compared_records import (
+        ComparedColumns,
+        FileStart,
+        ParsedFile,
+    )
     from trilith.ingest.sources.changes.repeated_records import Repeat
     from trilith.ingest.sources.changes.shared_records import HashedRecords
     from trilith.ingest.sources.file_access.files import DataFile
@@ -39,6 +45,8 @@ if TYPE_CHECKING:
 # Exports of one log have similar names. A file is compared with this many untrained files on each side of it, so that
 # the time is linear in the number of files.
 _NEIGHBORS = 32
+# Files are usually opened in name order, so keeping the first records of this many files serves all comparisons.
+_MOST_STARTS = 4 * _NEIGHBORS
 # Searching all of each file would parse the data of a first run twice. So the search for untrained files covers this
 # many first records, and goes on only if event times show that another file begins later within this one.
 _SEARCHED_RECORDS = 1 << 15
@@ -47,6 +55,14 @@ _MOST_FULL_COMPARISONS = 2
 
 _TOO_OLD = ". The records are too old for source.unique.within"
 _MAY_BE_NEW = ". If they are new events, put the file into a subfolder of the source such as day=2"
+
+
+class _Untrained(NamedTuple):
+    """The names of the untrained files among the `existing` ones, and the index of each name."""
+
+    existing: Mapping[str, DataFile]
+    names: Sequence[str]
+    indices: Mapping[str, int]
 
 
 class NewFileCheck:
@@ -68,13 +84,23 @@ class NewFileCheck:
         self._trained = trained
         self._event_ts_us = event_ts_us
         self._samples: TrainedSamples | None = None
-        # The samples of the first records of untrained files.
-        self._heads: dict[str, HashedRecords] = {}
+        self._untrained = _Untrained({}, [], {})
+        # The first records of the latest files that were compared, oldest first.
+        self._starts: dict[str, FileStart] = {}
+        self._starts_lock = threading.Lock()
 
     def check(self, file: DataFile, existing: Mapping[str, DataFile]) -> None:
         """Raise SourceError if a file repeats records. `existing` has the source's files, in natural order."""
         self._check_against_trained(file, existing)
         self._check_against_untrained(file, existing)
+
+    def take_parsed(self, name: str) -> ParsedFile | None:
+        """Return a file's chunks once, if a check has parsed all of them."""
+        start = self._starts.get(name)
+        if start is None:
+            return None
+        parsed, start.parsed = start.parsed, None
+        return parsed
 
     def _trained_samples(self, existing: Mapping[str, DataFile]) -> TrainedSamples:
         """Return the samples of the trained files. An unfinished file's last records are sampled now."""
@@ -130,6 +156,16 @@ class NewFileCheck:
 
     def _check_against_untrained(self, file: DataFile, existing: Mapping[str, DataFile]) -> None:
         heads = self._neighbor_heads(file, existing)
+        if not heads:
+            return
+        start = self._start_of(_name_of(file), file)
+        if start.is_whole_file and not _may_contain(start.records, list(heads.values())):
+            return
+
+        rows = self._rows_up_to_heads(file, start, heads.values())
+        if (first_rows := next(rows, None)) is None:
+            return
+
         columns = self._compared.sampled
         samples = TrainedSamples(
             {
@@ -137,10 +173,7 @@ class NewFileCheck:
                 for name, head in heads.items()
             }
         )
-        if not samples:
-            return
-
-        repeats = samples.repeated_by(self._rows_up_to_heads(file, heads.values()))
+        repeats = samples.repeated_by(chain([first_rows], rows))
         original = self._find_original(file, sorted(repeats), existing)
         if original is None or self._drops_untrained_duplicates(file, original, existing):
             return
@@ -173,47 +206,71 @@ class NewFileCheck:
             times_us, within_s, self._event_ts_us, repeated_until_us=repeated_until_us
         )
 
+    def _start_of(self, name: str, file: DataFile) -> FileStart:
+        """Return a file's first records, which are parsed once for its own check and those of its neighbors."""
+        if (start := self._starts.get(name)) is not None:
+            return start
+
+        start = self._records.start(replace(file, partition=name))
+        with self._starts_lock:
+            self._starts[name] = start
+            if len(self._starts) > _MOST_STARTS:
+                del self._starts[next(iter(self._starts))]
+        return start
+
+    def _neighbors(self, name: str, existing: Mapping[str, DataFile]) -> list[str]:
+        """Return the untrained files whose names are next to this one, in the same subfolders such as day=2."""
+        untrained = self._untrained
+        if untrained.existing is not existing:
+            names = [other for other in existing if other not in self._trained]
+            indices = {other: index for index, other in enumerate(names)}
+            untrained = self._untrained = _Untrained(existing, names, indices)
+
+        index = untrained.indices.get(name)
+        if index is None:
+            return []
+        nearby = untrained.names[max(index - _NEIGHBORS, 0) : index + _NEIGHBORS + 1]
+        partition = _hive_values(name)
+        return [other for other in nearby if other != name and _hive_values(other) == partition]
+
     def _neighbor_heads(
         self, file: DataFile, existing: Mapping[str, DataFile]
     ) -> dict[str, HashedRecords]:
-        """Return the first records of the untrained files whose names are next to this file's."""
-        name = _name_of(file)
-        untrained = [other for other in existing if other not in self._trained]
-        if name not in untrained:
-            return {}
-        index = untrained.index(name)
-
+        """Return the samples of the first records of a file's neighbors."""
         heads = {}
-        for other in untrained[max(index - _NEIGHBORS, 0) : index + _NEIGHBORS + 1]:
-            if other != name and _is_same_partition(file, other):
-                with suppress(MovedError):  # it is compared with this file when it is found again
-                    if other not in self._heads:
-                        self._heads[other] = self._records.head(existing[other])
-                    heads[other] = self._heads[other]
+        for other in self._neighbors(_name_of(file), existing):
+            try:
+                head = self._start_of(other, existing[other]).head
+            except MovedError:
+                continue  # it is compared with this file when it is found again
+            if len(head.hashes):
+                heads[other] = head
         return heads
 
     def _rows_up_to_heads(
-        self, file: DataFile, heads: Iterable[HashedRecords]
+        self, file: DataFile, start: FileStart, heads: Iterable[HashedRecords]
     ) -> Iterator[pa.RecordBatch]:
-        """Yield a file's first rows, and further ones until it has passed the event times of the heads within it."""
+        """Yield a file's first rows, and further ones until it has passed the event times of the heads within it.
+
+        Yields nothing if all heads are outside the period from the file's first records to its last ones.
+        """
+        wanted_us = np.concatenate([head.times_us for head in heads])
+        wanted_us = wanted_us[wanted_us > 0]
+        if len(wanted_us) and not start.is_whole_file:
+            whole_period = _Period()
+            whole_period.add(start.records.times_us)
+            whole_period.add(self._records.tail(file).times_us)
+            wanted_us = wanted_us[whole_period.covers(wanted_us)]
+            if not len(wanted_us):
+                return
+
         period = _Period()
-        count = 0
         for rows in self._records.rows(file, end=_SEARCHED_RECORDS):
             period.add(self._records.times_us(rows))
-            count += rows.num_rows
             yield rows
 
-        # Rejected records have no rows, so a file with fewer rows may still have more records.
-        is_long = count > _SEARCHED_RECORDS // 2
-        wanted_us = np.concatenate([head.times_us for head in heads])
-        wanted_us = wanted_us[(wanted_us > 0) & ~period.covers(wanted_us)]
-        if not is_long or not len(wanted_us):
-            return
-
-        whole_period = replace(period)
-        whole_period.add(self._records.tail(file).times_us)
-        wanted_us = wanted_us[whole_period.covers(wanted_us)]
-        if not len(wanted_us):
+        wanted_us = wanted_us[~period.covers(wanted_us)]
+        if start.is_whole_file or not len(wanted_us):
             return
         for rows in self._records.rows(file, _SEARCHED_RECORDS):
             yield rows
@@ -234,7 +291,7 @@ class NewFileCheck:
             if is_comparable and is_likely:
                 shortest = run_lengths.get(repeat.name, repeat.run_length)
                 run_lengths[repeat.name] = min(shortest, repeat.run_length)
-        if not run_lengths:
+        if not run_lengths or self._records.may_be_equal_by_chance(file):
             return None
 
         ranks = {name: rank for rank, name in enumerate(existing)}
@@ -244,7 +301,8 @@ class NewFileCheck:
         for name in nearest[:_MOST_FULL_COMPARISONS]:
             with suppress(MovedError):
                 other = self._records.in_full(existing[name])
-                if are_exports_of_one_log(records, other, run_lengths[name]):
+                is_export = are_exports_of_one_log(records, other, run_lengths[name])
+                if is_export and not self._records.may_be_equal_by_chance(existing[name]):
                     return name
         return None
 
@@ -276,15 +334,32 @@ class _Period:
         return bool(self.begin_us < times_us.min() and times_us.max() < self.end_us)
 
 
+def _may_contain(records: HashedRecords, heads: Sequence[HashedRecords]) -> bool:
+    """Return whether the records include a quarter of some head. A repeat needs half of its distinct records."""
+    if not len(records.hashes):
+        return False
+    hashes = np.sort(records.hashes)
+    wanted = np.concatenate([head.hashes for head in heads])
+    is_found = hashes.take(hashes.searchsorted(wanted), mode="clip") == wanted
+
+    lengths = np.array([len(head.hashes) for head in heads])
+    matches = np.add.reduceat(is_found, lengths.cumsum() - lengths, dtype=np.int64)
+    return bool((4 * matches >= lengths).any())
+
+
 def _name_of(file: DataFile) -> str:
     return FilePart.from_name(file.partition).file
 
 
 def _is_same_partition(file: DataFile, other: str) -> bool:
     """Return whether a file is in the same subfolders such as day=2 as the file with the name `other`."""
-    title, _ = parse_partition_name(_name_of(file))
-    other_title, _ = parse_partition_name(other)
-    return hive_partition_values(title) == hive_partition_values(other_title)
+    return _hive_values(_name_of(file)) == _hive_values(other)
+
+
+@lru_cache(maxsize=_MOST_STARTS)
+def _hive_values(name: str) -> object:
+    title, _ = parse_partition_name(name)
+    return hive_partition_values(title)
 
 
 def _trained_error(file: DataFile, trained_name: str, advice: str) -> SourceError:

@@ -14,6 +14,7 @@ from trilith.ingest.sources.changes.repeated_records import HASH, SAMPLED_RECORD
 from trilith.ingest.sources.file_access.content import BrokenStreamError, TextContent, read_error
 from trilith.ingest.sources.file_access.digest import ContentDigest
 from trilith.ingest.sources.file_access.files import READ_ERRORS, is_local
+from trilith.ingest.sources.file_access.fingerprint import WRITTEN_ONCE
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.file_access.stamps import read_stamp
 from trilith.ingest.stream.closing import close_stream
@@ -24,11 +25,15 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from trilith.ingest.sources.changes.compared_records import ParsedFile
     from trilith.ingest.sources.file_access.files import DataFile
     from trilith.ingest.sources.file_access.reader import Reader
     from trilith.ingest.sources.file_access.stamps import FileStamp
     from trilith.ingest.stream.events import EventChunk
 
+# The reader of a Parquet or Arrow file may need only a few of its columns, so a remote file is not downloaded whole
+# for its hash. The file's fingerprint has its size and its end, which change with almost any edit.
+_MOST_DOWNLOADED_BYTES = 64 << 20
 # Without this limit, the marks that training has not reached yet could pile up.
 _MOST_MARKS = 256
 _SAMPLE_BYTES = SAMPLED_RECORDS * HASH.itemsize
@@ -40,8 +45,17 @@ class ReadProgress:
     Reading is ahead of training, so each chunk leaves a mark, and a checkpoint gets the first that covers its offset.
     """
 
-    def __init__(self, columns: Sequence[str], saved: FileMark | None = None) -> None:
-        """Start from the mark of an earlier run, if there is one. Records are sampled by their values in `columns`."""
+    def __init__(
+        self,
+        columns: Sequence[str],
+        saved: FileMark | None = None,
+        parsed: ParsedFile | None = None,
+    ) -> None:
+        """Start from the mark of an earlier run, if there is one. Records are sampled by their values in `columns`.
+
+        parsed: The file's chunks, which the first read uses if the file is unchanged.
+        """
+        self._parsed = parsed
         self._marks = [] if saved is None else [saved]
         self._columns = saved.columns if saved and saved.columns else tuple(columns)
         self._head = b"" if saved is None else saved.head
@@ -118,7 +132,7 @@ class ReadProgress:
 
         digest = self._digest
         stamp = self._stamp
-        chunks = reader.read(replace(file, digest=digest), begin)
+        chunks = self._take_parsed(file, begin) or reader.read(replace(file, digest=digest), begin)
         # The merge may open a file many times, and hashing a large one is slow.
         is_hashed = (
             stamp is not None and 0 < stamp.size_bytes == digest.position and file.bookmarks is None
@@ -130,11 +144,16 @@ class ReadProgress:
         def add_mark() -> None:
             nonlocal is_hashed
             records = part.records_read(end) if end else 0
-            if records > self.records:
+            if records <= self.records:
+                return
+
+            hashed = None if digest.has_reader else self._hash_of_whole_file(stamp)
+            if hashed is None:
                 if not digest.has_reader and not is_hashed:
-                    _hash_whole_file(file, digest)
+                    _hash_file(file, digest)
                     is_hashed = True
-                self._add_mark(file, records, digest, 0 if stamp is None else stamp.digest)
+                hashed = digest.of_records()
+            self._add_mark(file, records, hashed, 0 if stamp is None else stamp.digest)
 
         try:
             for chunk in chunks:
@@ -158,8 +177,25 @@ class ReadProgress:
         finally:
             close_stream(chunks)
 
-    def _add_mark(self, file: DataFile, records: int, digest: ContentDigest, stamp: int) -> None:
-        length, value = digest.of_records()
+    def _take_parsed(self, file: DataFile, begin: int) -> Iterator[EventChunk] | None:
+        """Return the chunks that were parsed in advance, if the reader would yield the same ones."""
+        parsed, self._parsed = self._parsed, None
+        if parsed is None or parsed.stamp != self._stamp or parsed.stamp.digest == 0:
+            return None
+        is_read_whole = begin == 0 and FilePart.from_name(file.partition).is_whole_file
+        return iter(parsed.chunks) if is_read_whole and file.bookmarks is None else None
+
+    def _hash_of_whole_file(self, stamp: FileStamp | None) -> tuple[int, int] | None:
+        """Return the length and the hash in the latest mark, if they cover all of the file with this stamp."""
+        with self._lock:
+            if stamp is None or not self._marks:
+                return None
+            mark = self._marks[-1]
+        is_whole = mark.stamp == stamp.digest and mark.length == stamp.size_bytes
+        return (mark.length, mark.digest) if is_whole else None
+
+    def _add_mark(self, file: DataFile, records: int, hashed: tuple[int, int], stamp: int) -> None:
+        length, value = hashed
         with self._lock:
             marks = self._marks
             if marks and marks[-1].records >= records:
@@ -237,13 +273,18 @@ def _verified_digest(file: DataFile, mark: FileMark) -> ContentDigest:
     return digest
 
 
-def _hash_whole_file(file: DataFile, digest: ContentDigest) -> None:
+def _hash_file(file: DataFile, digest: ContentDigest) -> None:
     """Add the bytes of a file whose reader does not add them. That reader reports any damage."""
     position = 0
+    is_limited = False
     with (
         suppress(BrokenStreamError, MovedError),
         TextContent(replace(file, bookmarks=None)) as content,
     ):
         for block in content.read_bytes():
+            if position == 0:
+                is_limited = block.startswith(WRITTEN_ONCE) and not is_local(file)
             digest.add(position, block)
             position += len(block)
+            if is_limited and digest.position >= _MOST_DOWNLOADED_BYTES:
+                break

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 # Enough for headers of thousands of columns and a few records.
 HEAD_BYTES = 64 << 10
 # Write-once formats. Files with the same first records start alike, so their end is hashed too.
-_WRITTEN_ONCE = (b"PAR1", b"ARROW1")
+WRITTEN_ONCE = (b"PAR1", b"ARROW1")
 _TAIL_BYTES = 4 << 10
 _NAME = re.compile(r"(?P<name>.*)@(?P<digest>[0-9a-f]{12})(?:\+(?P<length>[0-9]+))?", re.DOTALL)
 # This many compressed bytes yield HEAD_BYTES, because a zstd block has up to 128 KiB.
@@ -177,7 +177,7 @@ def _read_head_from(raw: BinaryIO, codec: Codec | None) -> bytes:
     codec = detect_codec(raw, codec)
     packed = raw if codec is None else BytesIO(raw.read(_PACKED_BYTES))
     head = next(_iter_blocks(packed, codec), b"")
-    if not head.startswith(_WRITTEN_ONCE):
+    if not head.startswith(WRITTEN_ONCE):
         return head
     size = raw.seek(0, SEEK_END)
     raw.seek(max(0, size - _TAIL_BYTES))
