@@ -14,7 +14,6 @@ from trilith.ingest.events_service.client import EventsClient
 from trilith.job import parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.opening.events import create_events_server
-from trilith.job.opening.feedback import resolve_stream_rules
 from trilith.job.planner import resolve_plan
 
 if TYPE_CHECKING:
@@ -58,18 +57,6 @@ def test_invalid_setting_is_rejected_with_its_key(
 ) -> None:
     with pytest.raises(JobFileError, match=message):
         resolve_events_section(tmp_path, section)
-
-
-def test_the_service_knows_the_windows_and_the_idle_time_of_the_joiner(tmp_path: Path) -> None:
-    labels = {"click": {"window": "1m"}, "quick": {"action": "click", "window": "5s"}}
-    text = job_text(
-        events={"path": "events"},
-        join={"labels": labels, "idle": "7s"},
-        source={"format": "log", "path": "events/examples"},
-    )
-    rules = resolve_stream_rules(parse_job(text, file="job.yaml", folder=tmp_path)).join
-    assert rules is not None
-    assert (rules.idle_us, rules.windows_us) == (7_000_000, {"click": 60_000_000})
 
 
 @pytest.mark.system

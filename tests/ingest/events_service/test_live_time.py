@@ -1,4 +1,4 @@
-"""The events service accepts impressions that lag, and rejects those that would be dropped or mislabeled."""
+"""The events service accepts impressions that lag, and rejects those that are far behind the live feedback."""
 
 import json
 import random
@@ -10,14 +10,13 @@ import pytest
 from tests.simulation.balance.loop import RestartedJoiner, Service, read_stream, small_and_inline
 from trilith.base.clock import ManualClock
 from trilith.ingest import events_pb2 as pb
-from trilith.ingest.events_service import clock_evidence
 from trilith.ingest.joiner.spec import JoinSpec, LabelSpec
 
 pytestmark = pytest.mark.system
 
 SECOND_US = 1_000_000
 START_S = 1_700_000_000
-# The service takes an impression that is over 23 s behind for too late.
+# The service rejects an impression that is over 23 s behind.
 SPEC = JoinSpec((LabelSpec("click", "click", 3 * SECOND_US),), remember_us=10 * SECOND_US)
 
 
@@ -53,7 +52,7 @@ def site(tmp_path):
 
 
 def test_a_sender_that_lags_steadily_gets_all_its_labels(site, tmp_path):
-    lag_s = 30
+    lag_s = 20
     joiner = RestartedJoiner(tmp_path, SPEC, site.clock, 0, 1)
     with small_and_inline(random.Random(0)), closing(joiner):  # noqa: S311
         joiner.restart()
@@ -73,7 +72,7 @@ def test_a_sender_that_lags_steadily_gets_all_its_labels(site, tmp_path):
 
 
 @pytest.mark.parametrize("has_other_sender", [False, True])
-def test_a_sender_that_the_joiner_has_passed_is_told_the_remedy(site, has_other_sender):
+def test_a_sender_that_lags_too_far_gets_the_remedy(site, has_other_sender):
     for now_s in site.seconds(30):
         site.click(now_s, now_s)
         if has_other_sender:
@@ -84,47 +83,25 @@ def test_a_sender_that_the_joiner_has_passed_is_told_the_remedy(site, has_other_
     assert "If the sender lags, raise join.remember" in site.service.rejection
 
 
-@pytest.mark.parametrize("error_s", [8, 5 * 3_600])
-def test_impressions_with_a_clock_behind_are_rejected_until_it_is_corrected(site, error_s):
+@pytest.mark.parametrize("has_other_sender", [False, True])
+def test_impressions_in_local_time_are_rejected_from_the_first_click(site, has_other_sender):
     accepted = []
-    for now_s in site.seconds(40):
-        accepted.append(site.show(now_s, now_s - error_s))
-        site.click(now_s, now_s)
+    for now_s in site.seconds(30):
+        accepted.append(site.show(now_s, now_s - 5 * 3_600))
+        if has_other_sender:
+            assert site.show(f"other{now_s}", now_s)
+        if now_s == 0:
+            site.click(now_s, now_s)
 
-    assert accepted == [True] * 15 + [False] * 25
+    assert accepted == [True] + [False] * 29
     assert "correct the sender's clock or time zone, or omit" in site.service.rejection
-    assert site.show("corrected", 40)
+    assert site.show("corrected", 30)
 
 
-def test_a_wrong_clock_is_found_in_a_sample_of_the_impressions(site, monkeypatch):
-    monkeypatch.setattr(clock_evidence, "_MOST_OVERDUE", 16)
-    for request in range(100):
-        assert site.show(request, -8)
-    assert len(site.service._service._live_time._evidence._overdue) <= 16
-
-    for now_s in site.seconds(8):
-        for request in range(20):
-            site.show((now_s, request), now_s - 8)
-            site.click((now_s, request), now_s)
-    assert not site.show("next", 0)
-
-
-def test_a_lagging_sender_is_accepted_although_a_third_of_its_clicks_are_late(site):
-    for now_s in site.seconds(60):
-        assert site.show(now_s - 8, now_s - 8), site.service.rejection
-        site.click(now_s - 8 if now_s % 3 == 0 else now_s, now_s)
-
-
-@pytest.mark.parametrize("repeats_item", [False, True])
-def test_a_lagging_sender_is_accepted_although_its_request_ids_are_sessions(site, repeats_item):
-    def item(at_s):
-        return "lamp" if repeats_item else f"item{at_s}"
-
-    for now_s in site.seconds(4):
-        for session in range(20):
-            assert site.show(session, now_s - 8, item(now_s - 8)), site.service.rejection
-            if now_s:
-                site.click(session, now_s, item(now_s))
+def test_late_clicks_do_not_block_a_sender_that_lags(site):
+    for now_s in site.seconds(30):
+        assert site.show(now_s, now_s - 8), site.service.rejection
+        site.click(now_s, now_s)
 
 
 def test_a_backfill_is_accepted_although_its_clicks_are_late(site):

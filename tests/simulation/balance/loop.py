@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from trilith.ingest.joiner.spec import JoinSpec
 
 _READ_FIELDS = frozenset({"request_id", "item", "event_ts_us", "action", "value", "page", "serial"})
-_IDLE_S = 2
 
 
 class _RejectedError(Exception):
@@ -101,8 +100,6 @@ class Service:
             max_ahead_us=300 * SECOND_US,
             max_behind_us=spec.close_delay_us + spec.remember_us + 10 * SECOND_US,
             read_fields=_READ_FIELDS,
-            idle_us=_IDLE_S * SECOND_US,
-            windows_us={label.action: label.window_us for label in spec.labels},
         )
         self._start()
         for name in ("impressions", "actions"):
@@ -155,7 +152,7 @@ class RestartedJoiner:
             memory_bytes=0,
             commit_every_s=0.0,
             lateness_us=SECOND_US,
-            idle_s=_IDLE_S,
+            idle_s=2.0,
             part=self._part,
             parts=self._parts,
             read_fields=_READ_FIELDS,

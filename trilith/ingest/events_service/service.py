@@ -96,8 +96,7 @@ class EventsService(pb_grpc.EventsServicer):
         self.tokens: TokenChecker | None = None  # the server sets its own
         self._rules = rules
         self._catalog = catalog
-        join = None if rules is None else rules.join
-        self._live_time = None if join is None else LiveTime(join, clock.now_us())
+        self._live_time = None if rules is None or rules.join is None else LiveTime(rules.join)
         self._warnings: set[str] = set()
         self._streams = streams
         self._served = ServedStreams(streams.folder)
@@ -301,11 +300,10 @@ class EventsService(pb_grpc.EventsServicer):
         if response.warning:
             self._warn_once(response.warning)
 
-        now_us = self._clock.now_us()
         problems = find_oversized_records(stream, records, self._rules)
-        problems += find_unusable_records(stream, records, self._rules, now_us)
+        problems += find_unusable_records(stream, records, self._rules, self._clock.now_us())
         if self._live_time is not None:
-            problems += self._live_time.screen_impressions(stream, records, now_us)
+            problems += self._live_time.find_stale_impressions(stream, records)
         if not problems:
             return records
 

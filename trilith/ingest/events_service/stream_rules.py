@@ -42,10 +42,8 @@ class JoinRules:
     other_actions: Further actions, which are stored unchecked.
     item: How the job's servers identify items. None if other programs write the impressions.
     max_ahead_us: How far an event time may be ahead of the clock. events: As in SourceRules.
-    max_behind_us: How far an impression may be behind both streams before the joiner drops it.
+    max_behind_us: How far an impression may be behind the feedback before the service rejects it.
     read_fields: The fields that the job reads, or that it lists for other readers.
-    idle_us: How long the joiner waits for a stream without new records.
-    windows_us: For each action, the longest window of the labels that count it.
     """
 
     impressions: str
@@ -58,8 +56,6 @@ class JoinRules:
     max_behind_us: int
     read_fields: frozenset[str]
     events: EventWeights | None = None
-    idle_us: int = 0
-    windows_us: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

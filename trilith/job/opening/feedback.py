@@ -211,12 +211,7 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
     if impressions is not None:
         item_key = "position" if impressions.item is None else "id"
 
-    windows_us: dict[str, int] = {}
-    for name, label in join.labels.items():
-        action = label.action or name
-        windows_us[action] = max(windows_us.get(action, 0), int(label.window * 1_000_000))
-
-    actions = frozenset(windows_us)
+    actions = frozenset(label.action or name for name, label in join.labels.items())
     longest_window_s = max(label.window for label in join.labels.values())
     max_behind_s = longest_window_s + join.remember + join.lateness + join.idle
     return JoinRules(
@@ -230,8 +225,6 @@ def _join_rules(job: LoadedJob, join: JoinSection) -> JoinRules:
         max_behind_us=int(max_behind_s * 1_000_000),
         read_fields=joined_fields(job),
         events=task_of(job).outside_events,
-        idle_us=int(join.idle * 1_000_000),
-        windows_us=windows_us,
     )
 
 
