@@ -7,7 +7,9 @@ import msgpack
 import numpy as np
 import pyarrow as pa
 import pytest
+import yaml
 
+from tests.released.archives import extract_release
 from tests.worker.learning import (
     EXAMPLES,
     LonelyWorker,
@@ -16,8 +18,11 @@ from tests.worker.learning import (
     records,
     with_overflowing_inputs,
 )
-from trilith.base.clock import ManualClock
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.cluster.fleet.local.run import LocalRun
 from trilith.ingest.stream.joiner_marks import COUNTER
+from trilith.job import load_job
+from trilith.job.planner import resolve_plan
 from trilith.model.calibration import NegativeSampling
 from trilith.worker.accounting.merging import merge_states
 from trilith.worker.accounting.outcomes import count_outcomes
@@ -66,6 +71,23 @@ def test_the_balance_includes_the_records_that_an_earlier_release_read():
     worker.learn(*prepared(records(50, 80)))
     [balance] = training_balances(WorkerState.decode(worker.state.encode()).outcomes)
     assert str(balance) == "80 records = 50 before the upgrade + 30 trained"
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("workers", [1, 2])
+def test_the_status_of_a_released_store_counts_each_record_once(tmp_path, workers):
+    extract_release("499ec90", tmp_path)
+    job_file = tmp_path / "logistic.yaml"
+    job = yaml.safe_load(job_file.read_text())
+    job["train"]["workers"] = workers
+    job_file.write_text(yaml.safe_dump(job))
+
+    # The second run resumes from a checkpoint of this release.
+    for _ in range(2):
+        with LocalRun(resolve_plan(load_job(job_file)), clock=SystemClock(), serve=False) as run:
+            run.run()
+            [balance] = run.job.snapshot().balances
+        assert str(balance) == "240 records = 160 before the upgrade + 80 trained"
 
 
 def test_only_the_first_pass_of_an_earlier_release_counts():
