@@ -410,6 +410,21 @@ def test_consecutive_files_are_not_parsed_twice_in_a_first_run(tmp_path, parsed,
         job.run()
 
 
+def test_many_files_are_parsed_at_most_three_times_in_any_order(tmp_path, parsed, monkeypatch):
+    files, size = 300, 5
+    job = Job(tmp_path)
+    for part in range(files):
+        job.write(events(part * size, (part + 1) * size), f"part-{part}")
+    partitions = FileSource.partitions
+    order = random.Random(1)
+    monkeypatch.setattr(
+        FileSource, "partitions", lambda self: order.sample(partitions(self), files)
+    )
+    job.run()
+    assert job.has_trained_once_on(events(0, files * size))
+    assert len(parsed) <= 3 * files
+
+
 def test_file_that_grows_after_its_comparison_is_read_whole(tmp_path, monkeypatch):
     job = Job(tmp_path)
     job.write(events(0, 300), "day-1")

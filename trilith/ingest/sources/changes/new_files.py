@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 # Exports of one log have similar names. A file is compared with this many untrained files on each side of it, so that
 # the time is linear in the number of files.
 _NEIGHBORS = 32
-# Files are usually opened in name order, so keeping the first records of this many files serves all comparisons.
+# Files are usually opened in name order, so the first records of this many files serve both their own checks and
+# those of their neighbors.
 _MOST_STARTS = 4 * _NEIGHBORS
 # Searching all of each file would parse the data of a first run twice. So the search for untrained files covers this
 # many first records, and goes on only if event times show that another file begins later within this one.
@@ -88,6 +89,8 @@ class NewFileCheck:
         # The first records of the latest files that were compared, oldest first.
         self._starts: dict[str, FileStart] = {}
         self._starts_lock = threading.Lock()
+        # The sample of every file that was compared, because files that overlap in time are opened in any order.
+        self._heads: dict[str, HashedRecords] = {}
 
     def check(self, file: DataFile, existing: Mapping[str, DataFile]) -> None:
         """Raise SourceError if a file repeats records. `existing` has the source's files, in natural order."""
@@ -213,6 +216,7 @@ class NewFileCheck:
 
         start = self._records.start(replace(file, partition=name))
         with self._starts_lock:
+            self._heads[name] = start.head
             self._starts[name] = start
             if len(self._starts) > _MOST_STARTS:
                 del self._starts[next(iter(self._starts))]
@@ -225,6 +229,8 @@ class NewFileCheck:
             names = [other for other in existing if other not in self._trained]
             indices = {other: index for index, other in enumerate(names)}
             untrained = self._untrained = _Untrained(existing, names, indices)
+            with self._starts_lock:
+                self._heads = {other: self._heads[other] for other in self._heads.keys() & indices}
 
         index = untrained.indices.get(name)
         if index is None:
@@ -240,7 +246,7 @@ class NewFileCheck:
         heads = {}
         for other in self._neighbors(_name_of(file), existing):
             try:
-                head = self._start_of(other, existing[other]).head
+                head = self._heads.get(other) or self._start_of(other, existing[other]).head
             except MovedError:
                 continue  # it is compared with this file when it is found again
             if len(head.hashes):
