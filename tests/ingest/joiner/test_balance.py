@@ -105,6 +105,17 @@ def test_a_click_with_a_clock_far_behind_counts_after_a_restart(tmp_path, click_
     assert outcomes(durable.joiner.counts, "actions") == {"matched": 1}
 
 
+def test_clicks_with_a_clock_far_behind_count_if_a_step_ends_at_their_due_time(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("trilith.ingest.joiner.joiner.MOST_EXAMPLES", 1)
+    clicks = [click(request, 7 + n) for n, request in enumerate("abc")]
+    shown = [record(request, 100_000) for request in "abc"]
+    steps = [(clicks, 0), *[([], 100_000)] * 8, (shown, 100_000)]
+    with closing(Durable(tmp_path, SPEC)) as durable:
+        assert join_to_end(durable, steps, restarts=False) == [(100_000, 1)] * 3
+
+
 def test_a_waiting_action_is_counted_if_its_label_is_removed(tmp_path):
     with closing(Durable(tmp_path, SPEC)) as durable:
         durable.step([click("a", 5)], 0)

@@ -271,9 +271,9 @@ class Joiner:
         )
 
     def _advance_watermark(
-        self, watermark_us: int, shown: list[tuple[pa.RecordBatch, I32]], touched: I32
+        self, target_us: int, shown: list[tuple[pa.RecordBatch, I32]], touched: I32
     ) -> list[DueExamples]:
-        """Advance toward `watermark_us` as far as one step's size allows, and return the records to write.
+        """Advance toward `target_us` as far as one step's size allows, and return the records to write.
 
         shown: The step's new impressions and their entries. touched: The entries that received actions.
         """
@@ -282,6 +282,7 @@ class Joiner:
             counters = self._labeler.count_only_records(shown, touched)
 
         # The marks of `_waiting_bytes` cover this run's impressions, and the size of recent rows covers restored ones.
+        watermark_us = target_us
         for delay_us in self._output_delays_us:
             step_end_us = self._waiting_bytes.step_end_us(self.watermark_us, delay_us)
             watermark_us = min(watermark_us, step_end_us)
@@ -289,7 +290,7 @@ class Joiner:
         most_examples = min(MOST_EXAMPLES, _MOST_EXAMPLE_BYTES // row_bytes)
         cutoff_us = self._entries.due_cutoff_us(watermark_us, most_examples)
         self.watermark_us = max(self.watermark_us, cutoff_us)
-        examples, written = self._collect_due_examples()
+        examples, written = self._collect_due_examples(max(target_us, self.watermark_us))
         examples = counters + examples
         if self.spec.policy == "fake_negatives":
             # An action gives a correction at once. An example that was just written may already have actions too.
@@ -575,12 +576,12 @@ class Joiner:
         table.set_due(entries, at_once if wait_us is None else shown.shown_us + wait_us)
         self.counts.impressions_waiting += len(entries)
 
-    def _expire_orphans(self, entries: I32) -> None:
+    def _expire_orphans(self, entries: I32, target_us: int) -> None:
         if self.is_reloading:  # wait longer, because the impression may be saved but not loaded yet
             later_us = np.full(len(entries), self.watermark_us + self.spec.retry_us)
             self._entries.set_due(entries, later_us)
         elif len(entries):
-            self._matcher.expire_orphans(entries, self.watermark_us, self.newest_us)
+            self._matcher.expire_orphans(entries, self.watermark_us, target_us, self.newest_us)
 
     def _usable_actions(self, records: pa.RecordBatch) -> NewActions:
         """Return the actions that set a label. For a binary label, a value of 0 or less means no action."""
@@ -635,7 +636,7 @@ class Joiner:
         self.counts.unusable_actions += int(np.count_nonzero(is_owned & ~usable))
         return actions.filter(is_owned & usable)
 
-    def _collect_due_examples(self) -> tuple[list[DueExamples], list[I32]]:
+    def _collect_due_examples(self, target_us: int) -> tuple[list[DueExamples], list[I32]]:
         """Return the examples and label corrections to write now, and the examples' join table indices."""
         table = self._entries
         examples = []
@@ -643,7 +644,7 @@ class Joiner:
         # Loop, because an entry whose example was just written may be due again, for a correction or for removal.
         while len(due := table.take_due(self.watermark_us)):
             is_shown = table.shown_us[due] != NOT_SHOWN
-            self._expire_orphans(due[~is_shown])
+            self._expire_orphans(due[~is_shown], target_us)
             due = due[is_shown]
             due = due[np.argsort(table.shown_us[due], kind="stable")]
             is_written = table.phase[due] == WRITTEN

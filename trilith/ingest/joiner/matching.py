@@ -300,15 +300,19 @@ class ActionMatcher:
         table.set_due(postponed, np.full(len(postponed), due_us))
         return entries[~is_postponed]
 
-    def expire_orphans(self, entries: I32, watermark_us: int, newest_us: int) -> None:
+    def expire_orphans(
+        self, entries: I32, watermark_us: int, target_us: int, newest_us: int
+    ) -> None:
         """Count the actions of due orphans that have waited long enough, and reschedule or end the orphans.
 
+        target_us: The time that the streams have reached. A step of bounded size may leave the watermark before it,
+            which must not hide that an action's clock is far behind.
         newest_us: The latest event time in any stream.
         """
         table = self._table
         spec = self._spec
-        if watermark_us < AFTER_ALL:
-            entries = self._postpone_ancient_orphans(entries, watermark_us, newest_us)
+        if target_us < AFTER_ALL:
+            entries = self._postpone_ancient_orphans(entries, target_us, newest_us)
         numbers, actions, owners = table.list_actions(entries)
         wait_ends_us = self._wait_ends_us(entries[owners], actions)
         is_waiting = actions.tickets != COUNTED
