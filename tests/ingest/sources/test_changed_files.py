@@ -416,7 +416,7 @@ def test_many_files_are_parsed_at_most_three_times_in_any_order(tmp_path, parsed
     for part in range(files):
         job.write(events(part * size, (part + 1) * size), f"part-{part}")
     partitions = FileSource.partitions
-    order = random.Random(1)
+    order = random.Random(1)  # noqa: S311
     monkeypatch.setattr(
         FileSource, "partitions", lambda self: order.sample(partitions(self), files)
     )
