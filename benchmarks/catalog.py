@@ -28,7 +28,7 @@ from benchmarks.harness import finish, median, notify, parse_options, seconds
 from benchmarks.recommend import Shop
 from trilith.base.clock import SystemClock
 from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
-from trilith.serving.recommend.messages import build_recommend_request
+from trilith.serving.recommend_messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics

@@ -44,7 +44,7 @@ from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.ps.block.codec import decode_block, encode_block
 from trilith.ps.net.selection import apply_selection
-from trilith.serving.recommend.messages import build_recommend_request
+from trilith.serving.recommend_messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica, replication_selection
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog, ImpressionSink

@@ -35,7 +35,7 @@ from benchmarks.other_tree import this_tree, tree_of
 from benchmarks.recommender import log_of
 from trilith.base.clock import SystemClock
 from trilith.serving.config import ImpressionSettings
-from trilith.serving.recommend.messages import build_recommend_request
+from trilith.serving.recommend_messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog, ImpressionSink

@@ -34,10 +34,10 @@ from trilith.model.features.enricher import Examples
 from trilith.ps.block.block import TableDelta
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.names import encode_names
-from trilith.serving.recommend.approximate import IvfIndex
-from trilith.serving.recommend.catalog import ItemCatalog
-from trilith.serving.recommend.factors import ItemFactors
-from trilith.serving.recommend.messages import build_recommend_request
+from trilith.recommend.serving.approximate import IvfIndex
+from trilith.recommend.serving.catalog import ItemCatalog
+from trilith.recommend.serving.factors import ItemFactors
+from trilith.serving.recommend_messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics

@@ -35,10 +35,11 @@ from trilith.engine.engine import Engine
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
-from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
+from trilith.model.deleted_ids import USERS
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.shard.shard import Shard
 from trilith.ps.state.names import filter_name_tables
+from trilith.recommend.model.tables import ITEMS, NEIGHBORS, SEEN
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 from trilith.serving.replica.row_store import make_store_factories

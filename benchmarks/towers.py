@@ -29,8 +29,8 @@ from trilith.base.clock import SystemClock
 from trilith.base.switching import SWITCH_INTERVAL_S
 from trilith.model.batch import Batch
 from trilith.model.fids import IDENTITY_MASK
-from trilith.serving.recommend.messages import build_recommend_request
-from trilith.serving.recommend.towers import build_factoriser
+from trilith.recommend.serving.towers import build_factoriser
+from trilith.serving.recommend_messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.metrics import ServingMetrics

@@ -63,10 +63,10 @@ if TYPE_CHECKING:
     from trilith.serving.exploration.policies import Thompson as Thompson
     from trilith.serving.exploration.policies import Ucb as Ucb
     from trilith.serving.prediction import Prediction as Prediction
-    from trilith.serving.recommend.messages import Between as Between
-    from trilith.serving.recommend.messages import Item as Item
-    from trilith.serving.recommend.messages import Not as Not
-    from trilith.serving.recommend.messages import Recommendation as Recommendation
+    from trilith.serving.recommend_messages import Between as Between
+    from trilith.serving.recommend_messages import Item as Item
+    from trilith.serving.recommend_messages import Not as Not
+    from trilith.serving.recommend_messages import Recommendation as Recommendation
 
     __version__: str
 

@@ -45,8 +45,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import DensePull
     from trilith.ps.shard.spec import ShardSpec
     from trilith.worker.learning.learners import Learner
-    from trilith.worker.learning.retrieval_sampler import Recommends, RetrievalSampler
-    from trilith.worker.learning.step_runner import BatchStep, MakeSteps
+    from trilith.worker.learning.step_runner import BatchStep, MakeSteps, TopKSampler
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.pacing import Pacing
@@ -62,9 +61,8 @@ class ModelParts:
     """The parts of a model that a worker needs besides the Model object (job.model_spec.ModelSpec.parts).
 
     make_steps: Returns the steps that the job's task runs on each batch before training.
-    plans_pushes: Whether those steps compute the whole push, so that the learner only sends it.
-    make_recommender: Creates the object that computes recommendations for the top-k metrics. It is set for a model
-        with serve.recommend (docs/design/retrieval.md#metrics).
+    make_learner: Creates the learner that only sends a push, if those steps compute all of it.
+    make_sampler: Creates the sampler of the top-k metrics for a given k, if the job has serve.recommend.
     stride: The job's model.stride, with which a retrieval loss trains on only one in this many examples, or 1.
     id_rules: The admission rules and TTLs. By default, they are those of `shards`, and apply only to embeddings.
     """
@@ -73,10 +71,15 @@ class ModelParts:
     shards: Sequence[ShardSpec] = ()
     enrichers: Sequence[Enricher] = ()
     make_steps: MakeSteps = supervised_steps
-    plans_pushes: bool = False
-    make_recommender: Callable[[], Recommends] | None = None
+    make_learner: Callable[[RoutingClient, int, StageTimer], Learner] | None = None
+    make_sampler: Callable[[int], TopKSampler] | None = None
     stride: int = 1
     id_rules: IdRules | None = None
+
+    @property
+    def plans_pushes(self) -> bool:
+        """Whether the steps compute the whole push."""
+        return self.make_learner is not None
 
     def make_recent_batches(self, share: float = 1.0) -> RecentBatches:
         """Return an empty buffer for a share of the job's recent examples."""
@@ -109,13 +112,9 @@ class LearnerFactory:
         self.has_large_layers = has_large_layers(parts.shards)
 
         self._item_sampling: BatchStep | None = None
-        self._sampler: RetrievalSampler | None = None
-        if parts.make_recommender is not None:
-            from trilith.worker.learning import retrieval_sampler
-
-            recommender = parts.make_recommender()
-            k = settings.metrics.ndcg_at
-            self._sampler = retrieval_sampler.RetrievalSampler(recommender, k)
+        self._sampler: TopKSampler | None = None
+        if parts.make_sampler is not None:
+            self._sampler = parts.make_sampler(settings.metrics.ndcg_at)
 
     def make_learner(
         self, client: RoutingClient, generation: int = 0, pacing: Pacing = ALONE
@@ -302,10 +301,8 @@ class LearnerFactory:
         settings = self._settings
         stages = self.stages
         model = self._model
-        if self._parts.plans_pushes:
-            from trilith.worker.learning.recommender_learner import RecommenderLearner
-
-            return RecommenderLearner(client, generation, stages)
+        if self._parts.make_learner is not None:
+            return self._parts.make_learner(client, generation, stages)
 
         # `share` is this worker's fraction of the job's stream.
         is_alone = pacing.share == 1

@@ -758,7 +758,9 @@ def _create_context(
         layout=ShardLayout(specs),
         publishing=Publishing(),
         lifecycle=Lifecycle(notify),
-        deletions=DeletionList(store, plan.examples.features),
+        deletions=DeletionList(
+            store, plan.examples.features, [table.name for table in specs[0].tables]
+        ),
         skips=SkipList(store),
         sample=StoredSample(store, specs[0], clock),
     )

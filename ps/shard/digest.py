@@ -12,7 +12,7 @@ from trilith.ps.state.legacy import QUANTILES, width_without_sort_keys
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta
 
-# The prefixes of the state tables that only top-k retrieval reads (model.recommender.retrieval_logs). They are no part of the model.
+# The prefixes of the state tables that only top-k retrieval reads (recommend.model.retrieval_logs). They are no part of the model.
 HAD = "@had"
 DRAWN = "@drawn"
 # The prefix of the dense variables of model.labeling.outliers.

@@ -10,7 +10,7 @@ from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
 from trilith.serving.exploration.messages import set_slate_options
 from trilith.serving.prediction import decode_explanation, decode_prediction
-from trilith.serving.recommend.messages import (
+from trilith.serving.recommend_messages import (
     build_recommend_request,
     decode_items,
     decode_recommendation,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
     from trilith.serving.exploration.policies import Explore
     from trilith.serving.prediction import ExplainedPrediction, Prediction
-    from trilith.serving.recommend.messages import Item, Recommendation, Where
+    from trilith.serving.recommend_messages import Item, Recommendation, Where
     from trilith.serving.requests import CandidateColumns, FeatureValue
 
 __all__ = ["PredictClient", "RetrySettings"]

@@ -42,8 +42,7 @@ from trilith.serving.prediction import (
     encode_explanation,
     encode_version,
 )
-from trilith.serving.recommend.recommender import build_recommender
-from trilith.serving.recommend.request_rules import parse_context_query
+from trilith.serving.recommend_hook import build_recommender, parse_context_query
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
@@ -145,7 +144,7 @@ class ModelHandlers:
         self.recommender = build_recommender(
             predictor, recommend, clock, max_candidates, random_share
         )
-        self.calls = ("Predict",) if self.recommender is None else self.recommender.retriever.calls
+        self.calls = ("Predict",) if self.recommender is None else self.recommender.calls
 
     def start(self, *, wait: bool = False) -> None:
         """Start background work once the replica is ready. With `wait`, block until retrieval works."""
@@ -209,7 +208,7 @@ class ModelHandlers:
 
     def _logged_feature_names(self) -> set[str]:
         """Return the names of the stateful features that this model logs."""
-        if self.recommender is not None and not self.recommender.retriever.logs_features:
+        if self.recommender is not None and not self.recommender.logs_features:
             return set()
         return {
             feature.name

@@ -14,7 +14,7 @@ from trilith.model.loss import LOGISTIC
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import ServingError
 from trilith.serving.predict.query import check_column_count
-from trilith.serving.recommend.messages import (
+from trilith.serving.recommend_messages import (
     build_recommend_request,
     decode_items,
     encode_similar_to,

@@ -6,7 +6,7 @@ from msgspec import Meta, Struct
 
 from trilith.base.rpc.http_calls import Double, Int64
 from trilith.serving.exploration.policies import DEVIATIONS
-from trilith.serving.recommend.messages import Item
+from trilith.serving.recommend_messages import Item
 
 _SCALAR = ["string", "number", "boolean", "null"]
 # Values are validated on use, where the feature's name is known.

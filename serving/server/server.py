@@ -158,7 +158,7 @@ class PredictServer(ModelServer):
         """
         handlers = self._build_handlers(predictor, self._own_handlers.compute_lock, own)
         if own is not None and handlers.recommender is not None:
-            handlers.recommender.items.add_availability_rule(own)
+            handlers.recommender.add_availability_rule(own)
         if predictor.replica is self._predictor.replica and not predictor.replica.ready:
             predictor.replica.when_ready(handlers.start)  # the server's own warm-up covers it
             return handlers

@@ -10,7 +10,7 @@ import xxhash
 
 from trilith.model.columns.canonical import as_string, canonical_text
 from trilith.model.columns.missing import PLACEHOLDERS
-from trilith.model.recommender.logged import AB_ARM, AB_GROUP
+from trilith.model.logged_columns import AB_ARM, AB_GROUP
 from trilith.serving import predict_pb2 as pb
 
 if TYPE_CHECKING:

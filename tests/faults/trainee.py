@@ -24,9 +24,9 @@ from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
 from trilith.model.features.statistics import Statistics
-from trilith.model.recommender.tables import ITEMS
 from trilith.ps.store.lifecycle.maintenance import MaintenancePolicy
 from trilith.ps.stream import display_name
+from trilith.recommend.model.tables import ITEMS
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import Checkpoint

@@ -19,11 +19,11 @@ from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.job.planner import resolve_job_config
 from trilith.job.schema.job_file import load_job
 from trilith.model.columns.packed import unpack_columns
+from trilith.recommend.serving.recommender import Recommender
 from trilith.serving.config import RecommendSettings
 from trilith.serving.predict.query import QueryRules
-from trilith.serving.recommend.messages import build_recommend_request
-from trilith.serving.recommend.recommender import Recommender
-from trilith.serving.recommend.request_rules import parse_context_query
+from trilith.serving.recommend_hook import parse_context_query
+from trilith.serving.recommend_messages import build_recommend_request
 from trilith.serving.starting import start_server
 from trilith.tools.scoring import score
 

@@ -12,14 +12,6 @@ from trilith.base.clock import ManualClock
 from trilith.job import load_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_plan
-from trilith.model.recommender.exposure import (
-    ARRIVALS,
-    OUTCOMES,
-    Exposure,
-    Shown,
-    item_arrival_count,
-)
-from trilith.model.recommender.tables import pack_entries
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, StateUpdate
 from trilith.ps.server.turns import Meeting, TurnOrder
@@ -27,6 +19,14 @@ from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.shard.handle import CompletedCall, ShardHandle
 from trilith.ps.shard.shard import Shard
 from trilith.ps.stream import Span
+from trilith.recommend.model.exposure import (
+    ARRIVALS,
+    OUTCOMES,
+    Exposure,
+    Shown,
+    item_arrival_count,
+)
+from trilith.recommend.model.tables import pack_entries
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop

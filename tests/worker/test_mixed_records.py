@@ -7,7 +7,7 @@ import pytest
 import trilith
 from trilith.base.clock import ManualClock
 from trilith.ingest.log.writer import LogWriter
-from trilith.model.recommender.label_model import LabelModel
+from trilith.recommend.model.label_model import LabelModel
 from trilith.worker.stream.replay import FIRST_REPLAY
 
 pytestmark = pytest.mark.system

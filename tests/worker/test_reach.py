@@ -30,7 +30,7 @@ from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_
 from trilith.cluster.status_page.metrics import JobMetrics
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.joiner.outputs import choose_output_partitions
-from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
+from trilith.model.logged_columns import CATALOG, SOURCE, WAIT
 from trilith.tools.report.outcome import run_results
 from trilith.tools.report.run import Run
 from trilith.tools.report.run_page import build_run_report

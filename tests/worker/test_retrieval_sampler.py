@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.worker.learning.retrieval_sampler import SeenItems
+from trilith.recommend.training.retrieval_sampler import SeenItems
 
 
 def make_seen_items(*batches, most=100):

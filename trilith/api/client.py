@@ -12,7 +12,7 @@ from trilith.ingest.events_service.client import EventsClient
 from trilith.ingest.joiner.spec import ITEMS, REPORT, UNUSED
 from trilith.serving.client import PredictClient
 from trilith.serving.prediction import Prediction
-from trilith.serving.recommend.messages import values_to_strings
+from trilith.serving.recommend_messages import values_to_strings
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.client import Record
     from trilith.ingest.events_service.connection import EventsAddress
     from trilith.serving.exploration.policies import Explore
-    from trilith.serving.recommend.messages import Item, Recommendation, Where
+    from trilith.serving.recommend_messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureValue
 
 

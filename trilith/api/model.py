@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.events import EventChunk
     from trilith.model.models.pytorch.inputs import ModuleInputs
     from trilith.serving.exploration.policies import Explore, Slate
-    from trilith.serving.recommend.messages import Item, Recommendation, Where
+    from trilith.serving.recommend_messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureValue
     from trilith.tools.scoring.records import ExampleReader
 
@@ -295,7 +295,7 @@ class Model:
             >>> best.items, best.reasons
             (('stove',), ('after tent',))
         """
-        from trilith.serving.recommend.messages import build_recommend_request
+        from trilith.serving.recommend_messages import build_recommend_request
 
         recommender = self._require_recommender("recommend")
         # A pandas Series has items() too, but it is a record only if its index holds names.
@@ -338,7 +338,7 @@ class Model:
         page: str = "",
     ) -> Recommendation:
         """Return the k items most similar to one item or several. See recommend() and PredictClient.similar."""
-        from trilith.serving.recommend.messages import build_recommend_request, encode_similar_to
+        from trilith.serving.recommend_messages import build_recommend_request, encode_similar_to
 
         recommender = self._require_recommender("similar")
         request = build_recommend_request(

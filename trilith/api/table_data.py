@@ -34,7 +34,7 @@ from trilith.model.columns.values import to_identifiers
 from trilith.model.features.rows import InputRows
 from trilith.model.features.slates import slate_keys
 from trilith.model.fids import column_fids
-from trilith.model.recommender.events import EventWeights
+from trilith.model.labeling.event_weights import EventWeights
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence

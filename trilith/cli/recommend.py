@@ -21,7 +21,7 @@ from trilith.cli.terminal.access_options import AccessOptions, with_access_optio
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from trilith.serving.recommend.messages import Where
+    from trilith.serving.recommend_messages import Where
 
 # A filter, such as "price<=20", has a name, an operator and a value. A cap, such as "author=2", has a name and a
 # positive integer of at most nine digits.
@@ -192,7 +192,7 @@ def _parse_filters(arguments: Sequence[str]) -> Where:
     """
     from dataclasses import replace
 
-    from trilith.serving.recommend.messages import Between, Not
+    from trilith.serving.recommend_messages import Between, Not
 
     filters: dict[str, Any] = {}
     for text in arguments:

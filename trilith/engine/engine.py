@@ -260,8 +260,9 @@ class Engine:
             deleted_ids.own_row_keys(features, deletions.ids),
             stored_deleted_fids(described, deletions.ids),
         )
+        rule = deleted_ids.find_purge_rule([table.name for table in self.spec.shards[0].tables])
         for shard in self.shards:
-            shard.forget(keys, deleted_ids.USER_TABLES)
+            shard.forget(keys, rule.history_tables)
 
         self.ids.forget(deleted_identities(described, deletions.ids))
         if deletions.ids.keys() & self.spec.train.metrics.group_by:
@@ -293,7 +294,7 @@ class Engine:
         if not pending:
             return
         from trilith.model.combined_keys import combined_steps
-        from trilith.model.deleted_ids import ITEM_TABLES, deleted_fids, purge_steps
+        from trilith.model.deleted_ids import deleted_fids, find_purge_rule
 
         counters: dict[str, TableCounter] = {}
         for name in (table.name for table in self.spec.shards[0].tables):
@@ -307,9 +308,10 @@ class Engine:
             pending,
             lambda tables, slot: [shard.list_fids(tables, slot) for shard in self.shards],
         )
-        histories = purge_steps(
+        rule = find_purge_rule(counters)
+        histories = rule.steps(
             deleted_fids(features, pending),
-            [shard.list_fids(ITEM_TABLES) for shard in self.shards],
+            [shard.list_fids(rule.item_tables) for shard in self.shards],
             counters,
             lambda table, fids: [shard.table(table).pull(fids) for shard in self.shards],
         )

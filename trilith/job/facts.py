@@ -10,9 +10,6 @@ from trilith.base.units import format_duration, format_size
 from trilith.job.schema.operator_sections import AdminSection
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
-from trilith.model.recommender.exposure import ARRIVALS, OUTCOMES, PAGE_ITEMS, VIEWS
-from trilith.model.recommender.label_sums import USER_LABELS
-from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
@@ -108,19 +105,7 @@ def describe_id_name_table(plan: ModelSpec) -> str:
 def describe_recommender(plan: ModelSpec) -> str:
     """Describe the memory of a recommender's state tables, or return "" for another model."""
     sizes = {table.name: _bytes_per_row(table) for table in plan.shards[0].tables}
-    if NEIGHBORS not in sizes:
-        return ""
-
-    # An item has two lists of neighbors: the items that users had after it, and before it.
-    item = (
-        2 * sizes[NEIGHBORS]
-        + sizes[ITEMS]
-        + sizes.get(OUTCOMES, 0)
-        + sizes.get(ARRIVALS, 0) / PAGE_ITEMS
-    )
-    user = sizes[USERS] + sizes.get(VIEWS, 0) + sizes.get(USER_LABELS, 0)
-    seen = f", {sizes[SEEN]:.0f} per pair of a user and an item" if SEEN in sizes else ""
-    return f"up to {item:,.0f} bytes per item, {user:,.0f} per user{seen}, in each replica as well"
+    return plan.retrieval.describe_memory(sizes)
 
 
 def describe_deduplication(plan: ModelSpec) -> str:

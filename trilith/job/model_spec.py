@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, fields, replace
-from functools import partial
 from typing import TYPE_CHECKING, Protocol, Self
 
-from trilith.base.clock import Clock, SystemClock
 from trilith.job.model_recipe import ModelRecipe, TrainingMode
 from trilith.job.tasks.task import Task
 from trilith.model.features.vector import EncodedText
@@ -16,8 +14,10 @@ from trilith.ps.store.description import ModelDescription, describe_model
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from trilith.base.clock import Clock
     from trilith.job.data_sample import DataSample
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.tasks.retrieval import Retrieval
     from trilith.model.assembly.assemble import ExampleSpec
     from trilith.model.model import Model
     from trilith.ps.shard.spec import ShardSpec
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.removals.skips import SkipHistory
     from trilith.serving.config import RecommendSettings
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.recommend.in_training import TrainingRecommender
     from trilith.serving.replica.replica import Replica
     from trilith.serving.replica.weights import WeightSource
     from trilith.worker.learner_factory import ModelParts
@@ -112,6 +111,10 @@ class ModelSpec:
         )
 
     @property
+    def retrieval(self) -> Retrieval:
+        return self.task.retrieval(self.examples.features)
+
+    @property
     def needs_local_shard(self) -> bool:
         """Whether the model needs a single shard in the worker's process.
 
@@ -156,20 +159,14 @@ class ModelSpec:
         from trilith.worker.learner_factory import ModelParts
 
         features = self.examples.features
-        task = self.task
-        # A recommender or feed computes its top-k metrics as part of training. Only other models need a separate
-        # recommender for these metrics.
-        recommend = None if task.plans_pushes else self.recommend
-        return ModelParts(
+        general = ModelParts(
             features.layout,
             self.shards,
             features.enrichers,
-            task.batch_steps(features),
-            task.plans_pushes,
-            partial(self._make_recommender, recommend) if recommend else None,
-            features.stride or 1,
-            self.id_rules(),
+            stride=features.stride or 1,
+            id_rules=self.id_rules(),
         )
+        return self.retrieval.worker_parts(self, general)
 
     def id_rules(self) -> IdRules:
         """Return the admission rules and TTLs that a worker applies. A stored model may apply them only to embeddings."""
@@ -180,19 +177,6 @@ class ModelSpec:
         draws_negatives = bool(self.builder and self.builder.job.settings.drawn_negatives)
         return IdRules.of_all_state(
             self.shards, self.examples.features, draws_negatives=draws_negatives
-        )
-
-    def _make_recommender(self, settings: RecommendSettings) -> TrainingRecommender:
-        """Return the recommender for the top-k metrics of a model that retrieves by its embeddings."""
-        from trilith.serving.recommend.in_training import TrainingRecommender
-
-        return TrainingRecommender(
-            self.examples.features,
-            self.make_model,
-            self.shards,
-            settings,
-            SystemClock(),
-            is_strict=self.recipe.checks_towers,
         )
 
     def predictor(

@@ -28,7 +28,7 @@ from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.recipe.objective import with_objectives
 from trilith.job.recipe.recommender import (
     with_item_attributes,
-    with_task_tables,
+    with_retrieval_tables,
 )
 from trilith.job.recipe.removed_inputs import with_removed_inputs
 from trilith.job.recipe.resolve import resolve_recipe, stored_recipe
@@ -211,7 +211,7 @@ class JobSpecBuilder:
             resolve_negative_sampling(job, recipe),
             checks,
             served=self.served,
-            impressions=task.impression_reader(model),
+            impressions=task.retrieval(features).impression_reader(model),
             # A joiner always writes binary labels as 0 and 1, so its examples need no inferred encoding.
             encodings={} if job.settings.join else recipe.labels.value or {},
             availability=resolve_availability(job, features),
@@ -255,10 +255,12 @@ class _ShardFactory:
         if len(features.tables) > 1:
             require_compatible(self.defaults.job.document, "several tables")
         specs = build_shard_specs(self.defaults, features, model, shards)
-        specs = with_task_tables(task_of(self.defaults.job), specs, features, model)
+        retrieval = task_of(self.defaults.job).retrieval(features)
+        specs = with_retrieval_tables(retrieval, specs, model)
         return with_state_tables(
             specs,
             features,
+            retrieval.logs(),
             self.unique,
             self.defaults.learned,
             follows_ids=self.defaults.recipe.state_follows_ids,

@@ -46,7 +46,7 @@ _FLOAT_BITS = 32
 def combined_steps(
     features: FeatureSpec, ids: Mapping[str, U64], list_fids: ListFids
 ) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
-    """Yield tables, and chunks of the candidate keys to remove from them, like deleted_ids.purge_steps().
+    """Yield tables, and chunks of the candidate keys to remove from them, like PurgeRule.steps().
 
     ids: The deleted identities, by column.
     """

@@ -2,35 +2,21 @@
 
 `ids` always maps a column to sorted identities, as in ps.deletions.Deletions.
 
-An identity is the low 48 bits of a feature ID, whose high 16 bits are its slot. Rows are keyed in two ways. An ID's own
-rows have keys that follow from that ID alone. A recommender's pair rows have a hash of a user and an item as their key,
-so they are found by hashing the user with each item in the user's history. If that history is incomplete, every known
-item is tried.
-
-A guest is a user who has not logged in. Its trail consists of pair rows too, with event numbers from 0 in place of items.
+An identity is the low 48 bits of a feature ID, whose high 16 bits are its slot. An ID's *own rows* have keys that follow
+from that ID alone. A PurgeRule finds its other rows.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
+from trilith.base.hooks import Hook
 from trilith.model.columns.missing import MissingStrings
 from trilith.model.features import Categorical, MultiValued, Numeric
 from trilith.model.features.rows import InputRows
 from trilith.model.fids import IDENTITY_MASK, column_fids, slot_prefix
-from trilith.model.recommender.exposure import CLICKED, OUTCOMES, VIEWS
-from trilith.model.recommender.requests import Requests
-from trilith.model.recommender.tables import (
-    ITEMS,
-    LOGINS,
-    SEEN,
-    TRAILS,
-    USERS,
-    hash_id_pairs,
-    hidden_item_fids,
-)
 from trilith.ps.deletions import is_among, sorted_union
 from trilith.ps.store.formats.rows import mix64
 
@@ -39,21 +25,62 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.model.features import FeatureSpec
     from trilith.ps.status import TableCounter
 
-# The keys of PAIR_TABLES are hashes of a user and an item. The other tables list these users and items.
-PAIR_TABLES = SEEN, CLICKED, TRAILS
-USER_TABLES = (USERS, VIEWS, LOGINS)
-ITEM_TABLES = (ITEMS, OUTCOMES)
+# The tables of users' histories, which only a job that recommends has. They tell a checkpoint's PurgeRule.
+USERS = "@users"
+VIEWS = "@views"
 _IDENTITY = np.uint64(IDENTITY_MASK)
 _NONE = np.empty(0, np.uint64)
-# The search of a guest's trail covers the event numbers below this limit.
-_TRAIL_EVENTS = 1 << 16
-# Keys are produced in chunks, which bounds their memory.
-_CHUNK_KEYS = 1 << 18
-_CHUNK_USERS = 1 << 11
+
+
+class PurgeRule:
+    """Finds a deleted user's rows whose keys do not follow from its ID alone. This base class has no such rows.
+
+    history_tables: The tables whose rows lead to those keys. They must keep a user's rows until the search has read them.
+    item_tables: The tables that list the items, with which a user may have further rows.
+    """
+
+    history_tables: tuple[str, ...] = ()
+    item_tables: tuple[str, ...] = ()
+
+    def history_keys(self, fids: U64) -> U64:
+        """Return the keys that users have in `history_tables`, which include their feature IDs."""
+        return fids
+
+    def steps(
+        self,
+        fids: U64,
+        items: Iterable[U64],
+        tables: Mapping[str, TableCounter],
+        read: Callable[[str, U64], Iterable[F32]],
+    ) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
+        """Yield tables, and chunks of the users' keys in them. The last step has `history_tables`.
+
+        The chunks are computed lazily with `read`, so the caller must consume them before it deletes the histories.
+
+        fids: The feature IDs of the deleted users.
+        items: The keys of `item_tables`, which are tried only for users whose histories lack some of their items.
+        tables: The counters of each of the model's tables, summed over the shards, by its name.
+        read: Returns each shard's rows of a table, with zeros for missing rows.
+        """
+        del items, tables, read
+        yield self.history_tables, [self.history_keys(fids)]
+
+
+def find_purge_rule(tables: Collection[str]) -> PurgeRule:
+    """Return the rule for a model with these tables.
+
+    The tables decide, because a job that no longer recommends keeps its histories until they expire.
+    """
+    has_histories = USERS in tables or VIEWS in tables
+    return _recommender_rule() if has_histories else PurgeRule()
+
+
+def _recommender_rule() -> PurgeRule:
+    return cast("PurgeRule", Hook.PURGE_RULE.load()())
 
 
 def deleted_fids(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
@@ -88,8 +115,8 @@ def ids_read_as_numbers(features: FeatureSpec) -> Iterator[tuple[Numeric, str]]:
 def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
     """Return the sorted keys, in any table, of the rows that belong to one deleted ID alone."""
     fids = deleted_fids(features, ids)
-    # Besides the ID itself, the keys are that of its hidden items, its salted keys in enrichers, and its label counts.
-    keys = [fids, hidden_item_fids(fids)]
+    # Besides the ID itself, the keys are those of its histories, its salted keys in enrichers, and its label counts.
+    keys = [fids if features.recommended is None else _recommender_rule().history_keys(fids)]
     slots = {feature.name: feature.slot for feature in features.fid_features}
     for enricher in features.enrichers:
         for name, salt in enricher.salted_keys:
@@ -103,87 +130,6 @@ def own_row_keys(features: FeatureSpec, ids: Mapping[str, U64]) -> U64:
 def label_count_keys(fids: U64) -> U64:
     """Return the keys of the pair counts that have a single ID."""
     return (fids & ~_IDENTITY) | (mix64(mix64(fids)) & _IDENTITY)
-
-
-def purge_steps(
-    fids: U64,
-    items: Iterable[U64],
-    tables: Mapping[str, TableCounter],
-    read: Callable[[str, U64], Iterable[F32]],
-) -> Iterator[tuple[Collection[str], Iterable[U64]]]:
-    """Yield tables, and chunks of the users' keys in them. Histories come last, because they list the pairs.
-
-    The chunks are computed lazily with `read`, so the caller must consume them before it deletes the histories.
-
-    fids: The feature IDs of the deleted users.
-    tables: The counters of each of the model's tables, summed over the shards, by its name.
-    items: The keys of ITEM_TABLES, which are tried only for users whose histories lack some of their items.
-    read: Returns each shard's rows of a table, with zeros for missing rows.
-    """
-    owners = np.append(fids, hidden_item_fids(fids))
-    if len(fids) and any(name in tables for name in PAIR_TABLES):
-        yield PAIR_TABLES, _pair_row_keys(owners, items, tables, read)
-    yield USER_TABLES, [owners]
-
-
-def _pair_row_keys(
-    fids: U64,
-    items: Iterable[U64],
-    tables: Mapping[str, TableCounter],
-    read: Callable[[str, U64], Iterable[F32]],
-) -> Iterator[U64]:
-    """Yield the keys that some users may have in PAIR_TABLES. These keys are hashes, so they must be recomputed."""
-    has_trails = TRAILS in tables
-    # A user's row in USERS lists the items of its pairs in SEEN, and its row in VIEWS lists those in CLICKED.
-    history_tables = [
-        history for pairs, history in ((SEEN, USERS), (CLICKED, VIEWS)) if pairs in tables
-    ]
-
-    incomplete = [_NONE]  # the users whose histories lack some of their items
-    if _may_have_lost_histories(tables):
-        incomplete.append(fids)  # even a stored history may have started after such a loss
-    for users in np.array_split(fids, len(fids) // _CHUNK_USERS + 1):
-        for table in history_tables:
-            for rows in read(table, users):
-                histories = Requests.from_rows(users, np.zeros(len(users)), rows.copy())
-                has_item = histories.items >= 0
-                yield _pair_keys(users.repeat(has_item.sum(axis=1)), histories.items[has_item])
-                if has_trails:
-                    yield _trail_keys(users, histories.events)
-                incomplete.append(users[histories.forgotten > 0])
-        if has_trails:
-            # A login empties the guest's history. A guest has logged in if any bit of its row in LOGINS is set.
-            incomplete += [users[rows.view(np.uint32).any(axis=1)] for rows in read(LOGINS, users)]
-
-    # Pair those users with every item, and with every event number.
-    incomplete_users = np.unique(np.concatenate(incomplete))
-    # Without trails, the single number 0 keeps `partners` from being empty.
-    event_numbers = np.arange(_TRAIL_EVENTS if has_trails else 1, dtype=np.uint64)
-    partners = np.unique(np.concatenate([event_numbers, *items]) & _IDENTITY).astype(np.int64)
-    users_per_chunk = max(1, _CHUNK_KEYS // len(partners))
-    for first in range(0, len(incomplete_users), users_per_chunk):
-        chunk = incomplete_users[first : first + users_per_chunk]
-        yield _pair_keys(chunk[:, None], partners).ravel()
-
-
-def _may_have_lost_histories(tables: Mapping[str, TableCounter]) -> bool:
-    """Return whether a full table has ever evicted or refused a user's history, whose pairs may then remain."""
-    counters = (tables[name] for name in USER_TABLES if name in tables)
-    return any(counter.rows_evicted or counter.occurrences_refused for counter in counters)
-
-
-def _trail_keys(guests: U64, events: I64) -> U64:
-    """Return the keys of the events 0 to events[i] - 1 of each guest i."""
-    counts = np.minimum(events, _TRAIL_EVENTS)
-    starts = counts.cumsum() - counts
-    # For example, the counts [2, 3] give the event numbers [0, 1, 0, 1, 2].
-    event_numbers = np.arange(counts.sum()) - starts.repeat(counts)
-    return _pair_keys(guests.repeat(counts), event_numbers)
-
-
-def _pair_keys(users: U64, items: I64) -> U64:
-    """Return the key of each pair, which is the hash of the pair in the user's slot. The arrays broadcast."""
-    return hash_id_pairs(users, items) | (users & ~_IDENTITY)
 
 
 def deleted_record_mask(columns: pa.RecordBatch, ids: Mapping[str, U64]) -> Bool:

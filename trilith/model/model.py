@@ -122,6 +122,18 @@ class OwnLossModel(Model, Protocol):
 
 
 @runtime_checkable
+class HasScorer(Protocol):
+    """A model that retrieves its own candidates. It may hold another model, the scorer, which predicts their labels."""
+
+    scorer: Model | None
+
+
+def find_scorer(model: Model) -> Model | None:
+    """Return the model that predicts a job's labels. That is the job's model itself, unless it holds a scorer."""
+    return model.scorer if isinstance(model, HasScorer) else model
+
+
+@runtime_checkable
 class ModuleCore(Protocol):
     """A core model that runs a PyTorch module.
 

@@ -26,9 +26,8 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Gradients, Inputs
 from trilith.model.features import FeatureLayout
 from trilith.model.labeling.outliers import extremes_variable_shapes
-from trilith.model.model import LayeredModel, ModuleCore
+from trilith.model.model import LayeredModel, ModuleCore, find_scorer
 from trilith.model.models.linear import LINEAR
-from trilith.model.models.recommender import RecommenderCore
 from trilith.model.models.scratch import SavedForward
 from trilith.model.products import FLOAT32, LayerProducts
 from trilith.model.stages.floor import FloorStage
@@ -413,6 +412,6 @@ def _build_output_stages(
 
 def find_module_core(model: Model) -> ModuleCore | None:
     """Return the core of a model or of a feed's scorer, if it runs a PyTorch module."""
-    scorer = model.scorer if isinstance(model, RecommenderCore) else model
+    scorer = find_scorer(model)
     core: object = scorer.core if isinstance(scorer, Pipeline) else scorer
     return core if isinstance(core, ModuleCore) else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from trilith.worker.stream.pacing import ALONE
 
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from trilith.ps.client import RoutingClient
     from trilith.worker.learning.id_rules import IdRules
     from trilith.worker.learning.learners import BatchOutcome, Learner, Ready
-    from trilith.worker.learning.retrieval_sampler import RetrievalSampler
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.pacing import Pacing
     from trilith.worker.stream.waiting_folder import WaitingFolder
@@ -25,6 +24,14 @@ if TYPE_CHECKING:
     # A step may read the shards, but never changes them. It adds its updates to the batch that it returns.
     BatchStep = Callable[[Ready], Ready]
     MakeSteps = Callable[["StepContext"], Sequence[BatchStep]]
+
+
+class TopKSampler(Protocol):
+    """Computes recommendations for the top-k metrics (docs/design/retrieval.md#metrics). It outlives an assignment."""
+
+    def attach_sample(self, client: RoutingClient, ready: Ready) -> Ready:
+        """Return the batch with recommendations for some of its examples in `sample`."""
+        ...
 
 
 class StepContext(NamedTuple):
@@ -51,7 +58,7 @@ class StepContext(NamedTuple):
     client: RoutingClient
     needs_lookups: bool
     in_flight: Sequence[Ready]
-    sampler: RetrievalSampler | None
+    sampler: TopKSampler | None
     id_rules: IdRules
     evicts: bool
 

@@ -20,7 +20,7 @@ from trilith.ingest.stream.joiner_marks import FINAL_LABEL, tally_kinds
 from trilith.model.columns.arrow import dictionary_encode
 from trilith.model.columns.values import to_identifiers
 from trilith.model.fids import column_fids
-from trilith.model.recommender.logged import AB_ARM, AB_GROUP, CATALOG, SOURCE, WAIT
+from trilith.model.logged_columns import AB_ARM, AB_GROUP, CATALOG, SOURCE, WAIT
 from trilith.model.record_kinds import Kind, is_kind
 from trilith.worker.metrics import traffic
 from trilith.worker.metrics.distinct import DistinctCount

@@ -14,7 +14,7 @@ from trilith.ingest.stream.joiner_marks import final_label_mask
 from trilith.model.columns.arrow import dictionary_encode, to_simplest_type
 from trilith.model.columns.values import as_strings
 from trilith.model.labeling.labels import binary_labels
-from trilith.model.recommender.logged import AB_ARM, AB_GROUP
+from trilith.model.logged_columns import AB_ARM, AB_GROUP
 from trilith.worker.metrics.jackknife import leave_one_out_sums, student_t_quantile
 from trilith.worker.metrics.reach import numeric_column
 from trilith.worker.metrics.traffic import GROUPS, weighted_sums

@@ -18,7 +18,7 @@ from trilith.ingest.joiner.spec import ITEM
 from trilith.model.columns.arrow import dictionary_encode, to_string_list
 from trilith.model.columns.numbers import parse_numbers
 from trilith.model.columns.values import as_strings
-from trilith.model.recommender.logged import CATALOG, SOURCE, WAIT
+from trilith.model.logged_columns import CATALOG, SOURCE, WAIT
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -48,7 +48,7 @@ class _Catalog(NamedTuple):
 
 
 class Reach:
-    """Mergeable counts of the columns that model.recommender.logged names. Not thread-safe.
+    """Mergeable counts of the columns that model.logged_columns names. Not thread-safe.
 
     An item is identified by a hash in [0, 1). Shown items are sampled by keeping the hashes below a limit (a
     theta sketch, Dasgupta et al. 2016). Unlike HyperLogLog, such a sample can drop the items that have expired.

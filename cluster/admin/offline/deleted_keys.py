@@ -13,14 +13,11 @@ from trilith.base.metrics import sum_records
 from trilith.job.recipe.stored_features import rebuild_features
 from trilith.model.combined_keys import combined_steps
 from trilith.model.deleted_ids import (
-    ITEM_TABLES,
-    USER_TABLES,
+    find_purge_rule,
     label_count_keys,
     own_row_keys,
-    purge_steps,
 )
 from trilith.model.fids import IDENTITY_BITS
-from trilith.model.recommender.tables import hidden_item_fids
 from trilith.ps.deletions import is_among, sorted_union
 from trilith.ps.status import TableCounter
 from trilith.ps.store.merging.erasure import row_files
@@ -33,6 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
     from trilith.base.arrays import F32, U64
+    from trilith.model.deleted_ids import PurgeRule
     from trilith.model.features import FeatureSpec
     from trilith.ps.deletions import Deletions
     from trilith.ps.store.location import Location
@@ -77,23 +75,22 @@ def find_deleted_keys(
     described = manifest.description.features
     features = _try_rebuild_features(location, manifest)
     fids = stored_deleted_fids(described, deletions.ids)
-    own = [fids, hidden_item_fids(fids), label_count_keys(fids)]
+    rule = find_purge_rule(manifest.description.tables)
+    own = [rule.history_keys(fids), label_count_keys(fids)]
     if features is not None:
         own.append(own_row_keys(features, deletions.ids))
 
     combined = [NO_KEYS]
     if pending := deletions.pending:
         users = stored_deleted_fids(described, pending)
-        rows = _StoredRows(
-            location, files, sorted_union(users, hidden_item_fids(users)), on_progress
-        )
+        rows = _StoredRows(location, files, rule, users, on_progress)
         counters = _table_counters(location, manifest)
-        steps = purge_steps(users, rows.list_fids(ITEM_TABLES), counters, rows.read)
+        steps = rule.steps(users, rows.list_fids(rule.item_tables), counters, rows.read)
         if features is not None:
             steps = chain(combined_steps(features, pending, rows.list_fids), steps)
 
         for tables, chunks in steps:
-            if tables != USER_TABLES:  # the histories are own rows
+            if tables != rule.history_tables:  # the histories are own rows
                 combined += rows.select_stored(tables, chunks)
 
     return DeletedKeys(
@@ -134,6 +131,7 @@ class _StoredRows:
         self,
         location: Location,
         files: Iterable[RowFile],
+        rule: PurgeRule,
         users: U64,
         on_progress: Callable[[], None],
     ) -> None:
@@ -143,10 +141,14 @@ class _StoredRows:
         # By table: the keys and the rows of the users' histories in each piece.
         self._histories: dict[str, list[tuple[U64, F32]]] = defaultdict(list)
 
+        history_keys = rule.history_keys(users)
         for file in files:
             for table, rows in file.read(location):
                 self._add_keys(table, rows.fids.copy())
-                if table in USER_TABLES and (is_user := np.isin(rows.fids, users)).any():
+                if (
+                    table in rule.history_tables
+                    and (is_user := np.isin(rows.fids, history_keys)).any()
+                ):
                     self._histories[table].append((rows.fids[is_user], rows.weights[is_user]))
                 on_progress()
 

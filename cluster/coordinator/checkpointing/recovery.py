@@ -176,7 +176,7 @@ def check_plan[AnyConfig: JobConfig](
                     plan.source.check_stream_ids(stream_ids, manifest.positions)
         fitted = replace(fitted, changes=tuple(messages))
 
-    if fitted.plan.parts().make_recommender:
+    if fitted.plan.parts().make_sampler:
         has_module = bool(fitted.plan.shards[0].trace)
         check = _check_towers if has_module else _check_recommender
         check(ModelSpec.of(fitted.plan))
@@ -184,8 +184,8 @@ def check_plan[AnyConfig: JobConfig](
 
 
 def _check_recommender(spec: ModelSpec) -> None:
-    if make_recommender := spec.parts().make_recommender:
-        make_recommender()
+    if make_sampler := spec.parts().make_sampler:
+        make_sampler(spec.train.metrics.ndcg_at)
 
 
 @runs_module

@@ -11,7 +11,7 @@ from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.cluster.coordinator.reports import RemainingData
 from trilith.model.columns.missing import MissingStrings
-from trilith.model.deleted_ids import ITEM_TABLES
+from trilith.model.deleted_ids import find_purge_rule
 from trilith.model.features.statistics import Statistics
 from trilith.model.fids import is_anonymous, text_identities
 from trilith.ps.state.label_counts import PAIRS
@@ -46,7 +46,8 @@ def resolve_ids(
         names = ", ".join(categorical) or "none"
         raise SpecError(f"{feature!r} is not a categorical feature; give one of: {names}")
 
-    item_tables = [model.tables[name] for name in model.tables.keys() & ITEM_TABLES]
+    rule = find_purge_rule(model.tables)
+    item_tables = [model.tables[name] for name in model.tables.keys() & rule.item_tables]
     is_in_item_table = any(categorical[feature].slot in table.slots for table in item_tables)
     if feature in _item_features(definition) or is_in_item_table:
         raise SpecError(f"{feature!r} belongs to the recommended items; withdraw an item instead")

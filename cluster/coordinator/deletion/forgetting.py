@@ -20,7 +20,7 @@ from trilith.cluster.coordinator.shards.leader_calls import call_all_leaders
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.engine.saved_ids import erase_saved_ids
 from trilith.model.combined_keys import combined_steps
-from trilith.model.deleted_ids import ITEM_TABLES, USER_TABLES, deleted_fids, purge_steps
+from trilith.model.deleted_ids import deleted_fids
 from trilith.ps.deletions import is_among
 from trilith.ps.shard.layer_sync import Layers
 from trilith.ps.status import TableCounter
@@ -86,7 +86,8 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
     with paused_workers(job, "forget", _PAUSE_WORKERS_S):  # 2
         pass
 
-    items = call_all_leaders(job, "list items", lambda port: port.list_fids(ITEM_TABLES))
+    rule = job.deletions.purge_rule
+    items = call_all_leaders(job, "list items", lambda port: port.list_fids(rule.item_tables))
     counters = _table_counters(job)
     features = job.plan.examples.features
     described = job.layout.specs[0].features
@@ -100,15 +101,15 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
 
     steps = [
         *combined_steps(features, pending, list_fids),
-        *purge_steps(users, items, counters, read),
+        *rule.steps(users, items, counters, read),
     ]
     # The leaders know only the job's current features, but a removed one keeps its rows until it is reset.
     of_removed_features = np.setdiff1d(stored_deleted_fids(described, pending), users)
     if len(of_removed_features):
         steps.insert(0, ([*counters], [of_removed_features]))
 
-    # Each step names some tables, and the keys to remove from them. The last step has USER_TABLES, the histories.
-    # They go last, because purge_steps() reads them to find the users' pairs.
+    # Each step names some tables, and the keys to remove from them. The last step has the histories.
+    # They go last, because the rule reads them to find the users' pairs.
     for step_tables, chunks in steps:
         for keys in chunks:
             with checkpoints.block_checkpoints():  # 3
@@ -124,7 +125,7 @@ def purge(job: CoordinatorContext, checkpoints: Checkpoints, *, may_save: bool) 
 
             if job.leaders.routing_table.version != routing_version:
                 return  # a new leader may still have the rows
-            if step_tables == USER_TABLES:  # 4
+            if step_tables == rule.history_tables:  # 4
                 job.sample.save()
                 if job.plan.store:
                     erase_saved_ids(job.store.require_store("forget").location, described, pending)

@@ -7,10 +7,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
+from trilith.model.deleted_ids import find_purge_rule, own_row_keys
 from trilith.ps.deletions import NO_DELETIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
     from trilith.base.arrays import U64
     from trilith.cluster.coordinator.state.store import JobStore
@@ -24,9 +25,10 @@ _LOCK_S = 10.0
 class DeletionList:
     """The deleted IDs of a job. Thread-safe. Changes raise JobBusyError or StoreError."""
 
-    def __init__(self, store: JobStore, features: FeatureSpec) -> None:
+    def __init__(self, store: JobStore, features: FeatureSpec, tables: Collection[str]) -> None:
         self._store = store
         self._features = features
+        self.purge_rule = find_purge_rule(tables)
         self._lock = threading.Lock()
         self.current = NO_DELETIONS
         # A write that fails may still take effect, so its version is not used again.
@@ -62,10 +64,9 @@ class DeletionList:
         """Make a shard's leader remove the deleted IDs' own rows, now and before each later model version.
 
         An ID's own rows are those whose keys follow from that ID alone, such as its embedding. The leader spares
-        USER_TABLES, which hold the users' histories. A later purge reads them to find the rows of (user, item) pairs, and
-        then removes them too (model.deleted_ids.purge_steps).
+        the users' histories. A later purge reads them to find the rows of (user, item) pairs, and
+        then removes them too (PurgeRule.steps).
         """
         if ids := self.current.ids:
-            from trilith.model.deleted_ids import USER_TABLES, own_row_keys
-
-            leader.forget(self._store.term, own_row_keys(self._features, ids), USER_TABLES)
+            keys = own_row_keys(self._features, ids)
+            leader.forget(self._store.term, keys, self.purge_rule.history_tables)

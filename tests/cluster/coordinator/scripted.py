@@ -115,7 +115,7 @@ class Job:
             Lifecycle(self.notify),
             CodeVersionCheck("code", self.notify),
         )
-        self.deletions = DeletionList(self.store, None)
+        self.deletions = DeletionList(self.store, None, ())
         self.skips = SkipList(self.store)
         self.sample = StoredSample(self.store, None, clock)
         self.fanout = self.saving = Fanout()

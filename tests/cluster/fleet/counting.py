@@ -8,14 +8,15 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from trilith.model.deleted_ids import USERS
 from trilith.model.fids import integer_fids, slot_prefix
-from trilith.model.recommender.kernels.merges import HISTORY_EVENTS
-from trilith.model.recommender.tables import ITEMS, USERS, as_float64
 from trilith.ps.client import RoutingClient
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.reading.restore import restore_shards
 from trilith.ps.store.removals.ranges import union_ranges
+from trilith.recommend.model.kernels.merges import HISTORY_EVENTS
+from trilith.recommend.model.tables import ITEMS, as_float64
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator

@@ -15,10 +15,10 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.job.planner import resolve_plan
-from trilith.model.recommender.tables import ITEMS
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.resume import ResumeSpec
+from trilith.recommend.model.tables import ITEMS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

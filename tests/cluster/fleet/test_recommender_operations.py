@@ -22,9 +22,9 @@ from trilith import Client
 from trilith.base.errors import TrilithError
 from trilith.cluster.fleet.ray.names import NAMESPACE, instance_name, member_name
 from trilith.model.fids import IDENTITY_MASK
-from trilith.model.recommender.exposure import OUTCOMES, Outcomes
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
+from trilith.recommend.model.exposure import OUTCOMES, Outcomes
 from trilith.serving.client import PredictClient
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]

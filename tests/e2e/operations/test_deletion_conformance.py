@@ -80,7 +80,7 @@ JOBS = {
     | {
         "model": {
             "kind": "torch",
-            "module": "tests.model.recommender.scorers:Product",
+            "module": "tests.recommend.model.scorers:Product",
             "served_by": "torch",
         }
     },

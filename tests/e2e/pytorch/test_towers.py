@@ -23,9 +23,9 @@ from trilith.job.model_recipe import ModelRecipe
 from trilith.job.planner import resolve_plan
 from trilith.model.errors import ModelOptionsError
 from trilith.ps.store.records.serving_record import ModelSource
+from trilith.recommend.serving.embedded import EmbeddingRetriever
+from trilith.recommend.serving.in_training import TrainingRecommender
 from trilith.serving.client import PredictClient
-from trilith.serving.recommend.embedded import EmbeddingRetriever
-from trilith.serving.recommend.in_training import TrainingRecommender
 from trilith.serving.replica.served_blocks import build_replica
 
 pytest.importorskip("torch")
@@ -157,7 +157,7 @@ def test_vectors_follow_the_layers_a_rollback_and_a_promotion(tmp_path):
 
 
 def test_a_request_recomputes_stale_vectors_until_the_sweep_has_passed(model, monkeypatch):
-    monkeypatch.setattr("trilith.serving.recommend.embedded._RECOMPUTED_SHARE", 1)
+    monkeypatch.setattr("trilith.recommend.serving.embedded._RECOMPUTED_SHARE", 1)
     engine, clock = model._require_engine("the test"), ManualClock()
     replica = build_replica(engine.spec.shards, clock)
     replica.apply(engine.shards[0].export(0))

@@ -17,9 +17,8 @@ from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
 from trilith.model.features.entries import fids_to_values
 from trilith.serving.predict.query import QueryRules
-from trilith.serving.recommend.messages import Between, Not, build_recommend_request
-from trilith.serving.recommend.recommender import build_recommender
-from trilith.serving.recommend.request_rules import parse_context_query
+from trilith.serving.recommend_hook import build_recommender, parse_context_query
+from trilith.serving.recommend_messages import Between, Not, build_recommend_request
 
 pytestmark = pytest.mark.system
 

@@ -21,11 +21,11 @@ from tests.e2e.retrieval.test_recommender import (
 from tests.e2e.serving import serving
 from trilith.cli.admin.app import app as ps_admin
 from trilith.job.recipe.defaults import Defaults
-from trilith.model.recommender.clicks import ClickModel
-from trilith.model.recommender.requests import Requests
-from trilith.model.recommender.sources import Habits
-from trilith.model.recommender.tables import USERS
-from trilith.model.recommender.updates import _sample_visits
+from trilith.model.deleted_ids import USERS
+from trilith.recommend.model.clicks import ClickModel
+from trilith.recommend.model.requests import Requests
+from trilith.recommend.model.sources import Habits
+from trilith.recommend.model.updates import _sample_visits
 from trilith.serving.client import PredictClient
 
 HOUR_S = 3_600

@@ -27,7 +27,7 @@ from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import ModelSource
-from trilith.serving.recommend import served_items
+from trilith.recommend.serving import served_items
 
 pytestmark = pytest.mark.system
 

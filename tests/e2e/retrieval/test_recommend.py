@@ -34,13 +34,13 @@ from trilith.cli.app import app
 from trilith.job import load_job, parse_job
 from trilith.job.errors import JobFileError
 from trilith.job.planner import resolve_plan
+from trilith.recommend.serving.recommender import Recommender
 from trilith.serving.client import PredictClient
 from trilith.serving.config import RecommendSettings
 from trilith.serving.errors import RequestRefusedError
 from trilith.serving.predict.query import QueryRules
-from trilith.serving.recommend.messages import build_recommend_request
-from trilith.serving.recommend.recommender import Recommender
-from trilith.serving.recommend.request_rules import parse_context_query
+from trilith.serving.recommend_hook import parse_context_query
+from trilith.serving.recommend_messages import build_recommend_request
 from trilith.tools.load.synthetic import SyntheticRequests
 
 pytestmark = pytest.mark.system

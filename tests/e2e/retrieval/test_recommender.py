@@ -20,8 +20,9 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
+from trilith.model.deleted_ids import USERS
 from trilith.model.fids import make_fid
-from trilith.model.recommender.tables import ITEMS, NEIGHBORS, SEEN, USERS
+from trilith.recommend.model.tables import ITEMS, NEIGHBORS, SEEN
 from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.system

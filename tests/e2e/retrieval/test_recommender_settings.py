@@ -14,8 +14,8 @@ from trilith.base.errors import IncompatibleModelError
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.model.recommender.ranker import RANKER
 from trilith.ps.store.resume import ResumeSpec
+from trilith.recommend.model.ranker import RANKER
 from trilith.serving.client import PredictClient
 
 pytestmark = pytest.mark.system

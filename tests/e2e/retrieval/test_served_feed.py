@@ -22,7 +22,7 @@ from trilith.cli.app import app
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.model.assembly.assemble import concat_batches
-from trilith.worker.learning import feed_scorer
+from trilith.recommend.training import feed_scorer
 
 pytestmark = pytest.mark.system
 

@@ -13,7 +13,7 @@ from trilith.cli.app import app
 from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
-from trilith.worker.learning import retrieval_sampler
+from trilith.recommend.training import retrieval_sampler
 
 pytestmark = pytest.mark.system
 

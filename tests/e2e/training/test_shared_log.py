@@ -20,9 +20,9 @@ from trilith.cluster.coordinator.partitions.sharing import Sharing
 from trilith.job import load_job
 from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_plan
-from trilith.model.recommender.exposure import OUTCOMES, Exposure, item_arrival_count
 from trilith.ps.client import RoutingClient
 from trilith.ps.shard.shard import Shard
+from trilith.recommend.model.exposure import OUTCOMES, Exposure, item_arrival_count
 from trilith.worker.accounting.quarantine import Quarantine
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop

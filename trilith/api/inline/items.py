@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.api.errors import warn
 from trilith.ingest.events_service.item_records import ItemRecords
 from trilith.ps.withdrawals import WithdrawalChange
-from trilith.serving.recommend.messages import values_to_strings
+from trilith.serving.recommend_messages import values_to_strings
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -12,8 +12,8 @@ from trilith.base.errors import SpecError
 from trilith.ingest.errors import RecordsError
 from trilith.model.assembly.assemble import concat_batches, select_rows
 from trilith.model.features.lookup import LookupBuilder
+from trilith.model.model import find_scorer
 from trilith.model.models.pytorch.model import ModuleModel
-from trilith.model.models.recommender import RecommenderCore
 from trilith.model.pipeline import Pipeline
 
 if TYPE_CHECKING:
@@ -33,8 +33,7 @@ class ModuleAccess:
 
     def __init__(self, engine: Engine) -> None:
         """Find the module. Raises SpecError if the model has none."""
-        model = engine.spec.make_model()
-        scorer = model.scorer if isinstance(model, RecommenderCore) else model
+        scorer = find_scorer(engine.spec.make_model())
         if not (isinstance(scorer, Pipeline) and isinstance(scorer.core, ModuleModel)):
             raise SpecError(
                 "this model has no PyTorch module; module() and module_inputs() need a model of kind torch"

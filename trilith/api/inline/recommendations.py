@@ -10,11 +10,12 @@ import numpy as np
 from trilith.base.errors import SpecError
 from trilith.model.fids import IDENTITY_BITS
 from trilith.ps.state.names import filter_name_tables
+from trilith.recommend.serving.recommender import Recommender
+from trilith.serving.config import RecommendSettings
 from trilith.serving.predict.given_histories import user_history_features
 from trilith.serving.predict.query import build_query_rules
-from trilith.serving.recommend.messages import build_recommendation, decode_items, values_to_strings
-from trilith.serving.recommend.recommender import build_recommender
-from trilith.serving.recommend.request_rules import parse_context_query
+from trilith.serving.recommend_hook import parse_context_query
+from trilith.serving.recommend_messages import build_recommendation, decode_items, values_to_strings
 
 if TYPE_CHECKING:
     from trilith.api.inline.served_inputs import ServedInputs
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from trilith.engine.engine import Engine
     from trilith.serving import predict_pb2 as pb
     from trilith.serving.config import ServeSection
-    from trilith.serving.recommend.messages import Item, Recommendation
+    from trilith.serving.recommend_messages import Item, Recommendation
     from trilith.serving.requests import FeatureValue
 
 
@@ -35,19 +36,16 @@ class InlineRecommender:
     def __init__(self, engine: Engine, serve: ServeSection, served: ServedInputs | None) -> None:
         """Create the recommender. Raises SpecError if the model does not recommend."""
         self._spec = engine.predictor.spec
-        recommender = build_recommender(
-            engine.predictor,
-            serve.recommend,
-            engine.clock,
-            serve.max_candidates,
-            serve.random_share,
-        )
-        if recommender is None:
+        if self._spec.recommended is None:
             raise SpecError(
                 "this model has no item feature to recommend; use Model('recommender', user=..., "
                 "item=...), or train it with serve={'recommend': {'item': FEATURE}}"
             )
 
+        settings = serve.recommend or RecommendSettings(self._spec.recommended)
+        recommender = Recommender(
+            engine.predictor, settings, engine.clock, serve.max_candidates, serve.random_share
+        )
         self._engine = engine
         self._recommender = recommender
         self._served = served
@@ -107,7 +105,7 @@ class InlineRecommender:
 
         prediction = replace(best.prediction, staleness_s=0.0, known=None)
         # `among` is the number of items that could be recommended. If the task does not count them, the search has.
-        counted = engine.spec.task.count_items(engine.shards, self._count_listed_items)
+        counted = engine.spec.retrieval.count_items(engine.shards, self._count_listed_items)
         among = best.among if counted is None else counted
         return build_recommendation(prediction, best.items, among, best.reasons, best.next_page)
 

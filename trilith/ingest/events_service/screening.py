@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.ingest.events_service.stream_rules import JoinRules, SourceRules, StreamRules
     from trilith.model.assembly.catalog_updates import UpdateRule
     from trilith.model.assembly.event_time import EventTimeSpec
-    from trilith.model.recommender.events import EventWeights
+    from trilith.model.labeling.event_weights import EventWeights
 
 # The difflib ratio from which a name counts as a misspelling: "clikcs" for "clicks", but not "orders" for "offers".
 _SIMILAR = 0.8

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.model.assembly.catalog_updates import UpdateRule
     from trilith.model.assembly.event_time import EventTimeSpec
-    from trilith.model.recommender.events import EventWeights
+    from trilith.model.labeling.event_weights import EventWeights
 
 
 @dataclass(frozen=True, slots=True)

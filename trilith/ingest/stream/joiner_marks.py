@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.model.recommender import logged
+from trilith.model import logged_columns
 from trilith.model.record_kinds import Kind
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ OUTSIDE = "outside"
 # A LABELED record has the final value of a label that arrives after its example, such as a purchase. The column
 # FINAL_LABEL names that label.
 LABELED = "labeled"
-FINAL_LABEL = logged.FINAL_LABEL
+FINAL_LABEL = logged_columns.FINAL_LABEL
 _KINDS_BY_MARK = {
     NOT: Kind.JOINED,
     SHOWN: Kind.VIEW,

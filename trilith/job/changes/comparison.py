@@ -25,8 +25,8 @@ from trilith.model.assembly.assemble import concat_batches
 from trilith.model.batch import FidColumn
 from trilith.model.errors import ModelError
 from trilith.model.fids import MISSING_IDENTITY, slot_prefix
+from trilith.model.model import find_scorer
 from trilith.model.models.pytorch.changes.replay import ReplayError
-from trilith.model.models.recommender import RecommenderCore
 from trilith.model.pipeline import Pipeline
 from trilith.model.recent_examples import read_recent_examples
 from trilith.ps.store.changes.label_change import label_sources, renamed_inputs
@@ -328,8 +328,7 @@ def _total_loss(labels: tuple[LabelLosses, ...]) -> float:
 
 def _find_pipeline(spec: ModelSpec) -> Pipeline | None:
     """Return the model that predicts a job's labels. A feed may have one as its ranker."""
-    model = spec.make_model()
-    scorer = model.scorer if isinstance(model, RecommenderCore) else model
+    scorer = find_scorer(spec.make_model())
     return scorer if isinstance(scorer, Pipeline) else None
 
 

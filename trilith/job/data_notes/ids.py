@@ -22,7 +22,7 @@ from trilith.model.columns.values import SHOWN_CHARS, as_strings
 from trilith.model.features import History, MultiValued, ValueFeature
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
-from trilith.model.recommender.events import EventWeights
+from trilith.model.labeling.event_weights import EventWeights
 from trilith.ps.state.names import MOST_NAME_BYTES
 
 if TYPE_CHECKING:

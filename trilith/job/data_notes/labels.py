@@ -20,7 +20,7 @@ from trilith.model.features import Categorical, MultiValued, Numeric, ValueFeatu
 from trilith.model.features.entries import is_missing
 from trilith.model.features.rows import InputRows
 from trilith.model.features.vector import Vector
-from trilith.model.recommender.events import EventWeights
+from trilith.model.labeling.event_weights import EventWeights
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

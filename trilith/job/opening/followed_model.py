@@ -26,7 +26,6 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import ModelSource
-from trilith.serving.recommend.filters import availability_filters
 from trilith.serving.server.served_models import FollowedModel
 
 if TYPE_CHECKING:
@@ -208,9 +207,8 @@ def _check_fits_host(job: LoadedJob, spec: ModelSpec, host: LoadedJob) -> None:
     """Check a challenger against the calls that its host serves, and log the settings that they ignore."""
     task = task_of(host)
     served = host.settings.serve.recommend
-    if served is not None and spec.examples.features.recommended is not None:
-        # Raise SpecError if the challenger lacks the attribute that the host names in serve.recommend.available.
-        availability_filters(served, spec.examples.features)
+    if served is not None:
+        spec.retrieval.check_host(served)
 
     # These strings are the names of uses in the compatibility table (job.schema.compatibility).
     uses = []

@@ -11,7 +11,7 @@ from trilith.model.features import Cross, History
 if TYPE_CHECKING:
     from trilith.job.model_recipe import ModelRecipe
     from trilith.job.schema.job_file import LoadedJob
-    from trilith.job.tasks.task import Task
+    from trilith.job.tasks.retrieval import Retrieval
     from trilith.model.features import FeatureLayout, FeatureSpec
     from trilith.model.model import Model
     from trilith.model.selection import SelectionRules
@@ -75,11 +75,11 @@ def with_item_attributes(features: FeatureSpec, recipe: ModelRecipe) -> FeatureL
     )
 
 
-def with_task_tables(
-    task: Task, shards: tuple[ShardSpec, ...], features: FeatureSpec, model: Model
+def with_retrieval_tables(
+    retrieval: Retrieval, shards: tuple[ShardSpec, ...], model: Model
 ) -> tuple[ShardSpec, ...]:
-    """Add the state tables of a task to the shard specs."""
+    """Add the state tables of retrieval to the shard specs."""
     embeddings = (table for table in shards[0].tables if not table.is_state_table)
     ttl_s = {policy.slot: policy.ttl_s for table in embeddings for policy in table.slots}
-    tables = task.state_tables(features, model, ttl_s)
+    tables = retrieval.state_tables(model, ttl_s)
     return tuple(replace(shard, tables=(*shard.tables, *tables)) for shard in shards)

@@ -21,9 +21,8 @@ if TYPE_CHECKING:
 
     from trilith.job.model_spec import TrainedModel
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.tasks.retrieval import StateOwner
     from trilith.model.features import FeatureSpec
-    from trilith.model.features.enricher import Enricher
-    from trilith.model.recommender.retrieval_logs import RetrievalLog
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.description import TableDescription
     from trilith.ps.table.spec import TableSpec
@@ -49,12 +48,13 @@ def with_enrichers(job: LoadedJob, features: FeatureSpec) -> FeatureSpec:
 def with_state_tables(
     shards: Sequence[ShardSpec],
     features: FeatureSpec,
+    logs: Sequence[StateOwner],
     unique: UniqueEvents | None,
     learned: TrainedModel | None,
     *,
     follows_ids: bool,
 ) -> tuple[ShardSpec, ...]:
-    """Add state tables to the shard specs, for event deduplication and for stateful features.
+    """Add state tables to the shard specs, for event deduplication, stateful features and retrieval's `logs`.
 
     If a checkpoint has state that the job no longer needs, that state is set to expire.
 
@@ -71,11 +71,7 @@ def with_state_tables(
     # In a model of an earlier release, the tables of names and of statistics override an ID's own TTL.
     ttl_s = id_ttl_s if follows_ids else _slot_ttls(tables)
 
-    stateful: list[Enricher | RetrievalLog] = [*features.enrichers]
-    if features.recommended is not None:
-        from trilith.model.recommender.retrieval_logs import retrieval_logs
-
-        stateful += retrieval_logs(features)
+    stateful: list[StateOwner] = [*features.enrichers, *logs]
 
     # Add a table for each stateful component. The table of the statistics was added above.
     for enricher in stateful:
@@ -112,7 +108,7 @@ def _stored_state_tables(learned: TrainedModel | None) -> dict[str, TableDescrip
 
 
 def _enricher_table(
-    enricher: Enricher | RetrievalLog,
+    enricher: StateOwner,
     slot_ttls: Mapping[int, int | None],
     stored: TableDescription | None,
 ) -> TableSpec:

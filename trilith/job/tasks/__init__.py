@@ -1,12 +1,14 @@
 """One object for each task, which makes all decisions that depend on it (docs/design/models.md#tasks).
 
 Interface: `task_of` and `task_type` choose a `task.Task`. `labels` resolves a job's labels.
+`retrieval.Retrieval` has the parts that recommending adds to a task.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from trilith.base.hooks import Hook
 from trilith.job.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -28,16 +30,16 @@ def task_type(keys: Mapping[str, Any]) -> type[Task]:
 
         return Bandit
     if keys.get("candidates") is not None:
-        from trilith.job.tasks.scored_feed import ScoredFeed
-
-        return ScoredFeed
+        return _load_task(Hook.SCORED_FEED_TASK)
     if kind == "recommender":
-        from trilith.job.tasks.feed import Feed
-        from trilith.job.tasks.next_item import NextItem
-
-        return NextItem if keys.get("label") is None and keys.get("labels") is None else Feed
+        has_label = keys.get("label") is not None or keys.get("labels") is not None
+        return _load_task(Hook.FEED_TASK if has_label else Hook.NEXT_ITEM_TASK)
     if kind == "counting":
         from trilith.job.tasks.counting import CountingProbe
 
         return CountingProbe
     return Task
+
+
+def _load_task(hook: Hook) -> type[Task]:
+    return cast("type[Task]", hook.load())

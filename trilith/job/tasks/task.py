@@ -3,34 +3,31 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 
+from trilith.base.hooks import Hook
 from trilith.job.model_recipe import NO_FLOOR, Decision
 from trilith.job.tasks.labels import model_heads, resolve_label
+from trilith.job.tasks.retrieval import Retrieval
 from trilith.model.loss import LOSSES
-from trilith.model.recommender.impressions import ImpressionReader
 from trilith.ps.optimizers import Sgd
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable
 
     from trilith.ingest.joiner.spec import LabelSpec as JoinedLabel
     from trilith.job.model_recipe import Slates
     from trilith.job.schema.job_file import LoadedJob
     from trilith.model.features import FeatureSpec
+    from trilith.model.labeling.event_weights import EventWeights
     from trilith.model.labeling.heads import Head, HeadLabels
     from trilith.model.labeling.labels import LabelSpec
     from trilith.model.model import Model
     from trilith.model.models.options import ModelOptions
-    from trilith.model.recommender.events import EventWeights
     from trilith.model.selection import SelectionRules
     from trilith.model.stages.stage import PipelineSpec
     from trilith.ps.optimizers import Optimizer
-    from trilith.ps.shard.shard import Shard
-    from trilith.ps.table.spec import TableSpec
     from trilith.worker.learning.grain import Grain
-    from trilith.worker.learning.step_runner import MakeSteps
     from trilith.worker.metrics.diagnosis import Underperformance
     from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.stream.batching import BatchSizeGrowth
@@ -207,10 +204,6 @@ class Task:
         """`events` if model.catalog_only is set, or else None. It is used to skip historical records without a user."""
         return None
 
-    def impression_reader(self, model: Model) -> ImpressionReader | None:
-        """Return the reader of the impression columns that selection rules and feeds use, or None if the job needs none."""
-        return None if self.selection is None else ImpressionReader()
-
     def logged_item_column(self) -> str | None:
         """Return the default of serve.impressions.item."""
         return None
@@ -243,26 +236,11 @@ class Task:
         """Return the function that creates the job's model, given the default function and stages."""
         return general
 
-    def state_tables(
-        self, features: FeatureSpec, model: Model, ttl_s: Mapping[int, int | None]
-    ) -> list[TableSpec]:
-        """Return the extra state tables that this task needs.
-
-        ttl_s: The time after which unused rows expire, by feature slot.
-        """
-        if features.selection is None:
-            return []
-        from trilith.model.recommender.exposure import Exposure
-
-        exposure = Exposure.from_spec(features)
-        return [] if exposure is None else exposure.table_specs(ttl_s)
-
-    def count_items(self, shards: Sequence[Shard], count_listed: Callable[[], int]) -> int | None:
-        """Return the number of items that can be recommended, or None to use the count from the top-k search.
-
-        count_listed: Returns the number of items that catalog updates have added.
-        """
-        return None
+    def retrieval(self, features: FeatureSpec) -> Retrieval:
+        """Return the parts that recommending adds to the job."""
+        if features.recommended is None:
+            return Retrieval(features)
+        return cast("Retrieval", Hook.RETRIEVAL.load()(features))
 
     # Training.
 
@@ -270,16 +248,6 @@ class Task:
     def needs_user_order(self) -> bool:
         """Whether the model must see each user's events in order, as any job that recommends does."""
         return self.item is not None
-
-    def batch_steps(self, features: FeatureSpec) -> MakeSteps:
-        """Return the function that lists the steps that a worker runs on each batch before training."""
-        from trilith.worker.learning.enrichment import supervised_steps
-
-        if features.recommended is None:
-            return supervised_steps
-        from trilith.worker.retrieval_steps import retrieval_steps
-
-        return partial(retrieval_steps, features)
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
         """Return the task's version of the default metrics settings. `is_timed` means that events have timestamps."""

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from trilith.model.assembly.checks import ColumnCheckSection
     from trilith.model.assembly.event_time import EventTimeSpec
     from trilith.model.assembly.explode import ExplodeSpec
+    from trilith.model.assembly.impressions import ReadsImpressions
     from trilith.model.assembly.served_scores import ServedScores
     from trilith.model.batch import Impressions
     from trilith.model.calibration import NegativeSampling
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
     from trilith.model.labeling.heads import HeadLabels
     from trilith.model.labeling.labels import LabelSpec
     from trilith.model.labeling.sample_weights import WeightSpec
-    from trilith.model.recommender.impressions import ImpressionReader
     from trilith.ps.stream import Spans
 
 
@@ -95,7 +95,7 @@ class ExampleSpec:
     sampling: NegativeSampling | None = None
     checks: Mapping[str, ColumnCheckSection] = field(default_factory=dict)
     served: ServedScores | None = None
-    impressions: ImpressionReader | None = None
+    impressions: ReadsImpressions | None = None
     encodings: Mapping[str, str] = field(default_factory=dict)  # see ModelRecipe.labels
     availability: Availability | None = None
 

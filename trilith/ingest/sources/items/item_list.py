@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.skimming import Skim
     from trilith.ingest.stream.source import Source
     from trilith.model.assembly.event_time import EventTimeSpec
-    from trilith.model.recommender.events import EventWeights
+    from trilith.model.labeling.event_weights import EventWeights
 
 # The prefixes of the list's partitions, which are read before and after the events.
 _BEFORE = "items-before-"
