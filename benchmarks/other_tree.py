@@ -215,7 +215,9 @@ class Tree:
 
     def ps_admin(self, target: str, *arguments: str) -> dict[str, Any]:
         """The JSON answer of ps-admin about a job (host:port) or a store. Raises ChildError."""
-        main = f"from {self.admin}.cli import main; main()"
+        has_cli_package = (self.root / "trilith" / "cli" / "admin").is_dir()
+        module = "trilith.cli.admin" if has_cli_package else f"{self.admin}.cli"
+        main = f"from {module} import main; main()"
         done = self.run(["-c", main, *arguments, "--target", target, "--json"])
         found: dict[str, Any] = json.loads(done.stdout)
         return found

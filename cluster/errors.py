@@ -6,7 +6,6 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith._moved import make_forwarding_getattr
 from trilith.base.errors import OperationalError, TemporaryError
 from trilith.base.formatting import limit_reasons
 from trilith.job.errors import ClusterError
@@ -139,7 +138,3 @@ class JobNotRunningError(ClusterError, OperationalError):
         super().__init__(
             f"job {job} is not running on this cluster; check the job name and the cluster address"
         )
-
-
-if not TYPE_CHECKING:
-    __getattr__ = make_forwarding_getattr(__name__, "trilith.job.errors")

@@ -8,11 +8,8 @@ examples. `PredictClient` and `EventsClient` each call one service. All errors d
 `synthetic_clicks` generates example data.
 """
 
-import sys
 from functools import cache
 from typing import TYPE_CHECKING
-
-from trilith._moved import MovedModules
 
 # This block is the only list of public names. Type checkers read it, and __getattr__ runs each import on first
 # use, so that subpackages load independently.
@@ -72,8 +69,6 @@ if TYPE_CHECKING:
 
 # Modules that need an extra.
 _MODULES = ("river", "sklearn", "torch")
-
-sys.meta_path.insert(0, MovedModules())
 
 
 @cache

@@ -1,8 +1,5 @@
 """Errors of the training loop. Errors of sources and sinks are in `ingest.errors`."""
 
-from typing import TYPE_CHECKING
-
-from trilith._moved import make_forwarding_getattr
 from trilith.base.errors import OperationalError
 from trilith.ingest.errors import WorkerError
 
@@ -17,7 +14,3 @@ class WorkerStateError(WorkerError, OperationalError):
 
 class GuardError(WorkerError, OperationalError):
     """A guard's saved state is invalid or describes different columns."""
-
-
-if not TYPE_CHECKING:
-    __getattr__ = make_forwarding_getattr(__name__, "trilith.ingest.errors")

@@ -136,12 +136,12 @@ def make_store(folder: Path, name: str) -> dict[str, Any]:
 def make_loop(folder: Path) -> dict[str, Any]:
     """Append an hour of events to a log, join them and train. The latest impressions still wait for clicks."""
     import pyarrow as pa
-    from trilith.job.open_join import open_join
 
     from trilith.base.clock import SystemClock
     from trilith.ingest.joiner.process import JoinerProcess
     from trilith.ingest.log.streams import LogStreams
     from trilith.job import load_job
+    from trilith.job.opening.join import open_join
 
     (folder / "loop.yaml").write_text(json.dumps(loops.LOOP))
     with LogStreams(folder / "events", SystemClock()) as streams:

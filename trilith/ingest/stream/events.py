@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith._moved import make_forwarding_getattr
 from trilith.ingest.arrow import filter_rows
 from trilith.model.columns.values import python_value
 from trilith.ps.stream import Span
@@ -216,7 +215,3 @@ def row_text(columns: pa.RecordBatch, row: int) -> str:
             fields = line[:-1].split(delimiter)
             record |= {column: fields[field].strip(quote) for column, field in ids.items()}
     return json.dumps(record, default=str)[:_MAX_RECORD_CHARS]
-
-
-if not TYPE_CHECKING:
-    __getattr__ = make_forwarding_getattr(__name__, "trilith.ingest.stream.source")

@@ -1,4 +1,0 @@
-"""The documented import path of EventsClient. The events service itself is in ingest.events_service.
-
-Interface: `client`.
-"""
