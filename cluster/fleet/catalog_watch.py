@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
+from trilith.base.units import WarningLevel, WarningMessage
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -39,8 +39,11 @@ class CatalogWatch:
         self._reported_rows = evicted_rows
         self._due_s = now_s + _REPEAT_S
         self._notify(
-            f"{phrases.WARNING_PREFIX} the shards are full, and have evicted {evicted_rows:,} attributes of the "
-            "catalog's items; give them more memory (train.memory), and send the catalog again"
+            WarningMessage(
+                f"the shards are full, and have evicted {evicted_rows:,} attributes of the "
+                "catalog's items; give them more memory (train.memory), and send the catalog again",
+                WarningLevel.JOB,
+            )
         )
 
 

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
-from trilith.base import phrases
 from trilith.base.errors import PsError
 from trilith.base.metrics import sum_records
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.coordinator.operations.skip_watch import SkipWatch
@@ -318,7 +318,7 @@ class RunningJob:
         self._cached_loop_problem = now_s + _COMPARE_S, problem
         if problem and final is None and now_s >= self._warn_at_s.get(problem.cause, now_s):
             self._warn_at_s[problem.cause] = now_s + _WARN_S
-            job.notify(f"{phrases.WARNING_PREFIX} {problem}")
+            job.notify(WarningMessage(str(problem), WarningLevel.JOB))
         return problem
 
     def _report_expiry_gap(self, shards: Sequence[ShardStatus]) -> str:
@@ -332,7 +332,7 @@ class RunningJob:
         now_s = job.clock.monotonic_s()
         if warning != self._expiry_gap and now_s >= self._gap_warning_due_s:
             self._gap_warning_due_s = now_s + _WARN_S
-            job.notify(f"{phrases.WARNING_PREFIX} {warning}")
+            job.notify(WarningMessage(warning, WarningLevel.JOB))
         self._expiry_gap = warning
         return warning
 
@@ -499,4 +499,8 @@ def _delete_verdict(coordinator: Coordinator) -> None:
     try:
         delete_normal_verdict(job.store.require_store("the guard").location)
     except PsError as error:
-        job.notify(f"{phrases.GUARD_PREFIX} cannot delete the verdict of an earlier run: {error}")
+        job.notify(
+            WarningMessage(
+                f"cannot delete the verdict of an earlier run: {error}", WarningLevel.GUARD
+            )
+        )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import io
 import re
 from dataclasses import replace
@@ -12,7 +13,12 @@ from rich.console import Console
 from rich.live import Live
 
 from tests.cluster.run_progress import progress_at
-from trilith.base.units import AddressMessage, RoutineMessage
+from trilith.base.units import (
+    AddressMessage,
+    RoutineMessage,
+    WarningLevel,
+    WarningMessage,
+)
 from trilith.cli.reporter import LineReporter, PanelReporter, QuietReporter
 
 if TYPE_CHECKING:
@@ -69,12 +75,32 @@ def test_only_events_are_marked_and_only_terminals_get_color(is_terminal, variab
     reporter = LineReporter(console)
     reporter.notify(AddressMessage("serving a on b"))
     reporter.notify(RoutineMessage("resumed"))
-    reporter.notify("warning: " + "word " * 30)
+    reporter.notify(WarningMessage("word " * 30, WarningLevel.JOB))
     address, routine, *event = out.getvalue().splitlines()
     assert (address, routine) == ("serving a on b", "resumed")
     assert event[0].startswith(f"{start}warning: word")
     assert len(event) == (3 if is_terminal else 1)
     assert out.getvalue().count("word") == 30
+
+
+@pytest.mark.parametrize(
+    ("message", "text", "is_highlighted"),
+    [
+        (WarningMessage("a", WarningLevel.JOB), "warning: a", True),
+        (WarningMessage("a", WarningLevel.GUARD), "guard: a", True),
+        (WarningMessage("a"), "a", False),
+        ("warning: a", "warning: a", False),
+    ],
+)
+def test_the_level_of_a_message_from_another_process_decides_its_color(
+    message: str, text: str, is_highlighted: bool
+) -> None:
+    received = copy.deepcopy(message)  # This takes the same steps as pickling.
+    out = io.StringIO()
+    console = Console(file=out, force_terminal=True, _environ={"TERM": "xterm"})
+    LineReporter(console).notify(received)
+    assert received == text
+    assert ("\x1b[1;33m" in out.getvalue()) == is_highlighted
 
 
 def test_quiet_command_reports_only_problems() -> None:

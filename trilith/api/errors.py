@@ -8,7 +8,12 @@ import warnings
 
 from trilith.base.errors import ArgumentError
 from trilith.base.terminal_text import escape_controls
-from trilith.base.units import AddressMessage, RoutineMessage, WarningMessage
+from trilith.base.units import (
+    AddressMessage,
+    RoutineMessage,
+    WarningLevel,
+    warning_level,
+)
 from trilith.model.errors import ModelError
 
 logger = logging.getLogger("trilith.api")
@@ -43,7 +48,7 @@ def notify_reader(message: str) -> None:
 
 def notify_trainer(message: str) -> None:
     """Report a job's message. Events, such as a failover, come from other threads and are logged."""
-    if isinstance(message, WarningMessage):
+    if warning_level(message) is WarningLevel.MODEL:
         warn(message)
     elif isinstance(message, RoutineMessage | AddressMessage):
         logger.info("%s", escape_controls(message))

@@ -1,9 +1,11 @@
-"""Parse and format durations, times and sizes. Also defines the markers of messages that are not events."""
+"""Parse and format durations, times and sizes. Also defines the types of messages that are not plain events."""
 
 from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
+from enum import Enum
+from typing import Self
 
 DURATION_UNITS_S = {"ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0, "w": 604_800.0}
 SIZE_PATTERN = r"^\d+(?:\.\d+)? ?(?:[KMGT]i?)?B$"
@@ -27,10 +29,33 @@ class RoutineMessage(str):
     __slots__ = ()
 
 
-class WarningMessage(str):
-    """A message that the model may not be the one that the user expects. The Python API issues it as a warning."""
+class WarningLevel(Enum):
+    """What a warning is about, which decides how it is reported. Each value is the prefix of such a warning."""
 
-    __slots__ = ()
+    # The model may not be the one that the user expects. The Python API issues this as a Python warning.
+    MODEL = ""
+    # The running job needs attention. Commands highlight this, and a JSON log gives it the level "warning".
+    JOB = "warning: "
+    # The guard has acted, or cannot check the data. Commands highlight this.
+    GUARD = "guard: "
+
+
+class WarningMessage(str):
+    """A message that needs the user's attention, preceded by the prefix of its level."""
+
+    __slots__ = ("level",)
+    level: WarningLevel
+
+    # Unpickling passes the whole message without a level, so the default level must have no prefix.
+    def __new__(cls, text: str, level: WarningLevel = WarningLevel.MODEL) -> Self:
+        message = super().__new__(cls, level.value + text)
+        message.level = level
+        return message
+
+
+def warning_level(message: str) -> WarningLevel | None:
+    """Return the level of a message, or None if it is not a warning."""
+    return message.level if isinstance(message, WarningMessage) else None
 
 
 class AddressMessage(str):

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting, phrases
+from trilith.base import formatting
 from trilith.base.errors import error_signature
 from trilith.base.metrics import declared_metrics
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.worker.accounting.usability import specific_advice
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.metrics.progress import CATCHING_UP
@@ -151,7 +152,7 @@ class ProgressEvents:
             is_already_visible = is_logged and flag in line
             if is_new and not is_already_visible:
                 self._reported[flag] = signature
-                yield f"{phrases.WARNING_PREFIX} {text}"
+                yield WarningMessage(text, WarningLevel.JOB)
 
         yield from self._count_events(progress)
 
@@ -160,17 +161,23 @@ class ProgressEvents:
         quarantined = sum(progress.quarantined.values())
         if self._quarantined.take_if_due(quarantined, now_s):
             reasons = formatting.summarize_reason_counts(progress.quarantined, "\n")
-            text = f"{phrases.WARNING_PREFIX} records quarantined: {quarantined:,}\n{reasons}"
+            text = f"records quarantined: {quarantined:,}\n{reasons}"
             commonest = max(progress.quarantined, key=progress.quarantined.__getitem__)
-            advice = specific_advice(commonest)
-            yield text if advice is None else f"{text}\nIf this is unexpected, {advice}."
+            if advice := specific_advice(commonest):
+                text += f"\nIf this is unexpected, {advice}."
+            yield WarningMessage(text, WarningLevel.JOB)
 
         if self._late.take_if_due(progress.late, now_s):
-            yield f"{phrases.WARNING_PREFIX} examples later than source.lateness allows: {progress.late:,}"
+            yield WarningMessage(
+                f"examples later than source.lateness allows: {progress.late:,}", WarningLevel.JOB
+            )
 
         dropped = progress.batches_dropped
         if self._dropped.take_if_due(dropped, now_s):
-            yield f"{phrases.WARNING_PREFIX} batches dropped because their gradient was not finite: {dropped:,}"
+            yield WarningMessage(
+                f"batches dropped because their gradient was not finite: {dropped:,}",
+                WarningLevel.JOB,
+            )
 
 
 class _ReportedCount:

@@ -17,11 +17,16 @@ from rich.spinner import Spinner
 from rich.table import Table
 from rich.text import Text
 
-from trilith.base import formatting, phrases
+from trilith.base import formatting
 from trilith.base.clock import SystemClock
 from trilith.base.jit.compilation import on_compile, task_progress
 from trilith.base.log_format import configure_logging, format_json_line, is_json_logging
-from trilith.base.units import AddressMessage, RoutineMessage
+from trilith.base.units import (
+    AddressMessage,
+    RoutineMessage,
+    WarningLevel,
+    warning_level,
+)
 from trilith.cli.progress_line import (
     TRAINING,
     ProgressEvents,
@@ -133,7 +138,7 @@ def _print_message(console: Console, message: str) -> None:
         wrapper = textwrap.TextWrapper(width, break_long_words=False, break_on_hyphens=False)
         lines = [part for line in lines for part in wrapper.wrap(line)]
     text = _EVENT_MARKER + ("\n" + " " * len(_EVENT_MARKER)).join(lines)
-    needs_attention = message.startswith((phrases.WARNING_PREFIX, phrases.GUARD_PREFIX))
+    needs_attention = warning_level(message) in (WarningLevel.JOB, WarningLevel.GUARD)
     style = "bold yellow" if needs_attention else "bold"
     console.print(Text(text, style), soft_wrap=True)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.ps.shard.layer_sync import keepable_layers
 
 if TYPE_CHECKING:
@@ -40,8 +40,11 @@ class LeftOutCheckpoints:
         if waited_s >= _WARN_AFTER_S and not self._has_warned:
             self._has_warned = True
             self._job.notify(
-                f"{phrases.WARNING_PREFIX} no checkpoint has been saved for {waited_s:.0f} s, because the shards do "
-                "not have one version of the layers; check that the workers and shards are up and catching up"
+                WarningMessage(
+                    f"no checkpoint has been saved for {waited_s:.0f} s, because the shards do "
+                    "not have one version of the layers; check that the workers and shards are up and catching up",
+                    WarningLevel.JOB,
+                )
             )
 
     def reset(self) -> None:

@@ -6,7 +6,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
 from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
@@ -15,7 +14,7 @@ from trilith.base.errors import (
     TrilithError,
 )
 from trilith.base.module_calls import keeping_module_process, runs_module
-from trilith.base.units import RoutineMessage
+from trilith.base.units import RoutineMessage, WarningLevel, WarningMessage
 from trilith.cluster.coordinator.checkpointing.starting_removals import (
     check_start_reaches_live_model,
     resume_without_skipped_records,
@@ -276,7 +275,10 @@ def plan_recovery(
         delete_normal_verdict(store.location)
         if plan.active_guard is not None:
             messages.append(
-                f"{phrases.GUARD_PREFIX} starting with a new baseline, because the labels have changed"
+                WarningMessage(
+                    "starting with a new baseline, because the labels have changed",
+                    WarningLevel.GUARD,
+                )
             )
 
     is_older = bool(damaged) or wanted.epoch is not None

@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting, phrases
+from trilith.base import formatting
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.ps.table.memory import change_memory_budget
 
 if TYPE_CHECKING:
@@ -88,9 +89,12 @@ class UnsavedChanges:
         elif now_s - self._unpaused_s >= _WARN_AFTER_S and not self._has_warned:
             self._has_warned = True
             job.notify(
-                f"{phrases.WARNING_PREFIX} training is paused until a checkpoint is saved, because a shard has no "
-                f"memory for more than its {formatting.format_bytes(self.size_bytes)} of unsaved changes; "
-                "check the store"
+                WarningMessage(
+                    "training is paused until a checkpoint is saved, because a shard has no "
+                    f"memory for more than its {formatting.format_bytes(self.size_bytes)} of unsaved changes; "
+                    "check the store",
+                    WarningLevel.JOB,
+                )
             )
 
 

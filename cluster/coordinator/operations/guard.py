@@ -28,9 +28,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
 from trilith.base.errors import PsError
 from trilith.base.formatting import summarize_reasons
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.operations.good_checkpoints import GoodCheckpoints
 from trilith.cluster.coordinator.operations.guard_reports import GuardEvents, reverted_epoch
@@ -386,8 +386,11 @@ class PublishingGuard(StreamWatch):
         if hold.checkpoint is not None:
             where = f" at the checkpoint of epoch {hold.checkpoint.epoch}"
         job.notify(
-            f"{phrases.GUARD_PREFIX} publishing is still held{where}; it resumes when the data is normal and "
-            "the model is free of bad data, or with ps-admin resume publishing"
+            WarningMessage(
+                f"publishing is still held{where}; it resumes when the data is normal and "
+                "the model is free of bad data, or with ps-admin resume publishing",
+                WarningLevel.GUARD,
+            )
         )
 
         # If the incident was not saved, the model may have trained on bad data.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Literal
 
-from trilith.base import phrases
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.operations.webhook import Webhook
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 
@@ -25,7 +25,7 @@ class GuardEvents:
 
     def report(self, event: Literal["held", "rolled_back", "released"], message: str) -> None:
         job = self._job
-        job.notify(f"{phrases.GUARD_PREFIX} {message}")
+        job.notify(WarningMessage(message, WarningLevel.GUARD))
         if self._webhook is None:
             return
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
 from trilith.base.errors import PsError
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.verdict import accept_verdict
@@ -96,8 +96,11 @@ class LiveModelWatch:
                 accept_verdict(open_location(model.store))
             except PsError as error:
                 self._coordinator.job.notify(
-                    f"{phrases.GUARD_PREFIX} cannot accept an alarm of model {model.name}: {error}; "
-                    "run ps-admin resume publishing on its job too"
+                    WarningMessage(
+                        f"cannot accept an alarm of model {model.name}: {error}; "
+                        "run ps-admin resume publishing on its job too",
+                        WarningLevel.GUARD,
+                    )
                 )
 
     def _log_unchecked_model(self, name: str) -> None:
@@ -105,6 +108,9 @@ class LiveModelWatch:
             return
         self._unchecked_models.add(name)
         self._coordinator.job.notify(
-            f"{phrases.GUARD_PREFIX} the job that trains the live model {name} does not check it yet; "
-            "let that job follow its stream with the guard on, for at least guard.warm_up"
+            WarningMessage(
+                f"the job that trains the live model {name} does not check it yet; "
+                "let that job follow its stream with the guard on, for at least guard.warm_up",
+                WarningLevel.GUARD,
+            )
         )

@@ -8,8 +8,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
 from trilith.base.errors import CorruptFileError, FileMissingError, PsError, error_signature
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.pace import heartbeat_interval_s, heartbeat_scan_interval_s
 from trilith.ingest.errors import WorkerError
 from trilith.ps.store.names import GUARD, VERDICT
@@ -173,7 +173,10 @@ class StreamWatch(ABC):
             # while the guard is warming up, because it checks nothing then.
             if len(skipped) > 1 and self._guard.is_ready(skipped.start):
                 self._job.notify(
-                    f"{phrases.GUARD_PREFIX} checks are suspended, because event time advances faster than the guard can follow"
+                    WarningMessage(
+                        "checks are suspended, because event time advances faster than the guard can follow",
+                        WarningLevel.GUARD,
+                    )
                 )
             else:
                 skipped = range(0)
@@ -183,8 +186,11 @@ class StreamWatch(ABC):
                 for number in (skipped.start, skipped.stop)
             )
             self._job.notify(
-                f"{phrases.GUARD_PREFIX} checks have resumed; if the unchecked events were bad, roll back with "
-                f"--skip-time {begin}/{end}"
+                WarningMessage(
+                    "checks have resumed; if the unchecked events were bad, roll back with "
+                    f"--skip-time {begin}/{end}",
+                    WarningLevel.GUARD,
+                )
             )
             skipped = range(0)
         self._unchecked = self._windows.skipped = skipped
@@ -193,7 +199,7 @@ class StreamWatch(ABC):
         """Log an error, unless it has already been logged since the guard last saved its baseline."""
         if error_signature(error) not in self._reported:
             self._reported.add(error_signature(error))
-            self._job.notify(f"{phrases.GUARD_PREFIX} {context}{error}")
+            self._job.notify(WarningMessage(f"{context}{error}", WarningLevel.GUARD))
 
     def _load_baseline(self) -> None:
         """Restore the baseline and any alarm from the store, if it has them. Raises StoreError."""
@@ -203,7 +209,9 @@ class StreamWatch(ABC):
             try:
                 restore_guard(self._guard, location.read(GUARD))
             except GuardError as error:
-                job.notify(f"{phrases.GUARD_PREFIX} starting with a new baseline: {error}")
+                job.notify(
+                    WarningMessage(f"starting with a new baseline: {error}", WarningLevel.GUARD)
+                )
                 delete_normal_verdict(location)
 
         # Serving jobs identify an alarm by its start, so a restart must continue the stored one.

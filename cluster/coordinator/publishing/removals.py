@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
 from trilith.base.errors import (
     JobBusyError,
     NoStoreError,
@@ -15,6 +14,7 @@ from trilith.base.errors import (
     StoreUnavailableError,
 )
 from trilith.base.redaction import redact_url
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.publishing.model_choice import RUN_ITS_JOB
 from trilith.cluster.coordinator.publishing.removal_checks import (
     check_deletion_reaches,
@@ -230,7 +230,10 @@ class RemovalExchange:
             # The job already reports the failures of its own store.
             if not peer.is_failing and not peer.is_read_only:
                 self._job.notify(
-                    f"{phrases.WARNING_PREFIX} cannot exchange removals with {peer.title}: {error}; retrying"
+                    WarningMessage(
+                        f"cannot exchange removals with {peer.title}: {error}; retrying",
+                        WarningLevel.JOB,
+                    )
                 )
             peer.is_failing = True
         else:

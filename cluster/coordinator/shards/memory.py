@@ -7,7 +7,8 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base import formatting, phrases
+from trilith.base import formatting
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.reports import Problem
 from trilith.ps.status import full_memory_advice, full_memory_effect
 
@@ -67,7 +68,7 @@ class MemoryForecast:
         problem = memory_problem(status, evicts=self._evicts)
         if problem is not None and now_s >= self._due_s.get(key, now_s):
             self._due_s[key] = math.inf if self._evicts else now_s + _REPEAT_S
-            self._notify(f"{phrases.WARNING_PREFIX} {problem.text}; {problem.advice}")
+            self._notify(WarningMessage(f"{problem.text}; {problem.advice}", WarningLevel.JOB))
         return status
 
 
