@@ -88,14 +88,6 @@ def test_the_width_of_a_deepfm_decides_its_grain_and_batches(width, changes, exp
     assert (plan.train.grain, sizes_of(plan)[0], sizes_of(plan)[-1]) == expected
 
 
-def test_a_wide_deepfm_of_an_earlier_release_still_trains_per_example():
-    plan = wide_plan(128)
-    stored = describe_model(plan.shards)
-    assert plan.with_stored_model(TrainedModel(stored)).train.grain == "batch"
-    earlier = replace(stored, recipe=stored.recipe.replace(',"batches_if_wide":true', ""))
-    assert plan.with_stored_model(TrainedModel(earlier)).train.grain == "example"
-
-
 LARGE = {"kind": "dcn", "hidden": [2_048, 2_048]}
 HUGE = {"kind": "dcn", "hidden": [4_096, 4_096]}
 TWO_LABELS = {"label": None, "labels": [{"column": "click"}, {"column": "like"}]}
@@ -136,20 +128,12 @@ def test_the_batches_of_large_layers_ramp_up_only_while_the_model_is_new():
     assert sizes(512) == [256] * 4
 
 
-def test_large_layers_of_an_earlier_release_keep_their_batches():
+@pytest.mark.parametrize("flag", ["scales_batches", "matures_batches"])
+def test_a_stored_model_gets_the_batches_of_a_new_one_whatever_its_recipe_says(flag):
     plan = plan_of(model=HUGE)
     stored = describe_model(plan.shards)
+    stored = replace(stored, recipe=json.dumps(json.loads(stored.recipe) | {flag: False}))
     assert sizes_of(plan.with_stored_model(TrainedModel(stored))) == sizes_of(plan)
-
-    def without(*flags):
-        recipe = {
-            key: value for key, value in json.loads(stored.recipe).items() if key not in flags
-        }
-        return plan.with_stored_model(TrainedModel(replace(stored, recipe=json.dumps(recipe))))
-
-    assert sizes_of(without("matures_batches")) == [16] + [256] * 4
-    assert not without("matures_batches").train.growth.spans_passes
-    assert sizes_of(without("matures_batches", "scales_batches")) == [64] * 5
 
 
 def test_batches_with_pair_counts_grow_after_a_million_records():

@@ -59,16 +59,17 @@ def test_a_module_that_does_not_keep_adapting_has_no_decay():
 
 
 @pytest.mark.parametrize(("labels", "rate"), RATES)
-def test_a_module_of_an_earlier_release_keeps_adagrad_also_for_a_new_table(labels, rate):
+def test_a_stored_table_keeps_adagrad_beside_a_new_table(labels, rate):
     stored = describe_model(job(**labels | with_optimizer("adagrad")).shards)
-    recipe = json.loads(stored.recipe)
-    del recipe["splits_adagrad"]
-    stored = replace(stored, recipe=json.dumps(recipe))
+    stored = replace(
+        stored, recipe=json.dumps(json.loads(stored.recipe) | {"splits_adagrad": False})
+    )
     plan = job(**labels | SECOND_TABLE)
+    expected = [AdaGrad(rate, decay=DECAY), SplitAdaGrad(rate, decay=DECAY, linear_weights=1)]
 
     for use in USES:  # each run continues from the checkpoint of the one before
         resumed = plan.with_stored_model(TrainedModel(stored, **use))
-        assert optimizers_of(resumed) == [AdaGrad(rate, decay=DECAY)] * 2
+        assert optimizers_of(resumed) == expected
         stored = describe_model(resumed.shards)
 
 

@@ -1,7 +1,6 @@
 """Many numeric features share one learning rate if the loss exponentiates the logit."""
 
 import json
-from dataclasses import replace
 
 import numpy as np
 import pyarrow as pa
@@ -10,8 +9,6 @@ import pytest
 
 import trilith
 from tests.job.test_batch_growth import USER, plan_of
-from trilith.job.model_spec import TrainedModel
-from trilith.ps.store.description import describe_model
 
 
 def job(loss, numbers, **keys):
@@ -59,15 +56,6 @@ def test_the_entries_of_a_vector_do_not_lower_the_rate():
         model={"kind": "fm"}, features=features, label={"column": "y", "loss": "poisson"}
     )
     assert rate_of(plan) == 0.05
-
-
-def test_a_model_of_an_earlier_release_keeps_its_rate():
-    plan = job("poisson", 200)
-    stored = describe_model(plan.shards)
-    recipe = json.loads(stored.recipe)
-    del recipe["shares_numeric_rate"]
-    earlier = TrainedModel(replace(stored, recipe=json.dumps(recipe)))
-    assert rate_of(plan.with_stored_model(earlier)) == 0.05
 
 
 @pytest.mark.system

@@ -109,14 +109,9 @@ class ModelRecipe(Struct, frozen=True):
         width of the histories, so it stays if `repeats` changes.
     fast_layers: Whether a DeepFM defaults to narrow layers, Adam and earlier batch growth (docs/design/parallel-training.md#layers).
     settling_layers: Whether those narrow layers use AdaGrad instead of Adam, because the labels are delayed.
-    batches_if_wide: Whether a DeepFM with `fast_layers` trains per batch by default if its examples have many IDs.
-    scales_batches: Whether the default batch size depends on the number of dense weights and on a module's memory use.
-    matures_batches: Whether the default batches of large layers grow with the model's age, also across passes.
     checks_towers: Whether a module's invalid query_vectors() or item_vectors() is an error instead of a warning.
     rounds_fractions: Whether the 32-bit and 64-bit forms of a fraction are one value (FractionRules).
-    splits_adagrad: Whether a module's embeddings default to split_adagrad instead of adagrad.
     replaces_zeros: Whether a module that cannot handle zeros gets a small vector instead (docs/design/pytorch.md#zeros).
-    shares_numeric_rate: Whether many numeric features share one learning rate if the prediction is exp(logit).
     evicts: Whether `on_full` defaults to `evict`.
     state_follows_ids: Whether pair counts and other per-ID state follow the admission rule and the TTL of their IDs.
     """
@@ -137,15 +132,10 @@ class ModelRecipe(Struct, frozen=True):
     rates_vectors: bool = False
     fast_layers: bool = False
     settling_layers: bool = False
-    batches_if_wide: bool = False
     compresses_numbers: bool = False
     item: str | None = None
-    scales_batches: bool = False
-    matures_batches: bool = False
     checks_towers: bool = False
     rounds_fractions: bool = False
-    splits_adagrad: bool = False
-    shares_numeric_rate: bool = False
     evicts: bool = False
     state_follows_ids: bool = False
     keeps_habits: bool = False

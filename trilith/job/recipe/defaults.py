@@ -1,6 +1,6 @@
 """Choose defaults for the settings that a job omits, based on its model, features and store.
 
-benchmarks/defaults.py measures these defaults. An existing store keeps the defaults it was created with.
+benchmarks/defaults.py measures these defaults. An existing store keeps those that its stored weights depend on.
 
 In this module, `stored` is the recipe of an existing model, or None for a new model. Presets are the defaults that a
 task (such as a bandit) imposes, and a preset of None leaves the choice to this module. A Decision holds a value, the
@@ -390,7 +390,7 @@ class Defaults:
 
     def _with_shared_rate(self, optimizer: AdaGrad, layout: FeatureLayout) -> Optimizer:
         """Lower the rate of many numeric features, if a step that overshoots would be exponentiated."""
-        if not self.recipe.shares_numeric_rate or self.loss.link != "log":
+        if self.loss.link != "log":
             return optimizer
 
         # Vectors, pair counts and statistics have scales of their own, and do not count.
@@ -406,7 +406,7 @@ class Defaults:
     def _model_default_optimizer(self) -> Optimizer:
         if self._presets.row_optimizer is not None:
             return self._presets.row_optimizer
-        if self.recipe.splits_adagrad and isinstance(self._model_options, PyTorchModel):
+        if isinstance(self._model_options, PyTorchModel):
             # Modules have wide embeddings, whose size a sum of squares for each weight would nearly double.
             return SplitAdaGrad()
         return Kalman() if self.supports_per_example else AdaGrad()

@@ -90,7 +90,7 @@ def decide_training_mode(
         sizes = BatchSizes(settings.train.batch_size, None, "the job sets it")
     else:
         usual = _usual_batches(inputs, recipe, features, tables, grain, per_example=per_example)
-        sizes = _adapt_batches(usual, job, recipe, features, model)
+        sizes = _adapt_batches(usual, job, features, model)
 
     # A key with `after` counts transitions, from the item on which a user last acted to the item that is shown.
     counted = () if features.statistics is None else features.statistics.counted
@@ -142,12 +142,12 @@ def _usual_batches(
 
 
 def _adapt_batches(
-    sizes: BatchSizes, job: LoadedJob, recipe: ModelRecipe, features: FeatureSpec, model: Model
+    sizes: BatchSizes, job: LoadedJob, features: FeatureSpec, model: Model
 ) -> BatchSizes:
     """Adapt the default batch sizes to the size of the model's layers, and to a retrieval loss."""
-    if recipe.scales_batches and job.settings.model.has_layers:
+    if job.settings.model.has_layers:
         # A task with its own batch size, such as a feed, needs that size to keep its counts fresh.
-        matures = recipe.matures_batches and task_of(job).presets.batch_size is None
+        matures = task_of(job).presets.batch_size is None
         sizes = scale_batches(sizes, model, features.layout, matures=matures)
 
     if features.stride:
@@ -208,9 +208,7 @@ def decide_grain(
     """
     optimizers = [table.optimizer for table in tables if table.name in features.tables]
     has_fast_layers = recipe.fast_layers and isinstance(job.settings.model, DeepFmModel)
-    is_wide = (
-        recipe.batches_if_wide and has_fast_layers and features.layout.ids_per_example >= _WIDE_IDS
-    )
+    is_wide = has_fast_layers and features.layout.ids_per_example >= _WIDE_IDS
 
     grain = _preferred_grain(job, recipe, optimizers, is_wide=is_wide)
     if grain.value != "batch" and has_traits(job.document, "dense step settings"):
