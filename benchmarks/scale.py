@@ -46,7 +46,7 @@ from benchmarks.usage import Usage
 from tests.home import use_temporary_home
 from tests.ports import free_port
 from trilith.base.errors import PsError
-from trilith.cluster.admin.client import AdminClient, from_admin
+from trilith.cluster.admin.client import AdminClient, replicas_from_admin
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
 
@@ -160,7 +160,9 @@ class ScaleRun:
         cluster = self._stack.enter_context(ray_cluster())
         with self._step("start"):
             self._serve(cluster)
-        client = self._stack.enter_context(PredictClient(from_admin(self._address), timeout_s=5.0))
+        client = self._stack.enter_context(
+            PredictClient(replicas_from_admin(self._address), timeout_s=5.0)
+        )
         updated = self._ids[:: self._updated_one_in]
         items = [dict.fromkeys(_FEATURES, int(key)) for key in updated[:: 1 + len(updated) // 20]]
 

@@ -40,10 +40,6 @@ def replicas_from_store(
     return read_addresses
 
 
-# The name in earlier releases.
-from_store = replicas_from_store
-
-
 class AddressWriter:
     """Keeps the store's list of ready replicas up to date. Not thread-safe."""
 

@@ -220,7 +220,7 @@ def test_failover_pause_resume_and_expire(server: AdminServer, job: RecordingJob
     assert run("pause", "serving", "-t", server.address).exit_code == 2
     assert "12 of users" in run("expire", "-t", server.address).stdout
     found = json.loads(run("expire", "-t", server.address, "--json").stdout)
-    assert found == {"rows_expired": {"users": 12, "items": 0}}
+    assert found == {"dry_run": False, "rows_expired": {"users": 12, "items": 0}}
     assert [call for call in job.calls if call[0] in ("pause", "resume")] == [
         ("pause", "training"),
         ("pause", "publishing"),

@@ -17,7 +17,7 @@ from tests.cluster.fleet.counting import USER_SLOT, write_job
 from tests.cluster.fleet.running import SHARDS, TIMEOUT_S, running_locally, running_on_cluster
 from trilith.base.clock import SystemClock
 from trilith.base.errors import JobBusyError, NoCheckpointError, SpecError
-from trilith.cluster.admin.client import from_admin
+from trilith.cluster.admin.client import replicas_from_admin
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.admin.offline import OfflineStore
 from trilith.cluster.fleet.local.run import LocalRun
@@ -244,11 +244,11 @@ def requests_in_flight(job: RunningCounts) -> Iterator[None]:
     has_ended = threading.Event()
 
     def send() -> None:
-        with PredictClient(from_admin(job.target.target), timeout_s=TIMEOUT_S) as client:
+        with PredictClient(replicas_from_admin(job.target.target), timeout_s=TIMEOUT_S) as client:
             while not has_ended.wait(0.02):
                 client.predict({"user_id": 1}, [{"item_id": 1}])
 
-    job.until("a replica is ready", from_admin(job.target.target))
+    job.until("a replica is ready", replicas_from_admin(job.target.target))
     with ThreadPoolExecutor(1) as pool:
         sending = pool.submit(send)
         try:
@@ -281,7 +281,9 @@ def test_scaling_fails_no_request_and_frees_resources(job: RunningCounts, reques
     def scale(workers: int, replicas: int) -> None:
         target.scale(workers=workers, replicas=replicas)
         job.until("Ray agrees", lambda: reserved_and_running() == [(workers, replicas)] * 2)
-        job.until("all replicas serve", lambda: len(from_admin(target.target)()) == replicas)
+        job.until(
+            "all replicas serve", lambda: len(replicas_from_admin(target.target)()) == replicas
+        )
 
     with requests_in_flight(job):
         scale(1, 1)

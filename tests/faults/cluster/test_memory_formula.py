@@ -18,7 +18,7 @@ from tests.conditions import until
 from tests.faults.cluster.load import Load
 from tests.faults.cluster.machines import kill
 from tests.ports import free_port
-from trilith.cluster.admin.client import AdminClient, from_admin
+from trilith.cluster.admin.client import AdminClient, replicas_from_admin
 from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.names import NAMESPACE, instance_name, member_name
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -198,7 +198,7 @@ def test_full_job_stays_within_the_formula_and_serves_its_rows(
 
         run.monitor(started, lambda _: started.set())
         until(lambda: any(r.ready for r in admin.status().replicas), "a replica", _POLL_S)
-        with Load(from_admin(address)) as load:
+        with Load(replicas_from_admin(address)) as load:
             train_to(0.5)
             check_peaks("before the kill", 1, served_share)
             [leader] = leaders(1)

@@ -27,7 +27,7 @@ from tests.faults.test_rolling_deploy import CONTEXT, SHOWN, Callers
 from tests.ports import free_port
 from tests.ray_cluster import add_machine
 from tests.web import DEADLINE_S, Web
-from trilith.cluster.admin.client import AdminClient, from_admin
+from trilith.cluster.admin.client import AdminClient, replicas_from_admin
 from trilith.cluster.fleet.ray.actors import member_actors
 from trilith.cluster.fleet.ray.connect import connect_to_cluster
 from trilith.cluster.fleet.ray.internals import live_actors
@@ -68,7 +68,7 @@ class Finders(Callers):
         assert self.failures == []
 
     def _by_admin(self, stack: ExitStack):
-        replicas = from_admin(self._ports["admin"])
+        replicas = replicas_from_admin(self._ports["admin"])
         client = stack.enter_context(PredictClient(replicas, timeout_s=DEADLINE_S))
         return lambda request_id: (
             client.predict(CONTEXT, SHOWN, request_id=request_id).version.newest_event_ts_us
@@ -324,7 +324,7 @@ def write(tmp_path, ports):
 
 def wait_until_started(driver, ports):
     driver.wait_for(r"serving counts on \S+, ")
-    until(lambda: len(from_admin(ports["admin"])()) == 2, "both replicas are ready")
+    until(lambda: len(replicas_from_admin(ports["admin"])()) == 2, "both replicas are ready")
     return driver
 
 

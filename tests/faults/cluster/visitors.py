@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from trilith.base.rpc.tls import Tls
-from trilith.cluster.admin.client import from_admin
+from trilith.cluster.admin.client import replicas_from_admin
 from trilith.ingest.events_service.client import EventsClient
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import PredictError
@@ -26,7 +26,7 @@ TIMEOUT_S = 10.0
 
 def main(admin: str, events: str, authority: str) -> None:
     token, rng = os.environ["TOKEN"], random.Random(1)  # noqa: S311
-    replicas = from_admin(admin, token, tls=Tls(ca=Path(authority)))
+    replicas = replicas_from_admin(admin, token, tls=Tls(ca=Path(authority)))
     with (
         PredictClient(replicas, token=token, timeout_s=TIMEOUT_S) as predict,
         EventsClient(events, token=token) as feedback,

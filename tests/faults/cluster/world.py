@@ -13,7 +13,7 @@ from tests.faults.cluster.machines import Machines
 from tests.faults.cluster.sight import Sight
 from tests.ports import free_port
 from trilith.base.clock import SystemClock
-from trilith.cluster.admin.client import AdminClient, from_admin
+from trilith.cluster.admin.client import AdminClient, replicas_from_admin
 from trilith.cluster.admin.errors import AdminError
 from trilith.cluster.fleet.ray.launch import launch_job
 from trilith.cluster.fleet.ray.shipping import JobText
@@ -83,7 +83,7 @@ class World:
                 AdminClient(self._admin_address, timeout_s=_CALL_TIMEOUT_S)
             )
             self.wait("all are well for the first time", self.is_healthy, _FIRST_S)
-            self.load = stack.enter_context(Load(from_admin(self._admin_address)))
+            self.load = stack.enter_context(Load(replicas_from_admin(self._admin_address)))
             self._resources = stack.pop_all()
         return self
 

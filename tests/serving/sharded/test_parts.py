@@ -16,7 +16,6 @@ from tests.serving.parts import FM, SHARDS, PartChild, PartedModel, PartServers,
 from tests.serving.world import DEADLINE_S, NOW_US, SPEC, TABLE, wait_until_used
 from trilith.base.clock import ManualClock
 from trilith.model.labeling.heads import Head, HeadsLoss
-from trilith.model.models.pytorch.adapter import TorchModel
 from trilith.model.models.registry import build_model
 from trilith.serving import rows_pb2 as pb
 from trilith.serving import rows_pb2_grpc as pb_grpc
@@ -43,18 +42,8 @@ if TYPE_CHECKING:
 
 
 def _torch() -> Model:
-    torch = pytest.importorskip("torch")
-
-    class Net(torch.nn.Module):  # type: ignore[misc, name-defined]
-        def __init__(self) -> None:
-            super().__init__()
-            width = 3 * len(SPEC.layout.fields) + SPEC.layout.dense_width
-            self.out = torch.nn.Linear(width, 1)
-
-        def forward(self, embeddings: dict[str, object], dense: object) -> object:
-            return self.out(torch.cat([*embeddings.values(), dense], dim=1))[:, 0]
-
-    return TorchModel(SPEC.layout, 3, Net(), 0.1)
+    pytest.importorskip("torch")
+    return build_model("torch", SPEC.layout, {"module": "tests.model.modules:Everything", "dim": 3})
 
 
 def _two_label_model(experts: int | None = None) -> Model:

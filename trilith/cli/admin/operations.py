@@ -334,7 +334,7 @@ def expire(session: Session, yes: Yes = False, dry_run: DryRun = False) -> None:
     def apply_expiry(is_dry_run: bool) -> dict[str, Any]:
         if running is not None and not is_dry_run:
             freed = run_operation(running, operation_names.EXPIRE, "expiring", running.expire)
-            return {"rows_expired": dict(freed)}  # for compatibility, without a dry_run member
+            return {"dry_run": False, "rows_expired": dict(freed)}
         with show_progress("counting expired rows"):
             rows = running.expire(dry_run=True) if running else session.store().count_expired()
         return {"dry_run": True, "rows_expired": dict(rows)}
@@ -374,7 +374,7 @@ def cancel(
 
 def _format_expire_result(report: dict[str, Any]) -> str:
     listed = ", ".join(f"{rows:,} of {table}" for table, rows in report["rows_expired"].items())
-    what = "rows that would be freed" if "dry_run" in report else "rows freed"
+    what = "rows that would be freed" if report["dry_run"] else "rows freed"
     return f"{what}: {listed or 'no table'}"
 
 

@@ -27,7 +27,7 @@ from tests.faults.closed_loop import expected_labels, records, wait_ready
 from tests.faults.cluster.machines import hang, kill, pid_of
 from tests.ports import free_port
 from tests.ray_cluster import add_machine
-from trilith.cluster.admin.replica_addresses import from_store
+from trilith.cluster.admin.replica_addresses import replicas_from_store
 from trilith.cluster.coordinator.stream_state import restore_metrics
 from trilith.cluster.errors import ReplacedError
 from trilith.cluster.fleet.ray import events_place
@@ -142,7 +142,7 @@ def test_every_impression_is_trained_on_once(
                 run.monitor(has_learned, look, hold=True)
             assert "events is up again" in messages
             assert any(line.startswith("events exited: it was killed") for line in messages)
-            assert from_store(job.config().store.url)() == (serve,)
+            assert replicas_from_store(job.config().store.url)() == (serve,)
             assert any(line.startswith("events is hung") for line in messages)
             # This command lasts while one run stops and another starts, which is slow on a busy machine.
             replacing = "serve", file, "--cluster", cluster.address, "--replace", "--plain"
