@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
@@ -14,12 +13,7 @@ STATISTICS_PER_LABEL = 3
 SCORER_LOGIT = "feed: logit of "
 
 _STATISTICS = "labels."
-_BINARY_LOSSES = ("logistic", "fake_negative_weighted", "fake_negative_calibration")
 _NUMERIC_LOSSES = ("weighted_logistic", "poisson", "squared")
-_ANY_LOSS = "|".join(_BINARY_LOSSES + _NUMERIC_LOSSES)
-# One label in the name of a statistics variable: NAME:LOSS, and then the chain of labels that it is conditional on.
-# For example, "labels.click:logistic,buy:logistic:click" has two entries, and `buy` is conditional on `click`.
-_ENTRY = re.compile(rf"(?P<name>.+?):(?P<loss>{_ANY_LOSS})(:(?P<conditions>[^,]+))?(,|$)")
 
 
 class LabelTarget(NamedTuple):
@@ -44,8 +38,8 @@ class LabelTarget(NamedTuple):
 def statistics_variable(labels: Mapping[str, LabelTarget]) -> str:
     """Return the name of the dense variable with these labels' running statistics, as in Loss.variable.
 
-    It is "base_rate" for one binary label, and "labels.LOSS" for one numeric label. Several labels are listed in the
-    format of _ENTRY.
+    It is "base_rate" for one binary label, and "labels.LOSS" for one numeric label. Several labels are listed as
+    NAME:LOSS, each with the chain of labels that it is conditional on: "labels.click:logistic,buy:logistic:click".
     """
     if len(labels) == 1:
         [target] = labels.values()
@@ -60,21 +54,3 @@ def statistics_variable(labels: Mapping[str, LabelTarget]) -> str:
             condition = labels[condition].given
         entries.append(":".join(words))
     return _STATISTICS + ",".join(entries)
-
-
-def parse_statistics_variable(variable: str) -> dict[str, LabelTarget]:
-    """Return the labels that the statistics variable of a multi-task model names, or {} for another variable."""
-    if not variable.startswith(_STATISTICS):
-        return {}
-
-    labels = {}
-    for entry in _ENTRY.finditer(variable.removeprefix(_STATISTICS)):
-        # The chain starts with the label's direct condition.
-        conditions = entry["conditions"] or ""
-        given = conditions.split(":")[0] or None
-        labels[entry["name"]] = LabelTarget(
-            column=None, positive_if=None, loss=entry["loss"], given=given
-        )
-
-    are_conditions_known = all(target.given in (None, *labels) for target in labels.values())
-    return labels if len(labels) > 1 and are_conditions_known else {}

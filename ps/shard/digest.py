@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import xxhash
 
-from trilith.ps.state.legacy import QUANTILES, width_without_sort_keys
+from trilith.migrations.state_tables import QUANTILES, width_without_sort_keys
 
 if TYPE_CHECKING:
     from trilith.ps.block.block import Block, FilterDelta, TableDelta

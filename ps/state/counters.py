@@ -26,7 +26,6 @@ from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.ps.merge_rules import MergeRule, as_uint32
 from trilith.ps.state.event_order import ORDER_WORDS, TICK_S
-from trilith.ps.state.legacy import parse_counter_settings
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -85,12 +84,9 @@ class WindowedCounters(MergeRule):
     @classmethod
     def from_stored(cls, stored: str) -> WindowedCounters | None:
         """Parse counter settings saved in a checkpoint. Return None if they are for another update rule."""
-        if stored.startswith(cls.name):
-            settings = json.loads(stored.removeprefix(cls.name))
-        else:
-            settings = parse_counter_settings(stored)
-        if settings is None:
+        if not stored.startswith(cls.name):
             return None
+        settings = json.loads(stored.removeprefix(cls.name))
         return cls(settings["outcomes"], tuple(settings["windows_s"]), tuple(settings["numbers"]))
 
     @property

@@ -74,6 +74,8 @@ class ModelDescription:
         that predate this field.
     labels: The names of the predicted labels, in output order. None if they are unknown.
     label_targets: The quantity that each of those labels predicts. Empty if only their names are known.
+    old_tables, old_dense: The parts that were migrated on reading, as the checkpoint's files still hold them.
+        The reset filter converts their rows and values.
     plan_change: Compares a stored module with this one. Only a job's own description has it.
     """
 
@@ -87,6 +89,8 @@ class ModelDescription:
     definition: bytes = field(default=b"", repr=False)
     labels: tuple[str, ...] | None = None
     label_targets: tuple[LabelTarget, ...] = ()
+    old_tables: Mapping[str, TableDescription] = field(default_factory=dict)
+    old_dense: Mapping[str, DenseDescription] = field(default_factory=dict)
     plan_change: Callable[..., Any] | None = field(default=None, compare=False, repr=False)
 
     def __getstate__(self) -> list[Any]:

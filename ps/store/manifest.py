@@ -27,7 +27,7 @@ from trilith.ps.store.description import (
     row_bytes,
 )
 from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
-from trilith.ps.store.formats.legacy_labels import with_recovered_labels
+from trilith.ps.store.formats.old_descriptions import migrate_description
 from trilith.ps.store.names import parse_cursor, parse_snapshot
 
 if TYPE_CHECKING:
@@ -209,15 +209,16 @@ def manifest_from_fields(payload: object, name: str) -> Manifest:
         },
         worker=fields.read_bytes(),
     )
-
-    # The descriptions of earlier releases have no labels, which are then recovered as far as possible.
-    description = with_recovered_labels(manifest.description, manifest.worker)
+    description = migrate_description(manifest.description, manifest.worker)
     return replace(manifest, description=description)
 
 
 def _description_fields(description: ModelDescription) -> list[object]:
-    tables = [_table_fields(name, table) for name, table in sorted(description.tables.items())]
-    dense = [_dense_fields(name, variable) for name, variable in sorted(description.dense.items())]
+    # A manifest that is written again, as for a snapshot, must describe the files that it still refers to.
+    stored_tables = {**description.tables, **description.old_tables}
+    stored_dense = {**description.dense, **description.old_dense}
+    tables = [_table_fields(name, table) for name, table in sorted(stored_tables.items())]
+    dense = [_dense_fields(name, variable) for name, variable in sorted(stored_dense.items())]
     features = None
     if description.features is not None:
         features = [_feature_fields(feature) for feature in description.features]

@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from trilith.migrations.state_tables import pad_rows
 from trilith.model.pipeline import Pipeline
 from trilith.ps.net.selection import Selection
 from trilith.ps.shard.layer_sync import layer_interval_s
-from trilith.ps.store.changes.migration import pad_rows
 from trilith.ps.store.formats.rows import ALL_BUCKETS, rows_in_buckets
 from trilith.serving.replica.evidence import add_evidence_tables
 from trilith.serving.replica.replica import Replica
@@ -89,11 +89,10 @@ def make_block_preprocessor(
     def preprocess_block(block: Block) -> Block:
         for stage in offsets:
             stage.preload({name: delta.weights for name, delta in block.dense.items()})
-        tables = {
-            name: pad_rows(rows, widths.get(name, 0))
-            for name, rows in block.tables.items()
-            if name not in unserved
-        }
+        tables = {name: rows for name, rows in block.tables.items() if name not in unserved}
+        for name, rows in tables.items():
+            if rows.weights.shape[1] < widths.get(name, 0):
+                tables[name] = replace(rows, weights=pad_rows(rows.weights, widths[name]))
         if buckets is not None:
             tables = {name: rows_in_buckets(rows, *buckets) for name, rows in tables.items()}
             block = replace(block, counters={})  # they announce the rows of all buckets

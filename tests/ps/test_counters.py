@@ -129,16 +129,9 @@ def test_sums_do_not_overflow_or_exceed_the_push_limit() -> None:
         assert max(parts) < 1 << 30
 
 
-def test_counter_rule_loads_from_current_and_earlier_release_stores() -> None:
-    for rule, released in (
-        (WindowedCounters(2, (10, 60)), "tally of 2 over 10, 60 s"),
-        (
-            WindowedCounters(2, (10,), ("a, b s", 'c"]')),
-            r'tally of 2 over 10 s with sums of ["a, b s", "c\"]"]',
-        ),
-    ):
+def test_counter_rule_loads_from_its_stored_form() -> None:
+    for rule in (WindowedCounters(2, (10, 60)), WindowedCounters(2, (10,), ("a, b s", 'c"]'))):
         assert WindowedCounters.from_stored(rule.stored_as) == rule
-        assert WindowedCounters.from_stored(released) == rule
         assert rule.width == rule.layout.width
     assert WindowedCounters.from_stored("sgd") is None
 

@@ -224,7 +224,7 @@ def test_released_store_resumes_with_its_original_training_defaults(
         has_slates,
         stacks,
     )
-    assert recipe_in(store)["version"] == 1
+    assert recipe_in(store)["rules"]["limits_stacking"] is False
     assert run_train(tmp_path, name)["recipe"] == inferred
     trilith.load(job).save(tmp_path / "saved")
     for after in map(description_in, (store, tmp_path / "saved" / "store")):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct, structs, to_builtins
 
+from trilith.migrations.recipes import VERSION
 from trilith.model.features.slates import InferredSlates
 from trilith.ps.store.removals.inherited import InheritedRanges
 from trilith.worker.stream.known_records import TrainedRecords
@@ -20,10 +21,6 @@ if TYPE_CHECKING:
     from trilith.worker.learning.grain import Grain
     from trilith.worker.settings import TrainingSettings
     from trilith.worker.stream.batching import BatchSizeGrowth
-
-# The version of the rules that choose a model's defaults. LEGACY_VERSION applies to checkpoints without a recipe, and
-# VERSION to new models. A stored model keeps its version, so an upgrade does not change the model.
-LEGACY_VERSION, VERSION = 1, 2
 
 
 class Decision[T](Struct, frozen=True):
@@ -80,11 +77,39 @@ class StatisticsSet(Struct, frozen=True):
         return str(self.count)
 
 
+class Rules(Struct, frozen=True):
+    """The rules that choose a model's defaults. Only a migrated recipe has other values, and passes them on.
+
+    keeps_adapting: The default of `train.keep_adapting`.
+    updates_shards_per_example: Whether per-example updates are the default on several shards too.
+    samples_empty_loop: Whether a closed loop without historical data infers decisions from its first records.
+    confirms_slates: Whether the first records must show that the configured slates hold several items.
+    inherits_slates: Whether a new model takes the slates with which its base model counted statistics.
+    counts_shared_features: Whether the features that a slate's examples share get statistics if no slate compares items.
+    full_statistics_need_stacking: Whether even a regression, or a model on a base model, needs stacking for the full set.
+    most_full_statistics: The size above which the reduced set of statistics replaces the full set, or None.
+    limits_stacking: Whether the stacked regression has a limit on its linear terms. See Stacking.is_legacy.
+    """
+
+    keeps_adapting: bool = True
+    updates_shards_per_example: bool = True
+    samples_empty_loop: bool = False
+    confirms_slates: bool = True
+    inherits_slates: bool = True
+    counts_shared_features: bool = True
+    full_statistics_need_stacking: bool = False
+    most_full_statistics: int | None = None
+    limits_stacking: bool = True
+
+
 class ModelRecipe(Struct, frozen=True):
     """The decisions about a model. A field's default applies to stored recipes that lack the field.
 
+    version: The version of the format, by which a release rejects the recipes of newer ones.
     stacking: Whether a regression on the statistics corrects the model's output.
     initial_bias: The log-odds at which predictions start, or None to follow the mean label.
+    lacks_base_rate: Whether the bias starts at 0 because the store does not track the base rate. Such a model has other
+        default optimizers.
     pairs: The number of pairs of features whose labels are counted, or None without pair counts.
     floor: Whether predictions are shrunk toward the base rate while the model does worse than that baseline.
     labels: The encoding of each binary label column, such as 0/1 or 1/2, as inferred from the first records.
@@ -126,6 +151,8 @@ class ModelRecipe(Struct, frozen=True):
     labels: Decision[dict[str, str] | None] = Decision(None)
     inferred_slates: Decision[InferredSlates | None] = Decision(None)
     ignores_order: Decision[bool] = Decision(False)
+    rules: Rules = Rules()
+    lacks_base_rate: bool = False
     has_grouped_ties: bool = False
     is_grouped: bool = False
     shuffles: bool = False
@@ -185,12 +212,12 @@ class RecipeInputs:
     stored_features: Features | None = None  # those of the checkpoint that has the recipe `stored`
 
     @property
-    def version(self) -> int:
-        """The version of the rules that choose defaults.
+    def rules(self) -> Rules:
+        """The rules that choose defaults.
 
-        A new model on top of a base model uses the base model's version, because the two share their statistics.
+        A new model on top of a base model uses the base model's rules, because the two share their statistics.
         """
-        return (self.stored or self.base or ModelRecipe()).version
+        return (self.stored or self.base or ModelRecipe()).rules
 
     @property
     def sample(self) -> DataSample | None:
@@ -199,7 +226,7 @@ class RecipeInputs:
         It is None for a closed loop without historical data, because such a job starts before any records exist.
         """
         starts_empty = self.job.settings.join and not self.job.settings.stages
-        return None if starts_empty and self.version > LEGACY_VERSION else self.data
+        return None if starts_empty and not self.rules.samples_empty_loop else self.data
 
 
 def explained_decisions(recipe: ModelRecipe, mode: TrainingMode | None) -> dict[str, Any]:

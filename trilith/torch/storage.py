@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from trilith.base.errors import SpecError, TableFullError
+from trilith.migrations.embeddings import migrate_metadata
 from trilith.ps.admission import AdmitAfter
 from trilith.ps.block.block import FilterDelta, TableDelta
 from trilith.ps.optimizers import Sgd, optimizer_from_mapping
@@ -441,7 +442,7 @@ class Storage:
 
     def load(self, state: Mapping[str, npt.NDArray[Any]]) -> None:
         """Replace the state. Raises PsError, TypeError or ValueError, and then changes nothing."""
-        metadata = _decode_json(state["metadata"])
+        metadata = migrate_metadata(_decode_json(state["metadata"]))
         saved = Settings(**metadata["settings"])
         if saved.embedding_dim != self.settings.embedding_dim:
             raise SpecError(
@@ -461,7 +462,7 @@ class Storage:
 
         spares = [
             settings.new_spare_state(optimizer_from_mapping(spare["optimizer"]), spare["steps"])
-            for spare in metadata.get("spares", [])
+            for spare in metadata["spares"]
         ]
         widths = [table.spec.state_width, *(spare.table.spec.state_width for spare in spares)]
         optimizer_state = state["optimizer_state"].astype(np.float32, copy=False)
@@ -496,8 +497,8 @@ class Storage:
         self.spares = {spare.table.spec.optimizer.kind: spare for spare in spares}
         self.event_clock = _restore_clock(settings, table, metadata["has_time"])
         if self.event_clock is not None:
-            self.event_clock.earliest_s = metadata.get("earliest_time")
-            self.event_clock.is_gap_pending = metadata.get("is_gap_pending", False)
+            self.event_clock.earliest_s = metadata["earliest_time"]
+            self.event_clock.is_gap_pending = metadata["is_gap_pending"]
         self._record_edit()
 
         is_same_optimizer = (
@@ -505,7 +506,7 @@ class Storage:
         )
         saved_lr = metadata["lr"]
         if is_same_optimizer:
-            self._resume_schedule(saved_lr, metadata.get("first_lr"))
+            self._resume_schedule(saved_lr, metadata["first_lr"])
 
     def _resume_schedule(self, saved_lr: float | None, saved_first_lr: float | None) -> None:
         """Adopt a checkpoint's fixed learning rate if it is the progress of this module's own schedule.

@@ -12,7 +12,6 @@ from trilith.ps.features import feature_differences
 from trilith.ps.state.names import filter_name_tables
 from trilith.ps.store.changes.dense_fit import REGRESSION, PartNames, can_adapt_dense
 from trilith.ps.store.changes.label_plan import has_another_loss, label_advice, plan_labels
-from trilith.ps.store.changes.migration import migrate_dense_description, migrate_table
 from trilith.ps.store.changes.module_change import module_change
 
 if TYPE_CHECKING:
@@ -88,7 +87,7 @@ def _table_problems(
             continue
 
         hint = _reset_hint(name, stored, job)
-        differences = _table_differences(migrate_table(name, table), job.tables[name])
+        differences = _table_differences(table, job.tables[name])
         problems += [f"table {name}: {how}{hint}" for how in differences]
 
         removed_slots = sorted(table.slots.keys() - job.tables[name].slots.keys())
@@ -141,8 +140,7 @@ def _dense_problems(
         if name not in job.dense:
             problems.append(f"dense variable {name} is in the store, not in the job")
             continue
-        migrated = migrate_dense_description(name, variable)
-        differences = _dense_differences(migrated, job.dense[name], names)
+        differences = _dense_differences(variable, job.dense[name], names)
         problems += [f"dense variable {name}: {how}" for how in differences]
     return problems
 

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 import numpy as np
 
 from trilith.ps.features import renamed_features
-from trilith.ps.store.changes.migration import migrate_dense_description
 from trilith.ps.store.changes.module_change import AxisMatch, ModuleChange, Move
 
 if TYPE_CHECKING:
@@ -104,6 +103,7 @@ class DenseFit:
         self._replaced = change.replaced
         self._shifts = change.shifts
         self._names = names
+        self._migrated = frozenset(stored.old_dense)
         self._seed = specs[0].seed if specs else 0
 
         # The spec and move of each variable to adapt. `held=None` makes the spec describe the whole variable, not a
@@ -127,9 +127,7 @@ class DenseFit:
         if axes is None:
             return
         is_in_place = all(map(_is_identity_mapping, stored.shape, spec.shape, axes, strict=False))
-        # The migration returns its argument if it has nothing to change.
-        needs_migration = migrate_dense_description(spec.name, stored) is not stored
-        if needs_migration or not is_in_place:
+        if spec.name in self._migrated or not is_in_place:
             self._fits[spec.name] = replace(spec, held=None), Move(spec.name, axes, zeroed=[])
 
     @property

@@ -21,7 +21,6 @@ from trilith.ps.store.changes.label_change import (
     redefined_labels,
     renamed_counts,
 )
-from trilith.ps.store.changes.migration import migrate_table
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
@@ -277,7 +276,7 @@ def _move_columns(
     table: str, stored: ModelDescription, job: ModelDescription, sources: Sources
 ) -> MovedColumns | None:
     """Return how a table's columns move, or None if it has no columns of labels or differs in other ways."""
-    before = migrate_table(table, stored.tables[table])
+    before = stored.tables[table]
     now = job.tables[table]
 
     if table == PAIRS:

@@ -1,8 +1,8 @@
 """Convert a checkpoint's contents for a job whose configuration has changed.
 
 Tables, features (TABLE.SLOT) and dense variables that the user resets are dropped. Other dense variables are
-adapted (ps.store.changes.dense_fit) and split again across shards (ps.dense.slices). Old tables are migrated
-(ps.store.changes.migration). Before dense variables are adapted, they and the rows follow their labels (ps.store.changes.label_plan).
+adapted (ps.store.changes.dense_fit) and split again across shards (ps.dense.slices). The rows of migrated tables
+are padded. Before dense variables are adapted, they and the rows follow their labels (ps.store.changes.label_plan).
 
 A *header* is a block with all of a shard's state except its rows. A *sliced* variable is a large dense variable of which
 each shard holds a slice. A *renewed* table keeps its IDs, but gets initial weights and optimizer state.
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.migrations.state_tables import pad_rows
 from trilith.ps.dense.slices import join_deltas, split_deltas, variable_name
 from trilith.ps.features import feature_differences
 from trilith.ps.state.names import filter_name_tables
@@ -26,7 +27,6 @@ from trilith.ps.store.changes.compatibility import (
 )
 from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
 from trilith.ps.store.changes.label_plan import plan_labels
-from trilith.ps.store.changes.migration import migrate_table, pad_rows
 from trilith.ps.store.changes.module_change import module_change
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.formats.rows import select_rows
@@ -125,7 +125,8 @@ class ResetFilter:
         """Migrate, relabel or renew a table's rows, and drop its reset slots. Return `rows` itself if nothing changes."""
         if self._centering:
             rows = self._centering.convert_rows(table, rows)
-        rows = pad_rows(rows, self._widths.get(table, 0))  # a width of 0 pads nothing
+        if rows.weights.shape[1] < self._widths.get(table, 0):
+            rows = replace(rows, weights=pad_rows(rows.weights, self._widths[table]))
         if self._labels:
             rows = self._labels.convert_rows(table, rows)
         if spec := self._renewed.get(table):
@@ -251,7 +252,7 @@ def build_reset_filter(
         fit,
         sliced=sliced,
         reslices=moves_between_shards or needs_all_variables,
-        widths=_migrated_widths(stored),
+        widths={name: stored.tables[name].width for name in stored.old_tables},
         renewed=[table for table in specs[0].tables if table.name in renewed],
         seed=specs[0].seed,
         labels=labels,
@@ -281,12 +282,6 @@ def _dropped_id_strings(
     kept_slots = {policy.slot for table in name_tables for policy in table.slots}
     slots = dropped_raw_id_slots(stored, dropped, kept_slots)
     return slots if kept_slots else slots.union(filter_name_tables(stored.tables))
-
-
-def _migrated_widths(stored: ModelDescription) -> dict[str, int]:
-    """Return the new width of each table whose migration changes it."""
-    widths = {name: migrate_table(name, table).width for name, table in stored.tables.items()}
-    return {name: width for name, width in widths.items() if width != stored.tables[name].width}
 
 
 def _label_fit(plan: LabelPlan, specs: Sequence[ShardSpec]) -> LabelFit | None:

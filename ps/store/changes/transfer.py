@@ -22,7 +22,6 @@ from trilith.ps.store.changes.compatibility import dropped_regressions, expand_r
 from trilith.ps.store.changes.dense_fit import REGRESSION, PartNames, can_adapt_dense
 from trilith.ps.store.changes.label_change import describe_label_changes, renamed_inputs
 from trilith.ps.store.changes.label_plan import plan_labels
-from trilith.ps.store.changes.migration import migrate_dense_description
 from trilith.ps.store.changes.module_change import module_change
 from trilith.ps.store.changes.reset_filter import ResetFilter, build_reset_filter
 from trilith.ps.store.description import describe_model
@@ -172,8 +171,7 @@ def _optimizer_changes(
             optimizers[name] = _table_optimizers(table, job.tables[name])
     for name, variable in stored.dense.items():
         if name in job.dense:
-            migrated = migrate_dense_description(name, variable)
-            optimizers[name] = (migrated.optimizer, job.dense[name].optimizer)
+            optimizers[name] = (variable.optimizer, job.dense[name].optimizer)
 
     return {
         name: f"the optimizer is {now} in the job, {before} in the store"

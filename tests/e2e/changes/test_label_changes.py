@@ -15,9 +15,10 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import IncompatibleModelError
 from trilith.job import load_job
 from trilith.job.spec_builder import build_spec
+from trilith.migrations.labels import parse_statistics_variable
 from trilith.model.loss import LOSSES
 from trilith.ps.dense import slices
-from trilith.ps.labels import parse_statistics_variable, statistics_variable
+from trilith.ps.labels import statistics_variable
 from trilith.ps.store.changes.label_change import describe_label_changes, label_sources
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.manifest import manifest_from_fields, manifest_to_fields

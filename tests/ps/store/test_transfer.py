@@ -14,13 +14,11 @@ from tests.ps.store.models import DENSE, TABLES, Job, dense_of, rebased, rows_of
 from trilith.ps.block.block import Cursor, DenseDelta
 from trilith.ps.block.merge import changed_row_bytes
 from trilith.ps.dense import slices as dense_slices
-from trilith.ps.optimizers import AdaGrad, QuantileSketch, Sgd
-from trilith.ps.state.legacy import QUANTILES
+from trilith.ps.optimizers import AdaGrad, Sgd
 from trilith.ps.store.changes.compatibility import dropped_regressions, find_incompatibilities
-from trilith.ps.store.changes.migration import migrate_dense_description, pad_rows
 from trilith.ps.store.changes.reset_filter import ResetFilter, build_reset_filter, resettable_names
 from trilith.ps.store.changes.transfer import TransferFilter, transfer_differences
-from trilith.ps.store.description import DenseDescription, describe_model
+from trilith.ps.store.description import describe_model
 from trilith.ps.store.formats.block_file import write_block
 from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.merging.reshard import reshard_bases
@@ -195,12 +193,6 @@ def test_only_a_changed_job_rewrites_its_checkpoint():
     }
 
 
-def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
-    rows = table_delta(np.random.default_rng(0), (2, 0), [1, 2])
-    assert pad_rows(rows, 2) is pad_rows(rows, 1) is rows
-    assert pad_rows(rows, 3).weights.tolist() == [[*row, 0] for row in rows.weights.tolist()]
-
-
 @pytest.mark.parametrize(
     ("layer", "faults"),
     [
@@ -224,21 +216,6 @@ def test_the_rows_of_earlier_releases_are_padded_with_zeros_at_the_end():
 def test_dense_optimizer_state_may_change_size_only_with_the_layer_inputs(layer, faults):
     found = find_incompatibilities(STORED, modified_model(dense={"mlp.w": layer}))
     assert found == [f"dense variable mlp.w: {fault}" for fault in faults]
-
-
-def test_only_legacy_quantile_variables_are_migrated_to_sketches():
-    old = DenseDescription((2, 3), 6, "running_mean")
-    assert migrate_dense_description(QUANTILES, old) == DenseDescription(
-        (2, 3), QuantileSketch().state_width(6), QuantileSketch.name
-    )
-    for name, optimizer in (
-        ("", "running_mean"),
-        ("~", "running_mean"),
-        (QUANTILES, "adam"),
-        (QUANTILES, "sgd"),
-    ):
-        variable = replace(old, optimizer=optimizer)
-        assert migrate_dense_description(name, variable) is variable
 
 
 def test_a_stacked_regression_is_dropped_only_if_it_is_off():

@@ -19,7 +19,7 @@ import struct
 import tempfile
 from bisect import bisect_left
 from contextlib import closing, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from typing import IO, TYPE_CHECKING, Any, Self
 
 import msgpack
@@ -41,6 +41,7 @@ from trilith.ingest.joiner.records import (
 )
 from trilith.ingest.joiner.spec import REQUEST
 from trilith.ingest.joiner.waiting_actions import read_waiting_actions, save_waiting_actions
+from trilith.migrations.joiner import migrate_state
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -51,8 +52,6 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
 
 _VERSION = 5
-# The earlier versions lack some fields, whose defaults describe them, and some outcomes (_with_unitemized_outcomes).
-_READABLE = (2, 3, 4, _VERSION)
 # Added to the saved time of a candidate that waits for a report, which moves it past all valid times.
 _HELD_US = AFTER_ALL - BEFORE_ALL
 _PAYLOAD = b"p"
@@ -157,37 +156,18 @@ class JoinState:
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Deserialize a state. Raises JoinStoreError for an unsupported format version."""
-        fields = msgpack.unpackb(data)
-        version = fields.pop("version")
-        if version not in _READABLE:
+        fields = migrate_state(msgpack.unpackb(data))
+        if fields.pop("version") != _VERSION:
             raise JoinStoreError(
                 "the joiner's state was written by another version of Trilith; run that version until "
                 "its streams have ended, or start with an empty folder"
             )
 
         fields["counts"] = JoinCounts(**fields["counts"])
-        if version < _VERSION:
-            fields["counts"] = _with_unitemized_outcomes(fields["counts"])
         for era in fields["eras"]:
             era["labels"] = tuple(era["labels"])
         fields["eras"] = tuple(SettingsEra(**era) for era in fields["eras"])
         return cls(**fields)
-
-
-def _with_unitemized_outcomes(counts: JoinCounts) -> JoinCounts:
-    """Complete the counts of an earlier release, which did not count every outcome, so that they balance."""
-    # Such a release counted an unusable report only as unusable, and not as an action.
-    itemized_actions = counts.actions_late + counts.actions_alone + counts.unusable_actions
-    actions = max(counts.actions, itemized_actions)
-    produced = counts.examples + counts.corrections
-    return replace(
-        counts,
-        actions=actions,
-        actions_unitemized=actions - itemized_actions,
-        candidates_unitemized=counts.candidates,
-        produced=produced,
-        appended=produced,
-    )
 
 
 class PendingChanges:

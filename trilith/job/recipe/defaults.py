@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.job.model_recipe import LEGACY_VERSION, NO_FLOOR, Decision, ModelRecipe
+from trilith.job.model_recipe import NO_FLOOR, Decision, ModelRecipe
 from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.schema.compatibility import has_traits
 from trilith.job.tasks import task_of
@@ -79,8 +79,6 @@ _SETTLING_OPTIMIZER = AdaGrad(learning_rate=0.02, initial_accumulator=1e-8, deca
 _LAYERS = "mlp."
 # The smallest default batch.
 _FULL_BATCH = 32
-# Stores from before the base rate was tracked. They also have other default optimizers.
-_EARLY_BIAS = Decision[float | None](0.0, "the store does not track the base rate")
 # Stored recipes are compared with this decision, so its reason must keep its wording.
 RAW_LOGITS = Decision[float | None](0.0, "the module's logits stay unchanged", "model.raw_logits")
 
@@ -124,10 +122,10 @@ class Defaults:
 
     @property
     def _keeps_adapting(self) -> bool:
-        """Whether step sizes have a lower bound. This is the default, except for stores of earlier releases."""
+        """Whether step sizes have a lower bound."""
         configured = self.job.settings.train.keep_adapting
-        is_recent = self.recipe.version > LEGACY_VERSION and self.recipe.initial_bias != _EARLY_BIAS
-        return is_recent if configured is None else configured
+        by_default = self.recipe.rules.keeps_adapting and not self.recipe.lacks_base_rate
+        return by_default if configured is None else configured
 
     def _with_decay(self, default: Optimizer) -> Optimizer:
         """Give a default AdaGrad a decay, which bounds its steps from below, if the model should keep adapting."""
@@ -143,6 +141,19 @@ class Defaults:
 
     def initial_bias(self, stored: ModelRecipe | None) -> Decision[float | None]:
         """Return the initial bias as log-odds, or None to use the positive rate observed so far."""
+        if self.lacks_base_rate(stored):
+            return Decision(0.0, "the store does not track the base rate")
+        return self._prescribed_bias(stored) or Decision(None)
+
+    def lacks_base_rate(self, stored: ModelRecipe | None) -> bool:
+        """Return the recipe's `lacks_base_rate`. Its sign is a stored bias that is fixed, although nothing prescribes it."""
+        if stored is None or self._prescribed_bias(stored) is not None:
+            return False
+        was_fixed = stored.initial_bias.value is not None and stored.initial_bias != RAW_LOGITS
+        return was_fixed and self.loss.variable == BASE_RATE
+
+    def _prescribed_bias(self, stored: ModelRecipe | None) -> Decision[float | None] | None:
+        """Return the initial bias that the job's keys, module or task prescribe, if any."""
         if self.job.settings.base is not None:
             # Start at the base model's prediction, which assumes that no negatives are dropped.
             return Decision(-self._sampling_logit_shift)
@@ -153,13 +164,7 @@ class Defaults:
         was_raw = None if stored is None else stored.initial_bias == RAW_LOGITS
         if self._model_options.has_raw_logits(self.job.code_folder, stored=was_raw):
             return RAW_LOGITS
-        if self._presets.initial_bias is not None:
-            return self._presets.initial_bias
-
-        # A stored bias that is fixed for none of the reasons above marks a store that does not track the base rate.
-        was_fixed = stored is not None and stored.initial_bias.value is not None and not was_raw
-        has_base_rate = self.loss.variable == BASE_RATE
-        return _EARLY_BIAS if was_fixed and has_base_rate else Decision(None)
+        return self._presets.initial_bias
 
     def shrinks_to_base_rate(self, stored: ModelRecipe | None) -> Decision[bool]:
         """Return whether predictions shrink toward the base rate while the model loses to it (docs/design/optimizers.md#floor)."""
@@ -275,7 +280,7 @@ class Defaults:
             required = frozenset[str]()
             if statistics and self._model_options.dependencies:
                 required = self._module_inputs(statistics)
-            is_legacy = self.recipe.version == LEGACY_VERSION
+            is_legacy = not self.recipe.rules.limits_stacking
             has_layers = self._model_options.has_layers
             stages[STACKING] = Stacking(layout, statistics, has_layers, required, is_legacy)
 
@@ -323,7 +328,7 @@ class Defaults:
             return bool(self.job.document.value_at(("tables", table, "optimizer", key)))
 
         # The variance floor bounds the steps of embeddings from below, and forgetting those of linear weights. A value
-        # that the job file sets always applies. Stores of earlier releases have no floor, but do forget.
+        # that the job file sets always applies. A model that only by default does not keep adapting still forgets.
         if not self._keeps_adapting and not is_set("variance_floor"):
             optimizer = replace(optimizer, variance_floor=0.0)
         if self.job.settings.train.keep_adapting is False and not is_set("forgetting"):
@@ -357,7 +362,7 @@ class Defaults:
     ) -> Optimizer:
         if self._presets.dense_optimizer is not None:
             return self._presets.dense_optimizer
-        if self.recipe.initial_bias == _EARLY_BIAS:
+        if self.recipe.lacks_base_rate:
             return FtrlProximal(alpha=0.1) if self._model_options.is_linear else AdaGrad()
 
         is_fast = self.recipe.fast_layers and isinstance(self._model_options, DeepFmModel)
@@ -374,9 +379,9 @@ class Defaults:
         if has_standardized_inputs and are_all_inputs_scaled and not self._model_options.has_layers:
             # The slopes of a regression must reach a norm of up to 2.
             train = self.job.settings.train
-            # Stores of earlier releases train several shards in few, large batches.
-            is_legacy = self.recipe.version == LEGACY_VERSION
-            rate = 2 if is_legacy and train.shards > 1 and not train.grain else 0.5
+            # Several shards that do not update per example train in few, large batches.
+            may_batch = not (self.recipe.rules.updates_shards_per_example or train.grain)
+            rate = 2 if may_batch and train.shards > 1 else 0.5
             # Count the bias and the numeric inputs other than pair counts. A step of rate / sqrt(n) in each of
             # n weights has the norm `rate`.
             weight_count = 1 + layout.dense_width - layout.paired

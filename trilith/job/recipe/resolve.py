@@ -7,12 +7,12 @@ only if the job resumes or loads its own model, so a warm start is new and also 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from trilith.base.errors import SpecError
-from trilith.job.model_recipe import VERSION, Decision, ModelRecipe
+from trilith.job.model_recipe import Decision, ModelRecipe
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.label_encodings import decide_label_encodings
 from trilith.job.recipe.negatives import decide_trained_keep, recover_trained_keep
@@ -23,8 +23,10 @@ from trilith.job.recipe.row_order.sorted_items import decide_ignores_order
 from trilith.job.recipe.slates import configured_slates, decide_slates
 from trilith.job.recipe.stacking import decide_stacking
 from trilith.job.recipe.statistics import with_statistics
+from trilith.migrations.recipes import VERSION, infer_recipe, migrate_recipe
 from trilith.model.bandit.generations import assign_generations
 from trilith.model.features import describe_features
+from trilith.model.features.statistic import Statistic
 
 if TYPE_CHECKING:
     from trilith.job.model_recipe import RecipeInputs
@@ -69,16 +71,17 @@ def resolve_recipe(inputs: RecipeInputs, features: FeatureSpec) -> tuple[ModelRe
     _check_bias_key_is_kept(inputs, initial_bias)
 
     recipe = ModelRecipe(
-        inputs.version,
-        slates,
-        statistics,
-        stacking,
-        initial_bias,
-        pairs,
+        slates=slates,
+        statistics=statistics,
+        stacking=stacking,
+        initial_bias=initial_bias,
+        pairs=pairs,
         floor=defaults.shrinks_to_base_rate(stored),
         labels=decide_label_encodings(inputs, features),
         inferred_slates=inferred,
         ignores_order=Decision(False) if request_groups else decide_ignores_order(inputs, features),
+        rules=inputs.rules,
+        lacks_base_rate=defaults.lacks_base_rate(stored),
         has_grouped_ties=grouping.has_grouped_ties,
         is_grouped=grouping.is_grouped,
         # These flags turn on newer behavior. A stored model keeps its flags, so an upgrade does not change it.
@@ -137,14 +140,10 @@ def _item_feature(inputs: RecipeInputs, features: FeatureSpec) -> str | None:
 
 def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
     """Return the recipe of a checkpoint. Raises SpecError if this release cannot build its model."""
-    if stored.recipe is None:
-        from trilith.job.recipe.legacy import legacy_recipe
-
-        return legacy_recipe(stored, job)
-
     problem = "a newer release wrote the checkpoint's model recipe; upgrade Trilith"
     try:
-        recipe = msgspec.json.decode(stored.recipe, type=ModelRecipe)
+        migrated = migrate_recipe(_recipe_fields(stored, job))
+        recipe = msgspec.json.decode(msgspec.json.encode(migrated), type=ModelRecipe)
     except msgspec.DecodeError as error:
         raise SpecError(f"{problem} ({error})") from error
     if recipe.version > VERSION:
@@ -152,3 +151,16 @@ def stored_recipe(stored: ModelDescription, job: LoadedJob) -> ModelRecipe:
     if recipe.trained_keep is None:
         return msgspec.structs.replace(recipe, trained_keep=recover_trained_keep(stored))
     return recipe
+
+
+def _recipe_fields(stored: ModelDescription, job: LoadedJob) -> dict[str, Any]:
+    """Return a checkpoint's recipe as it is stored, or else as its features and variables imply it."""
+    if stored.recipe is not None:
+        return msgspec.json.decode(stored.recipe, type=dict[str, Any])
+
+    statistics = {
+        feature.name: dict(feature.settings)
+        for feature in stored.features or ()
+        if feature.kind == Statistic.kind
+    }
+    return infer_recipe(statistics, stored.dense, msgspec.to_builtins(configured_slates(job)))

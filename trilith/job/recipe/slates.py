@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ingest.joiner.spec import ITEM, POSITION, REQUEST
-from trilith.job.model_recipe import LEGACY_VERSION, NO_SLATES, Decision, Slates
+from trilith.job.model_recipe import NO_SLATES, Decision, Slates
 from trilith.job.tasks import task_of
 from trilith.model.features.slates import DRAWN_SLATE, LEAST_MEAN_SIZE, is_in_slate, slate_keys
 
@@ -45,7 +45,7 @@ def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Sla
        a. If both they and the job file have slates, the configured slates apply.
        b. Otherwise the trained decision stays, unless a model key was added or removed. Even then it stays if the model
           is loaded, or if the first records had shown that its slates are too small.
-    4. The checkpoint predates recipes. The configured slates apply unconfirmed, so that an upgrade changes nothing.
+    4. The model's rules do not confirm slates. The configured slates apply.
     5. The configured slates apply if _confirm_slates() confirms them.
     """
     settings = inputs.job.settings
@@ -78,7 +78,7 @@ def decide_slates(inputs: RecipeInputs, missing: MissingStrings) -> Decision[Sla
         if inputs.is_loaded or were_too_small:
             return trained
 
-    if inputs.version <= LEGACY_VERSION:
+    if not inputs.rules.confirms_slates:
         return configured
     return _confirm_slates(inputs, configured, missing)
 
@@ -89,7 +89,7 @@ def _trained_slates(inputs: RecipeInputs) -> Decision[Slates | None] | None:
     None means that there are no such statistics. Decision(None) means that they were counted without slates.
     """
     recipe = inputs.stored
-    if recipe is None and inputs.version > LEGACY_VERSION:
+    if recipe is None and inputs.rules.inherits_slates:
         recipe = inputs.base
     return recipe.slates if recipe and recipe.statistics.value else None
 

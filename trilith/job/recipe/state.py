@@ -100,11 +100,9 @@ def _stored_state_tables(learned: TrainedModel | None) -> dict[str, TableDescrip
     if learned is None:
         return {}
 
-    from trilith.ps.store.changes.migration import migrate_table
-
     names = learned.description.state_tables.difference(learned.reset)
     names.difference_update(filter_name_tables(names))
-    return {name: migrate_table(name, learned.description.tables[name]) for name in sorted(names)}
+    return {name: learned.description.tables[name] for name in sorted(names)}
 
 
 def _enricher_table(

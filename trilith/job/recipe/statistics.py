@@ -14,7 +14,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.job.model_recipe import LEGACY_VERSION, Decision, SlateRoles, StatisticsSet
+from trilith.job.model_recipe import Decision, SlateRoles, StatisticsSet
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.slate_roles import decide_slate_roles
 from trilith.job.recipe.stacking import decide_stacking
@@ -38,8 +38,6 @@ if TYPE_CHECKING:
     from trilith.model.features.statistic import Context, Measure
 
 _PATH = ("statistics",)
-# In a store without a recipe, a model whose full set would be larger got the reduced set.
-_LEGACY_LIMIT = 256
 # In a slate, a statistic gives three inputs: its value, and its lead and rank among the slate's items.
 _IN_SLATES: tuple[Context, ...] = ("", "lead", "rank")
 
@@ -150,14 +148,14 @@ def _select_by_role(
     has_slates: bool,
 ) -> _Selection:
     """Select statistics that compare a slate's items, or else the same statistics for every ID feature."""
-    is_legacy = recipe_inputs.version == LEGACY_VERSION
-    if has_slates and (roles.items or is_legacy):
+    counts_shared = recipe_inputs.rules.counts_shared_features
+    if has_slates and (roles.items or not counts_shared):
         counted, inputs = _slate_statistics(roles, labels, windows_s)
         items = ", ".join(roles.items) or "none"
         reason = f"item features: {items}; user: {roles.who or 'none'}"
         return _Selection(counted, inputs, roles, reason)
 
-    names = roles.items if is_legacy else (*roles.items, *roles.shared)
+    names = (*roles.items, *roles.shared) if counts_shared else roles.items
     counted, inputs = _statistics_for_features(names, labels, windows_s, has_slates=False)
     reason = "the full set for each ID feature"
     why_reduced = _reduced_statistics_reason(recipe_inputs, len(inputs))
@@ -183,20 +181,25 @@ def _check_names(
 
 def _reduced_statistics_reason(recipe_inputs: RecipeInputs, full: int) -> str | None:
     """Return why a job without slates gets a few statistics, or None if it gets all `full` of them."""
-    has_current_rules = recipe_inputs.version > LEGACY_VERSION
+    needs_stacking = recipe_inputs.rules.full_statistics_need_stacking
+    limit = recipe_inputs.rules.most_full_statistics
     model = recipe_inputs.job.settings.model
     if (base := recipe_inputs.base) is not None:
-        # The job shares the statistics of its base model. Under the legacy rules, the full set also needs stacking.
+        # The job shares the statistics of its base model.
         base_set = base.statistics.value
-        allows_full_set = has_current_rules or base.stacking.value
+        allows_full_set = base.stacking.value or not needs_stacking
         is_full = allows_full_set and base_set and not base_set.is_reduced
         return None if is_full else "the base model has no more"
 
     if not model.has_layers:
         return "more would slow this model down"
-    if not has_current_rules and full > _LEGACY_LIMIT:
-        return f"the store was created with a limit of {_LEGACY_LIMIT}"
-    if has_current_rules and Defaults(recipe_inputs.job).loss.of_numbers and not model.dependencies:
+    if limit is not None and full > limit:
+        return f"the store was created with a limit of {limit}"
+    if (
+        not needs_stacking
+        and Defaults(recipe_inputs.job).loss.of_numbers
+        and not model.dependencies
+    ):
         return None
     return None if decide_stacking(recipe_inputs).value else "more add noise without stacking"
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from trilith.job.model_recipe import LEGACY_VERSION, Decision, TrainingMode
+from trilith.job.model_recipe import Decision, TrainingMode
 from trilith.job.recipe.batch_scaling import BatchSizes, scale_batches
 from trilith.job.recipe.defaults import Defaults
 from trilith.job.recipe.delay import resolve_delay
@@ -254,7 +254,7 @@ def _preferred_grain(
     if is_wide and has_small_batches and settings.statistics is None:
         return _WIDE_GRAIN
 
-    if recipe.version == LEGACY_VERSION:
+    if not recipe.rules.updates_shards_per_example:
         return Decision("auto", f"{_LOCAL_ONLY} in an older store", "train.grain")
     if job.document.value_at(("cluster", "staleness")):
         return Decision("auto", f"{_LOCAL_ONLY} with pipelining", "cluster.staleness")
