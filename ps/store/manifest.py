@@ -244,29 +244,27 @@ def _feature_fields(feature: FeatureDescription) -> list[object]:
 
 
 def _later_description_fields(description: ModelDescription) -> list[object]:
-    """Serialize the fields that follow the features, up to the last one that is set."""
+    """Serialize the fields that follow the features. They end early if the recipe or the labels are unknown."""
     if description.recipe is None:
         return []
 
-    with_trace: list[object] = [description.recipe, description.trace, description.revision]
-    if description.labels is not None:
-        names = [[name] for name in description.labels]
-        targets = [list(target) for target in description.label_targets]
-        return [*with_trace, description.definition, names, targets]
-    if description.definition:
-        return [*with_trace, description.definition]
-    return with_trace if description.trace else [description.recipe]
+    fields = [description.recipe, description.trace, description.revision, description.definition]
+    if description.labels is None:
+        return [*fields]
+
+    names = [[name] for name in description.labels]
+    targets = [list(target) for target in description.label_targets]
+    return [*fields, names, targets]
 
 
 def _dense_fields(name: str, variable: DenseDescription) -> list[object]:
-    """Serialize a dense variable's description. Omit a false `sliced` flag so older releases can read it."""
-    fields = [name, list(variable.shape), variable.state_size, variable.optimizer, variable.parts]
-    return [*fields, True] if variable.sliced else [*fields]
+    shape = list(variable.shape)
+    return [name, shape, variable.state_size, variable.optimizer, variable.parts, variable.sliced]
 
 
 def _read_dense(variable: FieldReader, *, has_parts: bool) -> DenseDescription:
     """Parse the fields of _dense_fields() that follow the name. The lengths below include the name."""
-    # The flag `sliced` is an optional extra field.
+    # Older manifests omit the last field, `sliced`, if it is false.
     length = 5 if has_parts else 4
     if variable.length not in (length, length + 1):
         raise variable.corruption_error(f"is not a list of {length} or {length + 1} fields")

@@ -50,14 +50,16 @@ def model_of(**changes: Any) -> str:
 @pytest.mark.parametrize(
     ("text", "size"),
     [("0B", 0), ("1KiB", 1024), ("500MB", 500_000_000), ("20GiB", 20 << 30), ("1.5 GiB", 3 << 29),
-     (7, 7)],
+     ("4.1GB", 4_100_000_000), ("0.1KiB", 102), ("3TB", 3 * 10**12), (7, 7)],
 )  # fmt: skip
 def test_sizes_are_parsed_and_formatted(text: object, size: int) -> None:
     assert to_bytes(text) == size
     assert to_bytes(format_size(size)) == size
 
 
-@pytest.mark.parametrize("text", ["", "5", "GiB", "5 gigabytes", "-1B", -1, 1.5, True, None])
+@pytest.mark.parametrize(
+    "text", ["", "5", "GiB", "5 gigabytes", "1,5GB", "8Gb", "-1B", -1, 1.5, True, None]
+)
 def test_invalid_size_is_rejected(text: object) -> None:
     with pytest.raises(ValueError, match="size"):
         to_bytes(text)

@@ -29,6 +29,15 @@ class Everything(nn.Module):
         return x.linear[:, None] + self.scale * self.layers(torch.cat(parts, 1)).maximum(self.floor)
 
 
+class OneLayer(nn.Module):
+    def __init__(self, shapes):
+        super().__init__()
+        self.out = nn.LazyLinear(shapes.labels)
+
+    def forward(self, x):
+        return self.out(torch.cat([x.ids.flatten(1), x.numbers], 1))
+
+
 class Does(nn.Module):
     def __init__(self, _, what):
         super().__init__()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import nullcontext
 
 import numpy as np
@@ -9,11 +10,17 @@ import pytest
 
 from tests.model.cases import LAYOUTS, MODELS, case, flat, slice_examples
 from tests.model.references import example_batch, random_inputs
-from trilith.model.errors import BackwardBeforeForwardError, ModelOptionsError, UnknownModelError
+from trilith.model.errors import (
+    BackwardBeforeForwardError,
+    MissingExtraError,
+    ModelOptionsError,
+    UnknownModelError,
+)
 from trilith.model.features import FeatureLayout
 from trilith.model.model import LayeredModel
 from trilith.model.models import MODELS as KINDS
 from trilith.model.models import build_model
+from trilith.model.models.pytorch.module import import_torch
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -205,3 +212,9 @@ def test_unknown_model_kinds_and_options_are_reported_by_name() -> None:
         build_model("deepfm", layout, {"dim": 0})
     with pytest.raises(ModelOptionsError, match="at least one categorical feature"):
         build_model("fm", FeatureLayout((), ("x", "y")), {})
+
+
+def test_missing_torch_error_has_install_instructions(monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    with pytest.raises(MissingExtraError, match=r"install Trilith with the 'torch' extra"):
+        import_torch()

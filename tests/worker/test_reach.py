@@ -129,7 +129,6 @@ def test_expired_items_leave_the_coverage_also_when_workers_merge(tmp_path):
     plan = plan_of(tmp_path, features=features, serve={"recommend": {"item": "item"}})
     logs = feed_log(range(N)), feed_log([N - 1, -1], first=N + 9)
     states = [state_after(plan, f"p{n}", log, 0, N) for n, log in enumerate(logs)]
-    assert states[0].metrics["spec"]["loop"] == [*plan.train.metrics.loop[:5]]  # as released
     for state, expected in ((states[0], 0.4), (merge_states(states), 0.3)):
         assert (
             summarize_metrics(restore_metrics(state, plan.train.metrics))["loop_coverage"]

@@ -220,10 +220,6 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
     def __init__(self, limit: str, *, least: str = "0s") -> None:
         self._max_text = limit
         self._min_text = least
-        # Every size ends in "B", and no duration does. The default minimum is 0 for both.
-        self._max_value, self._min_value = (
-            to_bytes(text) if text.endswith("B") else to_seconds(text) for text in (limit, least)
-        )
 
     def __get_pydantic_core_schema__(self, source: object, handler: Any) -> Any:
         from pydantic_core import core_schema
@@ -231,9 +227,15 @@ class at_most:  # noqa: N801  # reads as a part of an annotation
         return core_schema.no_info_after_validator_function(self._check_bounds, handler(source))
 
     def _check_bounds(self, value: float) -> float:
-        if value > self._max_value:
+        # The bounds are parsed here and not on import, because parsing a size loads pydantic. Every size ends in "B",
+        # and no duration does. The default minimum is 0 for both.
+        most, least = (
+            to_bytes(text) if text.endswith("B") else to_seconds(text)
+            for text in (self._max_text, self._min_text)
+        )
+        if value > most:
             raise _validation_error("bound", f"it should be at most {self._max_text}")
-        if value < self._min_value:
+        if value < least:
             raise _validation_error("bound", f"it should be at least {self._min_text}")
         return value
 

@@ -12,12 +12,6 @@ SIZE_PATTERN = r"^\d+(?:\.\d+)? ?(?:[KMGT]i?)?B$"
 _PART = r"(\d+(?:\.\d+)?)(ms|s|m|h|d|w)"
 DURATION_PATTERN = rf"^(?:{_PART})+$"
 
-_SIZE_UNITS: dict[str, int] = {"B": 1} | {
-    prefix + end: int(base**power)
-    for power, prefix in enumerate("KMGT", start=1)
-    for end, base in (("B", 1_000), ("iB", 1_024))
-}
-_SIZE = re.compile(r"(\d+(?:\.\d+)?) ?((?:[KMGT]i?)?B)", re.ASCII)
 _DURATION = re.compile(DURATION_PATTERN, re.ASCII)
 _DURATION_PART = re.compile(_PART, re.ASCII)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -90,16 +84,19 @@ def timestamp_us(at: datetime) -> int:
 
 def parse_size(text: str) -> int:
     """Parse a size such as "500MB" or "1.5 TiB" into bytes. Raises ValueError if invalid."""
-    match = _SIZE.fullmatch(text)
-    if match is None:
+    from pydantic import ByteSize  # workers and --help must not load pydantic
+
+    # ByteSize is too lenient on its own. It reads "1,5GB" as one byte, and truncates "4.1GB" to 4,099,999,999.
+    if not re.fullmatch(SIZE_PATTERN, text, re.ASCII):
         raise ValueError(f"{text!r} is not a size; use a value such as 500MB or 20GiB")
-    return round(float(match[1]) * _SIZE_UNITS[match[2]])
+    [(number, unit)] = ByteSize.byte_string_re.findall(text)
+    return round(float(number) * ByteSize.byte_sizes[unit.lower()])
 
 
 def format_size(n_bytes: int) -> str:
     """Format bytes in the largest unit that divides them evenly. This is the inverse of parse_size()."""
-    units = sorted(_SIZE_UNITS.items(), key=lambda unit: -unit[1])
-    for unit, factor in units:
+    for unit in ("TiB", "TB", "GiB", "GB", "MiB", "MB", "KiB", "KB"):
+        factor = parse_size(f"1{unit}")
         if n_bytes >= factor and n_bytes % factor == 0:
             return f"{n_bytes // factor}{unit}"
     return f"{n_bytes}B"

@@ -244,7 +244,6 @@ class RankingMetrics:
         }
 
         if self._others:
-            # These are separate keys, so that older releases can read the rest.
             state["others"] = others.astype("<f4").tobytes()
             state["compared"] = [pack_counts(column) for column in sums.T[_SUMS:]]
         return state

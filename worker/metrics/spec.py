@@ -11,16 +11,6 @@ if TYPE_CHECKING:
 
 # These settings do not change the saved sums, so they are not saved. Code that needs them reads the job's own spec.
 _UNSAVED = ("expects_repeats", "ranks_by_value", "takes_initial_bias", "checks_frozen", "unordered")
-# Older releases do not know these settings, so they are saved only if they differ from these defaults.
-_UNSAVED_DEFAULTS = {
-    "of_numbers": False,
-    "heads": (),
-    "shown": None,
-    "top_k": None,
-    "has_labels": True,
-    "loop": None,
-    "ranked": (),
-}
 
 
 class LoopLabel(NamedTuple):
@@ -213,23 +203,17 @@ class MetricsSpec(MetricsSection):
         settings = asdict(self)
         for name in _UNSAVED:
             del settings[name]
-        for name, default in _UNSAVED_DEFAULTS.items():
-            if settings[name] == default:
-                del settings[name]
-
-        if self.loop is not None:
-            # Save only the first five fields of LoopSpec, because older releases reject more. Merging saved metrics
-            # also needs item_ttl_s, but worker.metrics.reach saves its own copy of that field.
-            settings["loop"] = self.loop[:5]
-        return {**settings, "group_by": [*self.group_by]}
+        return {name: _with_lists(value) for name, value in settings.items()}
 
     @classmethod
     def from_dict(cls, settings: Mapping[str, Any]) -> Self:
         """Create the settings from to_dict() output. Raises TypeError, KeyError or MetricsError if invalid."""
-        heads = tuple((str(name), bool(numbers)) for name, numbers in settings.get("heads", ()))
-        loop = LoopSpec(*settings["loop"]) if "loop" in settings else None
-        tuples = {name: tuple(settings.get(name, ())) for name in ("group_by", "ranked")}
-        return cls(**{**settings, **tuples, "heads": heads, "loop": loop})
+        # Older states lack some settings and the last fields of the loop, which then get their defaults.
+        values = {name: _with_tuples(value) for name, value in settings.items()}
+        if values.get("loop") is not None:
+            loop = LoopSpec(*values["loop"])
+            values["loop"] = loop._replace(labels=tuple(LoopLabel(*label) for label in loop.labels))
+        return cls(**values)
 
     def without_labels(self) -> Self:
         """Return the settings of a model that has only top-k metrics."""
@@ -256,3 +240,12 @@ class MetricsSpec(MetricsSection):
         """The source columns that the metrics need."""
         column = self.impression_column if self.impressions else None
         return self.group_by if column is None else (*self.group_by, column)
+
+
+def _with_lists(value: Any) -> Any:
+    """Convert nested tuples to lists, so that a state is equal before and after it is saved."""
+    return [*map(_with_lists, value)] if isinstance(value, tuple) else value
+
+
+def _with_tuples(value: Any) -> Any:
+    return tuple(map(_with_tuples, value)) if isinstance(value, list) else value

@@ -145,7 +145,18 @@ def test_ascii_terminal_gets_only_ascii_characters(
     assert wait_for_exit(process) == 0, output.decode(errors="replace")
     text = output.decode("ascii")
     assert "Traceback" not in text
-    assert not re.search(r"\\[xu](?!e9)", text), text  # only names of the stream are escaped
+    if on_terminal:
+        assert not re.search(r"\\[xu]", text), text  # an escape would shift the columns
+
+
+def test_an_ascii_pipe_keeps_different_ids_apart() -> None:
+    program = (
+        "from trilith.cli.terminal.standard_streams import run_command;"
+        "run_command(lambda: print('zoë', 'zoé'))"
+    )
+    environment = os.environ | {"PYTHONIOENCODING": "ascii"}
+    printed = subprocess.check_output([sys.executable, "-c", program], env=environment, timeout=60)
+    assert printed == b"zo\\xeb zo\\xe9\n"
 
 
 @pytest.fixture(scope="module")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -354,7 +355,7 @@ def test_only_frozen_servers_load_the_checkpoint_of_a_publishing_pause(started, 
     assert len(messages) == 1
 
 
-def test_serving_record_stays_backward_compatible_unless_publishing_is_paused(started):
+def test_a_serving_record_in_the_short_form_survives_a_pause(started):
     world = started()
     fields = [3, "other", [["job", 250_000]], [["other", "text", "job.yaml", ".", None, 2]]]
     released = encode_record(FileKind.SERVING, fields)
@@ -364,7 +365,7 @@ def test_serving_record_stays_backward_compatible_unless_publishing_is_paused(st
     record = read_serving_record(world.cluster.store)
     assert (record.live, record.shares, record.held.is_paused) == ("other", {"job": 0.25}, True)
     world.target.resume("publishing")
-    assert world.cluster.store.read(SERVING) == released
+    assert read_serving_record(world.cluster.store) == replace(record, held=None)
 
 
 def promote(world):

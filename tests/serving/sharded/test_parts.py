@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 def _torch() -> Model:
     pytest.importorskip("torch")
-    return build_model("torch", SPEC.layout, {"module": "tests.model.modules:Everything", "dim": 3})
+    return build_model("torch", SPEC.layout, {"module": "tests.model.modules:OneLayer", "dim": 3})
 
 
 def _two_label_model(experts: int | None = None) -> Model:

@@ -1,7 +1,7 @@
 """Standard output and error streams whose failures never crash a command, and whose text never controls the terminal.
 
-A closed pipe (`| head -1`), a full disk or a closed terminal only loses the text. Characters that the
-terminal cannot encode are replaced with ASCII.
+A closed pipe (`| head -1`), a full disk or a closed terminal only loses the text. A character that the
+stream cannot encode becomes "?" on a terminal, and a backslash escape elsewhere.
 
 All text that a command prints passes through these streams, which escape its control characters. Only rich's consoles
 may move the cursor and set colors, and cli.terminal.console escapes the text that they are given.
@@ -26,13 +26,6 @@ if TYPE_CHECKING:
 
     from _typeshed import ReadableBuffer
 
-_ERROR_HANDLER = "trilith.plain"
-# ASCII replacements for the characters in Trilith's own texts. Others are printed as escapes.
-_ASCII_REPLACEMENTS = {
-    "–": "-", "—": "-", "·": "-", "…": "...", "×": "x", "→": "->", "≥": ">=", "≤": "<=", "±": "+-",
-    "‘": "'", "’": "'", "“": '"', "”": '"', "•": "*", "µ": "u", "\u00a0": " ", "█": "#", "░": ".",
-    "━": "-", "─": "-", "│": "|", "╸": "-", "╺": "-",
-}  # fmt: skip
 # These errors mean that the pipe or terminal was closed, which is not a failure.
 _CLOSED_ERRNOS = {errno.EPIPE, errno.EIO}
 # Libraries and tracebacks set colors, which would be unreadable if they were escaped.
@@ -54,7 +47,6 @@ def run_command(app: Callable[[], object]) -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
     _open_missing_descriptors()
-    codecs.register_error(_ERROR_HANDLER, _ascii_fallback)
     out = _FailSafeOutput(1)
     err = _FailSafeOutput(2)
     sys.stdout = _wrap_text_stream(sys.stdout, out)
@@ -135,7 +127,7 @@ class _AsciiText(io.TextIOWrapper):
     """
 
     def write(self, text: str, /) -> int:
-        super().write(text.encode("ascii", _ERROR_HANDLER).decode("ascii"))
+        super().write(text.encode("ascii", self.errors or "strict").decode("ascii"))
         return len(text)
 
 
@@ -169,20 +161,12 @@ def _wrap_text_stream(original: TextIO, output: _FailSafeOutput) -> TextIO:
     text = wrapper(
         io.BufferedWriter(output),
         encoding="latin-1" if is_ascii else original.encoding,
-        errors=_ERROR_HANDLER,
+        # One "?" per character keeps a terminal's columns aligned. A program that reads a pipe must not lose an ID.
+        errors="replace" if output.isatty() else "backslashreplace",
         # Like Python, buffer by line on a terminal, for stderr, and with PYTHONUNBUFFERED.
         line_buffering=bool(original.line_buffering or getattr(original, "write_through", False)),
     )
     return cast("TextIO", _EscapingText(text))
-
-
-def _ascii_fallback(error: UnicodeError) -> tuple[str | bytes, int]:
-    """Replace characters that the terminal cannot encode with ASCII. This is a codecs error handler."""
-    if not isinstance(error, UnicodeEncodeError):
-        raise error
-    unencodable = error.object[error.start : error.end]
-    plain = "".join(_ASCII_REPLACEMENTS.get(character, character) for character in unencodable)
-    return plain.encode("ascii", "backslashreplace").decode("ascii"), error.end
 
 
 def _open_missing_descriptors() -> None:
