@@ -44,22 +44,27 @@ def core(tmp_path, monkeypatch):
 
 
 def readme_file(name):
-    return re.search(rf"^# {name}\n(.*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)[1]
+    return re.search(
+        rf"^# {name}\n(.*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL
+    )[1]
 
 
 def write_job(**keys):
-    """Write the README's ranker with a further feature for users, and a log in which one user clicks every video."""
+    """Write the README's ranker with a further feature for users, and a log in which one user clicks often."""
     with Path("views.jsonl").open("w") as log:
         for n in range(4_000):
             user = f"u{n // 4 % 5}"
             view = {"time": 1_750_000_000 + n // 4, "page": n // 4, "user": user, **REQUEST}
-            click = user == FAN or n % 7 == 0
+            click = n % (2 if user == FAN else 7) == 0
             print(json.dumps(view | {"video": f"v{n % 9}", "click": int(click)}), file=log)
 
     Path("video_ranker.py").write_text(readme_file("video_ranker.py"))
     job = yaml.safe_load(readme_file("videos.yaml"))
     job["source"]["path"] = "views.jsonl"
     job["features"].append({"name": "user", "kind": "categorical"})
+    job["tables"] = {
+        "default": {"initializer": {"kind": "zeros"}}
+    }  # so that all unknown users are alike
     Path("job.yaml").write_text(yaml.safe_dump(job | {"status_page": "off"} | keys))
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, Protocol, Self
 
 from trilith.job.model_recipe import ModelRecipe, TrainingMode
+from trilith.job.tasks.retrieval import SampledModel
 from trilith.job.tasks.task import Task
 from trilith.model.features.vector import EncodedText
 from trilith.ps.shard.buckets import specs_by_shard
@@ -166,7 +167,10 @@ class ModelSpec:
             stride=features.stride or 1,
             id_rules=self.id_rules(),
         )
-        return self.retrieval.worker_parts(self, general)
+        sampled = None
+        if self.recommend is not None:
+            sampled = SampledModel(self.make_model, self.recommend, self.recipe.checks_towers)
+        return self.retrieval.worker_parts(general, sampled)
 
     def id_rules(self) -> IdRules:
         """Return the admission rules and TTLs that a worker applies. A stored model may apply them only to embeddings."""

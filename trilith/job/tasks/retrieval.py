@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.job.model_spec import ModelSpec
     from trilith.model.assembly.impressions import ReadsImpressions
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
@@ -34,6 +33,14 @@ class StateOwner(Protocol):
     def key_features(self) -> tuple[str, ...]: ...
 
 
+class SampledModel(NamedTuple):
+    """The model from which a worker computes recommendations for the top-k metrics. `checks_towers` is from its recipe."""
+
+    make_model: Callable[[], Model]
+    settings: RecommendSettings
+    checks_towers: bool
+
+
 class Retrieval:
     """The tables, steps and checks of top-k retrieval. This base class has none, for a job that does not recommend.
 
@@ -58,8 +65,8 @@ class Retrieval:
         """Return the logs of positive examples. Their tables are built like those of enrichers."""
         return ()
 
-    def worker_parts(self, spec: ModelSpec, general: ModelParts) -> ModelParts:
-        """Return a worker's parts, given those of a job that does not recommend."""
+    def worker_parts(self, general: ModelParts, sampled: SampledModel | None) -> ModelParts:
+        """Return a worker's parts, given those of a job that does not recommend. `sampled` is set with serve.recommend."""
         return general
 
     def count_items(self, shards: Sequence[Shard], count_listed: Callable[[], int]) -> int | None:

@@ -16,6 +16,11 @@ class ReadsImpressions(Protocol):
     """A reader of each record's position, click and other impression data, for Batch.impressions."""
 
     @property
+    def inputs(self) -> tuple[str, ...]:
+        """The names of the inputs of a feed's click model, whose values were logged at serving time."""
+        ...
+
+    @property
     def columns(self) -> tuple[str, ...]:
         """The columns that are read if the records have them."""
         ...

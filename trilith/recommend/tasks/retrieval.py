@@ -21,10 +21,11 @@ from trilith.recommend.training.steps import recommender_steps, retrieval_steps
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.job.model_spec import ModelSpec
+    from trilith.job.tasks.retrieval import SampledModel
     from trilith.model.features import FeatureSpec
     from trilith.model.model import Model
     from trilith.ps.shard.shard import Shard
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.spec import TableSpec
     from trilith.recommend.model.core import RecommenderCore
     from trilith.recommend.model.retrieval_logs import RetrievalLog
@@ -45,16 +46,31 @@ class EmbeddingRetrieval(Retrieval):
     def logs(self) -> tuple[RetrievalLog, ...]:
         return retrieval_logs(self.features)
 
-    def worker_parts(self, spec: ModelSpec, general: ModelParts) -> ModelParts:
+    def worker_parts(self, general: ModelParts, sampled: SampledModel | None) -> ModelParts:
         parts = replace(general, make_steps=partial(retrieval_steps, self.features))
-        if spec.recommend is None:
+        if sampled is None:
             return parts
-        return replace(parts, make_sampler=partial(_make_sampler, spec, spec.recommend))
+        return replace(parts, make_sampler=partial(self._make_sampler, sampled, general.shards))
 
     def check_host(self, host: RecommendSettings) -> None:
         from trilith.recommend.serving.filters import availability_filters
 
         availability_filters(host, self.features)
+
+    def _make_sampler(
+        self, sampled: SampledModel, shards: Sequence[ShardSpec], k: int
+    ) -> RetrievalSampler:
+        from trilith.recommend.serving.in_training import TrainingRecommender
+
+        recommender = TrainingRecommender(
+            self.features,
+            sampled.make_model,
+            shards,
+            sampled.settings,
+            SystemClock(),
+            is_strict=sampled.checks_towers,
+        )
+        return RetrievalSampler(recommender, k)
 
 
 class SourcedRetrieval(EmbeddingRetrieval):
@@ -80,7 +96,7 @@ class SourcedRetrieval(EmbeddingRetrieval):
             tables += label_table_specs(retrieval.labels.affinities.exposure, ttl_s)
         return tables
 
-    def worker_parts(self, spec: ModelSpec, general: ModelParts) -> ModelParts:
+    def worker_parts(self, general: ModelParts, sampled: SampledModel | None) -> ModelParts:
         return replace(general, make_steps=recommender_steps, make_learner=RecommenderLearner)
 
     def count_items(self, shards: Sequence[Shard], count_listed: Callable[[], int]) -> int:
@@ -104,18 +120,3 @@ class SourcedRetrieval(EmbeddingRetrieval):
         return (
             f"up to {item:,.0f} bytes per item, {user:,.0f} per user{seen}, in each replica as well"
         )
-
-
-def _make_sampler(spec: ModelSpec, settings: RecommendSettings, k: int) -> RetrievalSampler:
-    """Return the sampler for the top-k metrics of a model that retrieves by its embeddings."""
-    from trilith.recommend.serving.in_training import TrainingRecommender
-
-    recommender = TrainingRecommender(
-        spec.examples.features,
-        spec.make_model,
-        spec.shards,
-        settings,
-        SystemClock(),
-        is_strict=spec.recipe.checks_towers,
-    )
-    return RetrievalSampler(recommender, k)
