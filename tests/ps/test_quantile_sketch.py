@@ -18,6 +18,7 @@ from trilith.ps.optimizers.quantiles import ROW_WIDTH, SCORES, sample_columns
 from trilith.ps.shard.spec import ShardSpec
 from trilith.ps.store.changes.dense_fit import DenseFit, PartNames
 from trilith.ps.store.description import describe_model
+from trilith.ps.store.formats.old_descriptions import migrate_description
 from trilith.ps.table.spec import TableSpec
 
 NAME = "quantiles"
@@ -153,7 +154,8 @@ def test_the_quantiles_of_an_earlier_release_seed_the_sketch(stored):
     earlier = replace(spec_of(), optimizer=RunningMean(group=ROW_WIDTH))
     weights = np.array([np.zeros(ROW_WIDTH), [5_000, *stored]], np.float32)
     delta = DenseDelta(weights, np.empty(0, np.float32))
-    store = refitted(delta, describe_model([shard_of(earlier)]), spec_of())
+    description = migrate_description(describe_model([shard_of(earlier)]), worker=b"")
+    store = refitted(delta, description, spec_of())
     np.testing.assert_array_equal(store.copy_weights()[NAME], weights)
     np.testing.assert_allclose(
         feed(store, np.interp(np.linspace(0, 1, 64), SHARES, stored))[0], stored, atol=0.05

@@ -72,13 +72,14 @@ def test_incompatible_push_changes_nothing(change, message):
 
 
 def test_state_table_names_appear_only_in_their_own_modules():
-    """The exception is the reader for released stores."""
+    """The exception is the migration of released stores."""
     literal = re.compile(rf"""["']@({"|".join(OWNERS)})\b""")
     found = set()
     packages = [link.resolve() for link in (ROOT / "trilith").iterdir() if link.is_dir()]
     for file in (file for package in packages for file in package.rglob("*.py")):
         text, path = file.read_text(encoding="utf-8"), file.relative_to(ROOT.resolve()).as_posix()
-        found |= {(table, path) for table in literal.findall(text) if path != "ps/state/legacy.py"}
+        if path != "trilith/migrations/state_tables.py":
+            found |= {(table, path) for table in literal.findall(text)}
         # Other modules could import a public constant.
         assert not re.search(r"^[A-Z]\w*\b.*" + literal.pattern, text, re.MULTILINE), path
     assert found == set(OWNERS.items())

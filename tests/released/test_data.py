@@ -239,3 +239,16 @@ def test_a_released_store_opens_without_its_job_file(tmp_path: Path) -> None:
     assert model.predict(tmp_path / "ask.jsonl") == pytest.approx(
         expected["probabilities"], abs=1e-6
     )
+
+
+def test_a_store_that_was_resharded_before_its_migration_still_migrates(tmp_path: Path) -> None:
+    expected = extract_release("499ec90", tmp_path)["stateful"]["probabilities"]
+    store = tmp_path / "stores" / "stateful"
+    result = admin("reshard", "--shards", 2, "--yes", "--target", store)
+    assert result.exit_code == 0, result.output
+    assert description_in(store).old_tables
+    assert scores(tmp_path, "stateful", "ask.jsonl") == pytest.approx(expected, abs=1e-6)
+
+    run_train(tmp_path, "stateful")
+    assert not description_in(store).old_tables
+    verify(store)
