@@ -34,9 +34,10 @@ from benchmarks.harness import finish, medians, notify, parse_options
 from benchmarks.other_tree import this_tree, tree_of
 from benchmarks.recommender import log_of
 from trilith.base.clock import SystemClock
+from trilith.serving import predict_pb2 as pb
 from trilith.serving.config import ImpressionSettings
-from trilith.serving.recommend_messages import build_recommend_request
 from trilith.serving.replica.served_blocks import build_replica
+from trilith.serving.requests import row_wise_request
 from trilith.serving.server.handlers import ModelHandlers
 from trilith.serving.server.impressions import ImpressionLog, ImpressionSink
 from trilith.serving.server.metrics import ServingMetrics
@@ -94,6 +95,13 @@ def _context(user: int, *, is_filtered: bool) -> dict[str, Any]:
     return {"user": user, "device": f"d{user % 3}"} if is_filtered else {"user": user}
 
 
+def _request(user: int, *, is_filtered: bool) -> pb.RecommendRequest:
+    """Build the message directly, because build_recommend_request() is in another module in some commits."""
+    context = row_wise_request(_context(user, is_filtered=is_filtered), []).context
+    where = [pb.Filter(feature="price", at_most=50)] if is_filtered else []
+    return pb.RecommendRequest(context=context, k=_K, where=where)
+
+
 def train_feed(items: int, users: int, *, is_filtered: bool = False) -> trilith.Model:
     """Return a feed with a catalog, outside events, and impressions for the first users."""
     random = np.random.default_rng(1)
@@ -122,11 +130,7 @@ def serve_rounds(items: int, users: int, *, is_filtered: bool) -> None:
     replica = build_replica(feed.spec.shards, clock)
     replica.apply(feed.shards[0].export(clock.now_us()))
     metrics, caller = ServingMetrics(replica), PatientCaller()
-    where = {"price": trilith.Between(at_most=50)} if is_filtered else None
-    requests = [
-        build_recommend_request(_context(user, is_filtered=is_filtered), _K, where, None)
-        for user in range(_MEASURED_USERS)
-    ]
+    requests = [_request(user, is_filtered=is_filtered) for user in range(_MEASURED_USERS)]
     written: SimpleQueue[int] = SimpleQueue()
     sink = ImpressionSink(ImpressionSettings(item="item"), lambda rows: written.put(len(rows)))
     log = ImpressionLog(sink, metrics)

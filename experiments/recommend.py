@@ -53,7 +53,18 @@ PUBLISHED = {
     "HSTU, published": {"ml1m-loo": ("0.310", "0.172")},
 }
 _LEAVE_LAST_OUT_METHODS = ("popular", "rules", "trilith")
-_ENGINE = ("api", "base", "engine", "ingest", "job", "model", "ps", "serving", "worker")
+_ENGINE = (
+    "api",
+    "base",
+    "engine",
+    "ingest",
+    "job",
+    "model",
+    "ps",
+    "recommend",
+    "serving",
+    "worker",
+)
 
 
 def trilith_top(log: Log, requests: Requests) -> I64:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.model.features import FeatureSpec
     from trilith.ps.status import TableCounter
 
-# The tables of users' histories, which only a job that recommends has. They tell a checkpoint's PurgeRule.
+# The tables of users' histories, which only a job that recommends has. They determine a model's PurgeRule.
 USERS = "@users"
 VIEWS = "@views"
 _IDENTITY = np.uint64(IDENTITY_MASK)

@@ -118,7 +118,7 @@ def test_each_event_counts_once_after_kills_of_a_worker_and_a_shard(tmp_path, cl
 def test_a_feed_with_a_torch_model_and_two_labels_counts_once_after_a_shard_is_killed(
     tmp_path, cluster
 ):
-    shutil.copy(Path(__file__).parents[2] / "model/recommender/scorers.py", tmp_path)
+    shutil.copy(Path(__file__).parents[2] / "recommend/model/scorers.py", tmp_path)
     like = {"name": "like", "column": "user_id", "positive_if": ">= 0", "given": "click"}
     settings = JOB | {
         "model": {"kind": "torch", "module": "scorers:Product", "dim": 4, "served_by": "torch"},

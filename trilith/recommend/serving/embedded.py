@@ -1,6 +1,6 @@
 """The candidates of a model with embeddings: a search of the catalog, rechecked and ranked by the full model.
 
-The catalog scores an item as bias + embedding . user vector (recommend.factors). A *tower* is a PyTorch module's own
+The catalog scores an item as bias + embedding . user vector (recommend.serving.factors). A *tower* is a PyTorch module's own
 function for such vectors. A Search lists items by *identity*, the low bits of a feature ID, and `identity |
 self._prefix` is the item's feature ID.
 

@@ -2,7 +2,7 @@
 
 The retriever yields ranked shortlists, always at least one, until the selection finds k items in one of them. The
 response comes from the last shortlist. *Caps* limit the items per attribute value, and *trials* give the last
-positions of a slate to new items (recommend.selection).
+positions of a slate to new items (recommend.serving.selection).
 """
 
 from __future__ import annotations
