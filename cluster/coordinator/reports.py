@@ -63,6 +63,10 @@ class Unresponsive(str):
     __slots__ = ()
 
 
+# The admin protocol sends a diagnosis as one string of advice, in the form "likely cause: CAUSE; REMEDY".
+LIKELY_CAUSE = "likely cause:"
+
+
 @dataclass(frozen=True, slots=True)
 class Problem:
     """A health problem of a running job, with advice on what to do.

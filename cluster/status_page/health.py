@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
 from trilith.base.formatting import summarize_reasons
 from trilith.base.metrics import sum_records
-from trilith.cluster.coordinator.reports import Problem
+from trilith.cluster.coordinator.reports import LIKELY_CAUSE, Problem
 from trilith.cluster.coordinator.shards.memory import memory_problem
 from trilith.cluster.status_page.causes import sort_problems
 from trilith.cluster.status_page.learning_health import learning_problems
@@ -86,7 +85,7 @@ def _diagnosis_as_problems(
     diagnosis: LoopProblem | Underperformance | None, kind: Kind
 ) -> Iterator[Problem]:
     if diagnosis is not None:
-        yield Problem("warning", diagnosis.text, f"{phrases.LIKELY_CAUSE} {diagnosis.cause}", kind)
+        yield Problem("warning", diagnosis.text, f"{LIKELY_CAUSE} {diagnosis.cause}", kind)
 
 
 def _state_problems(job: JobSnapshot) -> Iterator[Problem]:

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 from trilith.base.formatting import format_elapsed, summarize_reasons
 from trilith.base.metrics import sum_records
+from trilith.base.reasons import ReasonCode, reason_code
 from trilith.cluster.coordinator.reports import Problem
-from trilith.ingest.errors import OPEN_TRANSACTION
 from trilith.ingest.joiner.status import RECENT_MINUTES
 from trilith.serving.server.request_counts import RequestCounts
 from trilith.worker.accounting.usability import advice_for_rejection
@@ -218,7 +218,7 @@ def stall_problems(
 def _source_problems(workers: Sequence[WorkerHeartbeat]) -> Iterator[Problem]:
     # `unread` says why a worker cannot read its stream. The dict removes duplicates and keeps the order.
     reasons = dict.fromkeys(worker.unread for worker in workers if worker.unread)
-    if reasons and all(OPEN_TRANSACTION in reason for reason in reasons):
+    if reasons and all(reason_code(reason) is ReasonCode.OPEN_TRANSACTION for reason in reasons):
         text = f"Training is delayed: {summarize_reasons(reasons)}"
         yield Problem("warning", text, _TRANSACTION_ADVICE, "source")
         return
@@ -273,7 +273,7 @@ def _joiner_problems(joining: JoinStatus) -> Iterator[Problem]:
             "unless the job file must change, the joiner retries, and resumes with the stored events",
             "joining",
         )
-    elif joining.waits_for and OPEN_TRANSACTION in joining.waits_for:
+    elif joining.waits_for and reason_code(joining.waits_for) is ReasonCode.OPEN_TRANSACTION:
         text = f"The joiner keeps its label windows open: {joining.waits_for}"
         yield Problem("warning", text, _TRANSACTION_ADVICE, "joining")
     elif joining.stalled_s:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import OptimizerSettingError
 from trilith.base.section import key, section
 from trilith.ps.kernels import optimize
 from trilith.ps.optimizers.spec import (
@@ -57,10 +57,11 @@ class _AdaGradBase(Optimizer):
     def __post_init__(self) -> None:
         Optimizer.__post_init__(self)
         if math.sqrt(self.initial_accumulator) + self.epsilon < SMALLEST_DENOMINATOR:
-            raise SpecError(
+            raise OptimizerSettingError(
                 f"{self.name}: with initial_accumulator {self.initial_accumulator!r} and epsilon "
                 f"{self.epsilon!r}, the first step could divide by zero; set epsilon to at least "
-                f"{SMALLEST_DENOMINATOR:g}, or initial_accumulator to its square"
+                f"{SMALLEST_DENOMINATOR:g}, or initial_accumulator to its square",
+                ["initial_accumulator", "epsilon"],
             )
 
     def __setstate__(self, values: list[float]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import OptimizerSettingError
 from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad, SplitAdaGrad
 from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
@@ -39,8 +39,8 @@ def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
     """
     kind = settings.get("kind")
     if not isinstance(kind, str) or kind not in OPTIMIZERS:
-        raise SpecError(
-            f"unknown optimizer kind {kind!r}; set it to one of {', '.join(OPTIMIZERS)}"
+        raise OptimizerSettingError(
+            f"unknown optimizer kind {kind!r}; set it to one of {', '.join(OPTIMIZERS)}", ["kind"]
         )
 
     optimizer = OPTIMIZERS[kind]
@@ -50,14 +50,16 @@ def optimizer_from_mapping(settings: Mapping[str, object]) -> Optimizer:
         if key == "kind":
             continue
         if key not in fields:
-            raise SpecError(
-                f"optimizer {kind} has no setting {key!r}; it takes {', '.join(fields)}"
+            raise OptimizerSettingError(
+                f"optimizer {kind} has no setting {key!r}; it takes {', '.join(fields)}", [key]
             )
 
         wants_bool = isinstance(fields[key].default, bool)
         is_bool = isinstance(value, bool)
         if is_bool != wants_bool or not isinstance(value, (bool, int, float)):
             wanted = "true or false" if wants_bool else "a number"
-            raise SpecError(f"optimizer {kind}: {key} is {value!r}; set it to {wanted}")
+            raise OptimizerSettingError(
+                f"optimizer {kind}: {key} is {value!r}; set it to {wanted}", [key]
+            )
         values[key] = value if wants_bool else float(value)
     return optimizer(**values)

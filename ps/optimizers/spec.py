@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Self
 
 import numpy as np
 
-from trilith.base.errors import ShapeError, SpecError
+from trilith.base.errors import OptimizerSettingError, ShapeError
 from trilith.base.section import key
 from trilith.ps.kernels.optimize import HYPER_WIDTH, RUNNING_MEAN
 
@@ -65,7 +65,9 @@ class Optimizer:
         for name, (least, most, advice) in _setting_ranges(optimizer):
             value = getattr(self, name)
             if not least <= value <= most:
-                raise SpecError(f"{self.name}: {name} is {value!r}; set it {advice}")
+                raise OptimizerSettingError(
+                    f"{self.name}: {name} is {value!r}; set it {advice}", [name]
+                )
 
     def state_width(self, width: int) -> int:
         """Return the number of float32 state values for a row of `width` weights."""

@@ -12,6 +12,7 @@ from rich.console import Console
 
 from tests.seeds import seed_of
 from trilith.base import formatting
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.cli import join
 from trilith.cli.admin import progress as admin_progress
 from trilith.cli.progress_line import ProgressEvents, progress_line
@@ -137,7 +138,7 @@ def test_a_growing_count_is_reported_at_each_power_of_ten_and_every_ten_minutes(
 
 def test_quarantined_records_come_with_advice_for_the_most_frequent_reason() -> None:
     out = io.StringIO()
-    quarantined = {"no label": 1, "more than 3 fields": 2}
+    quarantined = {"no label": 1, Reason("more than 3 fields", ReasonCode.FIELD_COUNT): 2}
     LineReporter(Console(file=out)).show_progress(RunProgress(quarantined=quarantined))
     assert "If this is unexpected, set source.delimiter" in out.getvalue()
 

@@ -33,9 +33,15 @@ def test_records_are_written_with_position_and_reason(tmp_path: Path) -> None:
     quarantine.add([rejected_record(7), rejected_record(3, "worse")])
     quarantine.drop_batch((Span("p", 8, 16),), "gradient is not finite")
     assert lines(path) == [
-        {"partition": "p", "offset": 3, "reason": "worse", "record": "récord 3"},
-        {"partition": "p", "offset": 7, "reason": "bad", "record": "récord 7"},
-        {"partition": "p", "begin": 8, "end": 16, "reason": "gradient is not finite"},
+        {"partition": "p", "offset": 3, "reason": "worse", "code": "other", "record": "récord 3"},
+        {"partition": "p", "offset": 7, "reason": "bad", "code": "other", "record": "récord 7"},
+        {
+            "partition": "p",
+            "begin": 8,
+            "end": 16,
+            "reason": "gradient is not finite",
+            "code": "other",
+        },
     ]
     assert quarantine.reasons == {"worse": 1, "bad": 1, "gradient is not finite": 1}
     assert (quarantine.records, quarantine.dropped_batches, quarantine.dropped_positions) == (
@@ -65,7 +71,7 @@ def test_a_batch_of_several_partitions_is_one_line_and_counted_once(tmp_path: Pa
     assert first.drop_batch(spans, "dropped")
     [line] = lines(path)
     assert line.pop("and") == [{"partition": "q", "begin": 0, "end": 2}]
-    assert line == {"partition": "p", "begin": 3, "end": 6, "reason": "dropped"}
+    assert line == {"partition": "p", "begin": 3, "end": 6, "reason": "dropped", "code": "other"}
     for again in (first, Quarantine(path)):
         assert not again.drop_batch(spans, "dropped")
         assert (again.dropped_batches, again.dropped_positions) == (1, 5)

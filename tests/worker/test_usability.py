@@ -8,17 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.errors import UnusableDataError
 from trilith.ingest.stream.events import RejectedRecord
-from trilith.model.features.rows import NOT_TEXT
+from trilith.model.features.rows import MISSING, NOT_A_NUMBER, NOT_TEXT, Rejection
 from trilith.worker.accounting.ledger import SPOILER
 from trilith.worker.accounting.usability import (
     WINDOW_RECORDS,
     UsabilityMonitor,
     advice_for_rejection,
 )
+from trilith.worker.stream.preparation import TOO_FAR_AHEAD
 
-LABEL = "label 'click' is not 0 and 1, -1 and 1, or true and false"
+LABEL = Rejection("label", "click", "is not 0 and 1, -1 and 1, or true and false").reason
 
 
 def rejected(
@@ -103,20 +105,19 @@ def test_no_stream_is_rejected_without_an_invalid_record_limit() -> None:
 @pytest.mark.parametrize(
     ("reason", "setting"),
     [
-        ("event time too far ahead of the records around it", "train.max_jump"),
-        ("event time: 'ts' is not a time from 1970 to 2106, or is missing", "event_time.unit"),
-        ("feature 'age': 'age' is missing and has no default", "`missing`"),
-        ("feature 'age': 'age' is not a number", "`missing`"),
-        ("not utf-8 text; is source.encoding that of the file?", "source.encoding"),
-        ("fewer than 4 fields", "source.delimiter"),
-        (f"feature 'user': 'user' {NOT_TEXT}", "column: user.id"),
+        (TOO_FAR_AHEAD, "train.max_jump"),
         (SPOILER, "scale"),
-        ("label 'n' is negative, which poisson loss cannot use", "label.loss"),
-        ("label 'n' is beyond 1e9", "larger unit"),
-        ("label 'click' is not 0 and 1, -1 and 1, or true and false", "label.positive_if"),
-        ("check: 'price' is below 50", "guard.columns"),
-        ("not JSON", "jq -c"),
-        ("something new", "train.quarantine"),
+        (LABEL, "label.positive_if"),
+        (Rejection("label", "click", MISSING).reason, "label.column"),
+        (Rejection("label", "click", NOT_TEXT).reason, "label.positive_if"),
+        (Rejection("event_time", "ts", MISSING).reason, "event_time.column"),
+        (Rejection("event_time", "ts", "is not a time").reason, "event_time.unit"),
+        (Rejection("check", "price", NOT_A_NUMBER).reason, "guard.columns"),
+        (Rejection("age", "age", NOT_A_NUMBER).reason, "`missing`"),
+        (Rejection("user", "user", NOT_TEXT).reason, "column: user.id"),
+        # The words in a reason, such as a column's name, do not choose the advice.
+        (Rejection("quote", "quote", "is a list of lists").reason, "train.quarantine"),
+        (Reason("reworded", ReasonCode.NOT_JSON), "jq -c"),
     ],
 )
 def test_advice_for_each_rejection_reason_names_a_setting(reason: str, setting: str) -> None:

@@ -1,6 +1,6 @@
 """Foundations that do not depend on models: time, errors, settings, kernel compilation and RPC servers.
 
-Interface: `arrays`, `clock`, `contexts`, `crash_points`, `errors`, `formatting`, `metrics`, `phrases`, `redaction`, `section`,
+Interface: `arrays`, `clock`, `contexts`, `crash_points`, `errors`, `formatting`, `metrics`, `reasons`, `redaction`, `section`,
 `system`, `units`, `jit`, `job_code` and `rpc`.
 """
 

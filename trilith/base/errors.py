@@ -61,6 +61,14 @@ class SpecError(PsError, ArgumentError):
     """A specification is invalid. The message explains what to change."""
 
 
+class OptimizerSettingError(SpecError):
+    """An optimizer's settings are invalid. `keys` are the settings at fault."""
+
+    def __init__(self, message: str, keys: list[str]) -> None:
+        self.keys = keys
+        super().__init__(message)
+
+
 class UnknownTableError(PsError, ArgumentError):
     """A pull or push named a table this shard does not have."""
 
@@ -246,10 +254,11 @@ class ForeignFileError(StoreError):
 
     def __init__(self, name: str, found: int, known: int) -> None:
         self.name = name
-        super().__init__(
-            f"{name} has format version {found}, but this release reads version {known}; use the "
+        self.fault = (
+            f"has format version {found}, but this release reads version {known}; use the "
             "release that wrote the file"
         )
+        super().__init__(f"{name} {self.fault}")
 
 
 class CorruptFileError(StoreError):

@@ -11,11 +11,6 @@ from trilith.ps.stream import display_name
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-# The advice for deleted records. It also identifies their error, of which the events service sends only the text.
-SKIP_DELETED = "on_lost: skip to resume at the oldest remaining"
-# This phrase identifies a wait that ends by itself, among the reasons why a source cannot be read.
-OPEN_TRANSACTION = "waits for a producer's open transaction"
-
 
 class WorkerError(TrilithError):
     """The base class of training and ingestion errors."""
@@ -34,21 +29,27 @@ class JoinStoreError(WorkerError, OperationalError):
 
 
 class SourceError(WorkerError, DataError):
-    """A partition of a source cannot be read past an offset. `is_outage` is true if no broker responded."""
+    """A partition of a source cannot be read past an offset.
+
+    is_outage: Whether no broker responded.
+    is_deleted: Whether retention has deleted the record.
+    """
 
     def __init__(
-        self, partition: str, offset: int, reason: str, *, is_outage: bool = False
+        self,
+        partition: str,
+        offset: int,
+        reason: str,
+        *,
+        is_outage: bool = False,
+        is_deleted: bool = False,
     ) -> None:
         self.partition = partition
         self.offset = offset
         self.reason = reason
         self.is_outage = is_outage
+        self.is_deleted = is_deleted
         super().__init__(f"{display_name(partition)} at record {offset}: {reason}")
-
-    @property
-    def is_deleted(self) -> bool:
-        """Whether retention has deleted the record."""
-        return SKIP_DELETED in self.reason
 
 
 class OffsetsReusedError(SourceError):
@@ -185,7 +186,7 @@ class BrokenPartitionsError(SourceError):
 
     def __init__(self, errors: Sequence[SourceError]) -> None:
         first = errors[0]
-        super().__init__(first.partition, first.offset, first.reason)
+        super().__init__(first.partition, first.offset, first.reason, is_deleted=first.is_deleted)
         self.reasons = [str(error) for error in errors]
         self.args = (f"{len(errors)} partitions could not be read to their end; first {first}",)
 

@@ -12,6 +12,8 @@ Counter settings as a sentence (to 499ec90)   state_tables.migrate_table() write
 Quantiles without sketches (to 499ec90)       state_tables.migrate_variable() gives them room for empty sketches.
 A joiner's state of versions 2 to 4           joiner.migrate_state() completes its counts, so that they balance.
 A PyTorch embedding with less metadata        embeddings.migrate_metadata() adds the missing members.
+A quarantine reason without a code            reasons.rejection_code() finds the code by the reason's wording.
+A hold's reason without a code                reasons.hold_code() does the same.
 
 These conversions need more than the old data, so they are elsewhere:
 

@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode, reason_code
 from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.events import UNUSED_ENTRIES
 from trilith.ingest.stream.joiner_marks import COUNTER
@@ -43,7 +43,6 @@ from trilith.worker.errors import MetricsError
 from trilith.worker.learning.step import BatchResult
 from trilith.worker.metrics.heads import metrics_of_each_label
 from trilith.worker.stream.known_records import KnownRecords
-from trilith.worker.stream.reader import LOST
 from trilith.worker.stream.trained_files import TrainedFiles
 
 if TYPE_CHECKING:
@@ -71,8 +70,9 @@ if TYPE_CHECKING:
 
 
 # The quarantine reason for a record that was excluded from its batch's gradient.
-SPOILER = (
-    f"its numbers are too large for this model, and would spoil the {phrases.GRADIENT} of its batch"
+SPOILER = Reason(
+    "its numbers are too large for this model, and would spoil the gradient of its batch",
+    ReasonCode.GRADIENT,
 )
 
 # Predictions are buffered and scored this many at a time, for speed (benchmarks.train, lr_default_batch_vs_vw).
@@ -636,7 +636,11 @@ class Ledger:
     def _track_unusable_records(self, prepared: PreparedBatch, learned: BatchResult) -> None:
         """Pass a batch's counts to the usability check. Skipped and lost records are neither usable nor unusable."""
         records = prepared.records
-        rejected = [record for record in records.rejected if record.reason != LOST]
+        rejected = [
+            record
+            for record in records.rejected
+            if reason_code(record.reason) is not ReasonCode.LOST
+        ]
         # A record is lost if it could not be read again after a failure, which is no fault of the data.
         lost = len(records.invalid_records) - len(rejected)
         count = records.end - records.begin - records.skipped - lost

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from trilith.base.private_files import open_private
+from trilith.base.reasons import Reason, ReasonCode, reason_code
+from trilith.migrations.reasons import rejection_code
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
@@ -59,9 +61,9 @@ class QuarantineState:
 class Quarantine:
     """Counts of rejected records by reason, with an optional dead-letter file of JSON lines.
 
-    A record's line is {"partition", "offset", "reason", "value", "record"}. In a shuffled file, "offset"
+    A record's line is {"partition", "offset", "reason", "code", "value", "record"}. In a shuffled file, "offset"
     is the record's number in the file, and "position" is its stream offset. A dropped batch's line is
-    {"partition", "begin", "end", "reason"}, and "and" lists its spans in other partitions. Once the file
+    {"partition", "begin", "end", "reason", "code"}, and "and" lists its spans in other partitions. Once the file
     reaches `max_bytes`, records are only counted (see `unwritten`).
 
     Each partition's records must arrive in offset order. A record before the counted position is a replay and
@@ -154,7 +156,7 @@ class Quarantine:
         if first.begin >= marks.get(first.partition, 0):
             parts = [asdict(span) for span in spans]
             more = {"and": parts[1:]} if parts[1:] else {}
-            text = _to_json(**parts[0], **more, reason=reason)
+            text = _to_json(**parts[0], **more, reason=reason, code=reason_code(reason))
             self._write_dead_letters([_Line(marks, first.partition, first.end, text)])
         return True
 
@@ -240,7 +242,7 @@ class Quarantine:
         try:
             entry = json.loads(line)
             partition = str(entry["partition"])
-            reason = str(entry["reason"])
+            reason = stored_reason(str(entry["reason"]), entry.get("code"))
             if "offset" in entry:  # a record's line; a dropped batch's line has "begin" and "end"
                 offset = int(entry.get("position", entry["offset"]))
                 if self._count_record(partition, offset, reason):
@@ -255,6 +257,11 @@ class Quarantine:
                 self._written.batches[partition] = spans[0].end
         except ValueError, KeyError, TypeError:
             _log.warning("ignoring an incomplete line in the dead-letter file %s", self._path)
+
+
+def stored_reason(text: str, code: str | None) -> Reason:
+    """Return a stored reason, whose code is None if it was stored without one. Raises ValueError."""
+    return Reason(text, ReasonCode(code or rejection_code(text)))
 
 
 def limit_reasons(reasons: Counter[str]) -> dict[str, int]:
@@ -273,6 +280,7 @@ def _record_to_json(record: RejectedRecord) -> str:
         entry["offset"] = record.in_file
         entry["position"] = record.offset
     entry["reason"] = record.reason
+    entry["code"] = reason_code(record.reason)
     if record.value is not None:
         entry["value"] = record.value
     return _to_json(**entry, record=record.record)

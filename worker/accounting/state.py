@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgpack
 
+from trilith.base.reasons import reason_code
 from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.file_marks import FileMark
-from trilith.worker.accounting.quarantine import QuarantineState
+from trilith.worker.accounting.quarantine import QuarantineState, stored_reason
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import WorkerStateError
 from trilith.worker.outcomes import Outcome
@@ -132,6 +133,10 @@ class WorkerState:
         fields |= {
             _SAVED_AS[name]: count for name, count in self.counters.counts().items() if count
         }
+        if self.quarantine.reasons:
+            fields["reason_codes"] = {
+                reason: reason_code(reason) for reason in self.quarantine.reasons
+            }
         if self.first_event_ts_us is not None:
             fields["first_event_ts_us"] = self.first_event_ts_us
         if self.passes:
@@ -160,7 +165,9 @@ class WorkerState:
             fields = msgpack.unpackb(_decompress_state(data))
             return cls(
                 metrics=dict(fields["metrics"]),
-                quarantine=_parse_quarantine(fields["quarantine"]),
+                quarantine=_parse_quarantine(
+                    fields["quarantine"], dict(fields.get("reason_codes", {}))
+                ),
                 positions=_parse_counts(fields["positions"]),
                 # States of older versions lack some of these.
                 examples=int(fields.get("examples", 0)),
@@ -214,12 +221,13 @@ def _parse_outcomes(fields: Mapping[str, Any]) -> dict[str, int]:
     return {Outcome.UNITEMIZED.value: records} if records else {}
 
 
-def _parse_quarantine(fields: Mapping[str, Any]) -> QuarantineState:
+def _parse_quarantine(fields: Mapping[str, Any], codes: Mapping[str, str]) -> QuarantineState:
+    counts = _parse_counts(fields["reasons"])
     return QuarantineState(
         records=int(fields["records"]),
         dropped_batches=int(fields["dropped_batches"]),
         dropped_positions=int(fields["dropped_positions"]),
-        reasons=_parse_counts(fields["reasons"]),
+        reasons={stored_reason(text, codes.get(text)): count for text, count in counts.items()},
         counted_upto=_parse_counts(fields["counted_upto"]),
         dropped_upto=_parse_counts(fields["dropped_upto"]),
     )

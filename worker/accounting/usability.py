@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter, deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from trilith.base import phrases
+from trilith.base.reasons import ReasonCode, reason_code
 from trilith.ingest.errors import UnusableDataError
 
 if TYPE_CHECKING:
@@ -22,114 +21,53 @@ WINDOW_RECORDS = 50_000
 _LEAST_UNUSABLE = 10
 _MAX_VALUE_CHARS = 80
 
-
-def _starts_with(phrase: str) -> str:
-    return f"^{re.escape(phrase)}"
-
-
-def _contains(*alternatives: str) -> str:
-    return "|".join(map(re.escape, alternatives))
-
-
-def _label_problem(phrase: str) -> str:
-    return f"{_starts_with(phrases.LABEL)}.* {re.escape(phrase)}"
-
-
-_WRONG_VECTOR_SIZE = re.escape(phrases.WRONG_VECTOR_SIZE).replace(re.escape("{size}"), r"\d+")
-
-# Patterns of quarantine reasons, each with advice for the user. The first match applies.
-_ADVICE: Sequence[tuple[str, str]] = (
-    (
-        _starts_with(phrases.LABEL_TIME),
-        "check label.known_at, which must be in the format of event_time; if only positives have that time, also set label.delay",
+_ADVICE = {
+    ReasonCode.LABEL_TIME: (
+        "check label.known_at, which must be in the format of event_time; if only positives have that time, also "
+        "set label.delay"
     ),
-    (_starts_with(phrases.CHECK), "adjust guard.columns if these values are valid"),
-    (
-        _contains(phrases.TOO_FAR_AHEAD),
-        ("sort the files by event time with source.order_by, or raise train.max_jump"),
+    ReasonCode.FAILED_CHECK: "adjust guard.columns if these values are valid",
+    ReasonCode.TIME_JUMP: "sort the files by event time with source.order_by, or raise train.max_jump",
+    ReasonCode.NO_TIME: "set event_time.column to the column that holds the time, or remove the records without a time",
+    ReasonCode.INVALID_TIME: "set event_time.unit or event_time.format to match these times",
+    ReasonCode.NO_LABEL: "remove the records without a label, or set label.column to another column",
+    ReasonCode.INVALID_CLICK: (
+        "set label.positive_if to the values that count as a click, or add a click column and list the amount "
+        "after it in labels"
     ),
-    (
-        f"{_starts_with(phrases.EVENT_TIME)} '[^']*' {re.escape(phrases.MISSING)}",
-        "set event_time.column to the column that holds the time, or remove the records without a time",
+    ReasonCode.NEGATIVE_LABEL: "set label.loss to squared, which accepts any number",
+    ReasonCode.LARGE_LABEL: "convert the label to a larger unit",
+    ReasonCode.INVALID_LABEL: (
+        'set label.positive_if to the values that count as positive, such as ">= 4" or "== purchase", or '
+        "label.loss to squared to predict an amount or a rate"
     ),
-    (
-        _starts_with(phrases.EVENT_TIME),
-        "set event_time.unit or event_time.format to match these times",
+    ReasonCode.NO_DEFAULT: "set the feature's `missing` key to a default number",
+    ReasonCode.AMBIGUOUS_NUMBER: "set source.decimal and source.thousands to match the numbers in the files",
+    ReasonCode.COMPUTED_COLUMN: "correct the function, or make it return None for these records",
+    ReasonCode.TRUNCATED_LIST: "write the lists in full, or select the member that holds the value, such as column: user.id",
+    ReasonCode.NOT_A_NUMBER: (
+        "list the strings that mean no value in `missing`, or make the feature categorical; in CSV files, "
+        "source.decimal and source.thousands define how to read 1.234,50"
     ),
-    (
-        _label_problem(phrases.MISSING),
-        "remove the records without a label, or set label.column to another column",
+    ReasonCode.SEVERAL_VALUES: "make the feature multi_valued",
+    ReasonCode.NOT_TEXT: "select the object's member that holds the value, such as column: user.id; write bytes as strings",
+    ReasonCode.INVALID_VECTOR: (
+        "set the feature's size to the length of its vectors, and write each vector in full as one list of "
+        "numbers. NumPy abbreviates long arrays, so use tolist(). For an object, select the member, such as "
+        "column: picture.values"
     ),
-    (
-        _label_problem(phrases.FEED_CLICK),
-        "set label.positive_if to the values that count as a click, or add a click column and list the amount after it in labels",
+    ReasonCode.OUT_OF_RANGE: "change the feature's transform or scale",
+    ReasonCode.ENCODING: "set source.encoding to the file's encoding",
+    ReasonCode.FIELD_COUNT: (
+        "set source.delimiter, source.quote or source.columns to match the file, or source.newlines_in_values if "
+        "quoted values span lines"
     ),
-    (_label_problem(phrases.NEGATIVE), "set label.loss to squared, which accepts any number"),
-    (_label_problem(phrases.TOO_LARGE), "convert the label to a larger unit"),
-    (
-        _starts_with(phrases.LABEL),
-        'set label.positive_if to the values that count as positive, such as ">= 4" or "== purchase", or label.loss to squared to predict an amount or a rate',
-    ),
-    (_contains(phrases.NO_DEFAULT), "set the feature's `missing` key to a default number"),
-    (
-        _contains(phrases.TWO_READINGS),
-        ("set source.decimal and source.thousands to match the numbers in the files"),
-    ),
-    (
-        _starts_with(phrases.COMPUTED),
-        "correct the function, or make it return None for these records",
-    ),
-    (
-        _contains(phrases.TRUNCATED_LIST),
-        "write the lists in full, or select the member that holds the value, such as column: user.id",
-    ),
-    (
-        _contains(phrases.NOT_A_NUMBER),
-        (
-            "list the strings that mean no value in `missing`, or make the feature categorical; in CSV "
-            "files, source.decimal and source.thousands define how to read 1.234,50"
-        ),
-    ),
-    (_contains(phrases.SEVERAL_VALUES), "make the feature multi_valued"),
-    (
-        _contains(phrases.OBJECT),
-        "select the object's member that holds the value, such as column: user.id; write bytes as strings",
-    ),
-    (
-        f"{_WRONG_VECTOR_SIZE}|{re.escape(phrases.INVALID_VECTOR_ENTRY)}",
-        (
-            "set the feature's size to the length of its vectors, and write each vector in full as one "
-            "list of numbers. NumPy abbreviates long arrays, so use tolist(). For an object, select "
-            "the member, such as column: picture.values"
-        ),
-    ),
-    (
-        _contains(phrases.TRANSFORM, phrases.BEYOND, phrases.INFINITE),
-        "change the feature's transform or scale",
-    ),
-    (
-        _contains(phrases.ENCODING, phrases.UTF_8, phrases.NUL_BYTE),
-        "set source.encoding to the file's encoding",
-    ),
-    (
-        f"{re.escape(phrases.FIELDS)}$",
-        (
-            "set source.delimiter, source.quote or source.columns to match the file, or "
-            "source.newlines_in_values if quoted values span lines"
-        ),
-    ),
-    (
-        _contains(phrases.QUOTE, phrases.CARRIAGE_RETURN),
-        "set source.quote (null disables it) or source.newlines_in_values",
-    ),
-    (_starts_with(phrases.NOT_JSON), "write each record as one JSON object, as `jq -c` does"),
-    (_contains(phrases.DECLARED_TYPE), "correct source.columns"),
-    (
-        _contains(phrases.LONGER_THAN),
-        "set source.max_record_bytes above the size of the longest record",
-    ),
-    (_contains(phrases.GRADIENT), "scale numeric features, or lower the learning rates"),
-)
+    ReasonCode.QUOTING: "set source.quote (null disables it) or source.newlines_in_values",
+    ReasonCode.NOT_JSON: "write each record as one JSON object, as `jq -c` does",
+    ReasonCode.COLUMN_TYPE: "correct source.columns",
+    ReasonCode.TOO_LONG: "set source.max_record_bytes above the size of the longest record",
+    ReasonCode.GRADIENT: "scale numeric features, or lower the learning rates",
+}
 
 
 def advice_for_rejection(reason: str) -> str:
@@ -140,8 +78,7 @@ def advice_for_rejection(reason: str) -> str:
 
 def specific_advice(reason: str) -> str | None:
     """Return the advice for this kind of reason, or None if there is none."""
-    matching = (advice for pattern, advice in _ADVICE if re.search(pattern, reason))
-    return next(matching, None)
+    return _ADVICE.get(reason_code(reason))
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base import phrases
 from trilith.base.errors import NonFiniteGradientError
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.errors import WorkerError
 from trilith.model.batch import Inputs
 from trilith.model.fids import IDENTITY_BITS
@@ -405,7 +405,7 @@ def id_string_updates(batch: Batch) -> dict[str, StateUpdate]:
 
 def non_finite_reason(error: NonFiniteGradientError) -> str:
     """Return the reason to report for records that are skipped because of a NaN or infinite gradient."""
-    return f"{phrases.GRADIENT} for {error.where} is not finite"
+    return Reason(f"gradient for {error.where} is not finite", ReasonCode.GRADIENT)
 
 
 def require_offset_ranges(batch: Batch) -> Spans:

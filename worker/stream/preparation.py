@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.joiner.delayed import COLUMNS, SHOWN_AT, delay_column, with_delay_columns
 from trilith.ingest.sources.ordering.passes import LABELS, pass_number
 from trilith.ingest.stream.events import NO_TIME, replace_bad_times
@@ -51,7 +51,10 @@ if TYPE_CHECKING:
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.state_records import CatalogUpdates
 
-TOO_FAR_AHEAD = f"{phrases.EVENT_TIME} {phrases.TOO_FAR_AHEAD} of the records around it, as those of its whole batch"
+TOO_FAR_AHEAD = Reason(
+    "event time too far ahead of the records around it, as those of its whole batch",
+    ReasonCode.TIME_JUMP,
+)
 _ONLY_THE_CLICK = (
     "only the click is trained, because these examples come from a feed, which sends its other labels "
     "later; add a `candidates` section to train them, or keep only the click in labels"

@@ -21,6 +21,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.base.clock import SystemClock
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
 from trilith.ingest.record_sizes import CHUNK_BYTES
@@ -79,7 +80,7 @@ _PREVIEWED_PARTITIONS = 4
 # Each call of the text parser has an overhead equal to parsing hundreds of records. So complete_batches() collects
 # small batches until they have this many records, and parses their remaining columns together.
 _PARSED_AT_ONCE = 4_096
-LOST = "could not be read again, after a restart or a shard's failure"
+LOST = Reason("could not be read again, after a restart or a shard's failure", ReasonCode.LOST)
 
 
 @dataclass(frozen=True, slots=True)

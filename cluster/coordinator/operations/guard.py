@@ -30,12 +30,13 @@ from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
 from trilith.base.formatting import summarize_reasons
+from trilith.base.reasons import ReasonCode, reason_code
 from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.coordinator.operations.good_checkpoints import GoodCheckpoints
 from trilith.cluster.coordinator.operations.guard_reports import GuardEvents, reverted_epoch
 from trilith.cluster.coordinator.operations.guard_rollback import IncidentRecords, Removal
-from trilith.cluster.coordinator.operations.live_model import LiveModelWatch, is_live_model_reason
+from trilith.cluster.coordinator.operations.live_model import LiveModelWatch
 from trilith.cluster.coordinator.operations.stream_watch import StreamWatch
 from trilith.cluster.coordinator.reports import GuardStatus, Problem
 from trilith.ps.store.names import LAST_GOOD
@@ -131,7 +132,9 @@ class PublishingGuard(StreamWatch):
         """Return this job's own reasons for the current hold."""
         hold = self._job.publishing.hold
         reasons = () if hold is None else hold.reasons
-        return tuple(reason for reason in reasons if not is_live_model_reason(reason))
+        return tuple(
+            reason for reason in reasons if reason_code(reason) is not ReasonCode.LIVE_MODEL_ALARM
+        )
 
     def _accept_data(self) -> None:
         if self._job.publishing.hold is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import PsError
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.base.units import WarningLevel, WarningMessage
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
@@ -19,14 +20,6 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.ps.store.records.verdict import GuardVerdict
     from trilith.worker.guard.guard import Guard
-
-# This starts each reason that comes from the other job's verdict. Stored holds contain it, so it must not change.
-_REASON_PREFIX = "live model "
-
-
-def is_live_model_reason(reason: str) -> bool:
-    """Return whether a reason for a hold came from the job that trains the live model."""
-    return reason.startswith(_REASON_PREFIX)
 
 
 class LiveModelWatch:
@@ -66,7 +59,10 @@ class LiveModelWatch:
         if verdict is None or verdict.is_accepted or verdict.since_us == self._guard.overruled_us:
             return ()
         name = self._coordinator.models.live_model
-        return tuple(f"{_REASON_PREFIX}{name}: {reason}" for reason in verdict.reasons)
+        return tuple(
+            Reason(f"live model {name}: {reason}", ReasonCode.LIVE_MODEL_ALARM)
+            for reason in verdict.reasons
+        )
 
     def good_until_us(self) -> int:
         """Return the event time to which the other job's alarm reverts the live model, or 0."""
@@ -82,7 +78,7 @@ class LiveModelWatch:
         location = open_location(model.store)
         newest = CheckpointCatalog(location).newest_intact(warn=lambda _: None)
         reason = unclean_reason(location, newest, self._coordinator.job.skips.current)
-        return None if reason is None else f"{_REASON_PREFIX}{model.name}: {reason}"
+        return None if reason is None else f"live model {model.name}: {reason}"
 
     def overrule_alarm(self) -> None:
         """Ignore the other job's current alarm, but not a later one."""

@@ -269,10 +269,8 @@ class _Verification:
         """Run a check that reads the file `name`, record its problem, and count the file. A missing file is ignored."""
         try:
             check()
-        except CorruptFileError as error:
+        except (CorruptFileError, ForeignFileError) as error:
             self.problems[name] = error.fault
-        except ForeignFileError as error:
-            self.problems[name] = str(error).removeprefix(name).lstrip()
         except FileMissingError:
             return  # pruned since the listing; reported if a checkpoint needs it
         self.files += 1

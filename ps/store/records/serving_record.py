@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import FileMissingError
+from trilith.base.reasons import Reason, ReasonCode, reason_code
+from trilith.migrations.reasons import hold_code
 from trilith.ps.block.fields import FieldReader
 from trilith.ps.store.formats.envelope import FileKind, decode_record, encode_record
 from trilith.ps.store.names import SERVING
@@ -48,7 +50,7 @@ class HeldModels:
 
     since_us: The wall time at which it stopped.
     is_paused: Whether an operator has paused publishing.
-    reasons: The guard's alarms, or () if only an operator paused.
+    reasons: The guard's alarms, which are stored with their codes, or () if only an operator paused.
     checkpoint: The checkpoint of the job's own model, if there is one.
     others: The checkpoints of the other models, by name.
     """
@@ -130,12 +132,22 @@ def _read_pause_state(fields: FieldReader | None) -> HeldModels | None:
     return HeldModels(
         since_us=fields.read_time_us(),
         is_paused=fields.read_bool(),
-        reasons=tuple(entry.read_str() for entry in fields.read_entries("reason", 1)),
+        reasons=tuple(map(_read_reason, fields.read_entries("reason", None))),
         checkpoint=fields.read_optional_cursor(),
         others={
             entry.read_str(): entry.read_cursor() for entry in fields.read_entries("checkpoint", 3)
         },
     )
+
+
+def _read_reason(fields: FieldReader) -> Reason:
+    if fields.length not in (1, 2):
+        raise fields.corruption_error("is not a list of 1 or 2")
+    text = fields.read_str()
+    code = fields.read_str() if fields.length == 2 else hold_code(text)
+    if code not in ReasonCode:
+        raise fields.corruption_error(f"has the unknown code {code!r}")
+    return Reason(text, ReasonCode(code))
 
 
 def write_serving_record(location: Location, record: ServingRecord) -> None:
@@ -150,7 +162,7 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
     # Earlier releases can read only a record without the later fields, so these are written only if needed.
     held = record.held
     if held is not None:
-        reasons = [[reason] for reason in held.reasons]
+        reasons = [[reason, reason_code(reason)] for reason in held.reasons]
         others = [[name, *at] for name, at in held.others.items()]
         fields.append([held.since_us, held.is_paused, reasons, held.checkpoint, others])
     if record.is_training_paused:

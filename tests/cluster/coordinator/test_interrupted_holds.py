@@ -10,6 +10,7 @@ import pytest
 from tests.cluster.coordinator.world import NEVER_S
 from tests.simulation.guard import ScriptedGuard
 from trilith.base.errors import OperationCancelledError, StoreUnavailableError
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.cluster.coordinator.operations import guard_rollback, stream_watch
 from trilith.cluster.coordinator.operations.guard import PublishingGuard
 from trilith.cluster.coordinator.operations.live_model import LiveModelWatch
@@ -213,7 +214,11 @@ def test_a_failed_save_does_not_lose_a_rollback_after_a_stall(make_job, good_win
 def test_an_own_alarm_during_the_live_models_hold_survives_a_restart(make_job):
     job = make_job()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LiveModelWatch, "alarm_reasons", lambda _: ("live model b: bad",))
+        patch.setattr(
+            LiveModelWatch,
+            "alarm_reasons",
+            lambda _: (Reason("live model b: bad", ReasonCode.LIVE_MODEL_ALARM),),
+        )
         assert job.close_windows("good", 1) == ["holding"]
         job.train_on_bad_data()
     job.restart()

@@ -155,7 +155,7 @@ class ServedLogSource(EventLogSource):
 
                 # There are no records now. The feed has failed, is at the end of the log, or has timed out.
                 if feed.failure is not None:
-                    raise SourceError(partition, begin, feed.failure)
+                    raise SourceError(partition, begin, feed.failure, is_deleted=feed.is_deleted)
                 if follow:
                     yield idle_marker_chunk(partition, begin, is_silent=not feed.has_responded)
                 elif feed.is_at_end:

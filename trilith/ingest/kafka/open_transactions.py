@@ -10,7 +10,7 @@ import math
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.formatting import format_elapsed
-from trilith.ingest.errors import OPEN_TRANSACTION
+from trilith.base.reasons import Reason, ReasonCode
 
 if TYPE_CHECKING:
     from trilith.base.clock import Clock
@@ -72,7 +72,10 @@ class OpenTransactions:
 
         place = f"{self._topic}/{partition} at offset {wait.offset}"
         if waited_s < _HANGING_S:
-            return f"{place} {OPEN_TRANSACTION}, which hides all later messages"
+            text = (
+                f"{place} waits for a producer's open transaction, which hides all later messages"
+            )
+            return Reason(text, ReasonCode.OPEN_TRANSACTION)
         return (
             f"a transaction has blocked {place} for {format_elapsed(waited_s)}; stop its producer, or abort it "
             "with kafka-transactions.sh"

@@ -13,7 +13,7 @@ from uuid import UUID
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.kafka.decoding import MOST_VALUES, UndecodableError, ValueBudget, datetime_to_us
 from trilith.ingest.kafka.payload import split_metadata, timestamp_ms, with_metadata
 from trilith.ingest.kafka.registry import RegistryError
@@ -162,7 +162,8 @@ class SchemaPayload:
         self, message: Any, value: bytes, budget: ValueBudget
     ) -> dict[str, Any] | UnusableMessage:
         if len(value) > self._most_bytes:
-            raise UndecodableError(f"{phrases.LONGER_THAN} {self._most_bytes} bytes")
+            reason = Reason(f"longer than {self._most_bytes} bytes", ReasonCode.TOO_LONG)
+            return UnusableMessage(reason)
 
         headers = message.headers()
         header = dict(headers).get(_HEADER) if headers else None

@@ -42,15 +42,14 @@ _NAMES = {"avro": "Avro", "protobuf": "Protobuf", "json": "JSON"}
 
 
 class UnusableMessage(NamedTuple):
-    """The reason why a Kafka message was rejected, and the offending value if there is one."""
+    """The reason why a Kafka message was rejected, and the offending value if there is one.
+
+    is_permanent: Whether the message can never be decoded, even if more schemas are registered.
+    """
 
     reason: str
     value: str | None = None
-
-    @property
-    def is_permanent(self) -> bool:
-        """Whether this Kafka message can never be decoded, even if more schemas are registered."""
-        return self.reason != _UNKNOWN
+    is_permanent: bool = True
 
 
 @dataclass(slots=True)
@@ -99,14 +98,14 @@ class SchemaCache:
         """
         if schema_id not in self._schemas:
             if self._is_unknown_schema_id(schema_id, written_us):
-                return UnusableMessage(_UNKNOWN, str(schema_id))
+                return UnusableMessage(_UNKNOWN, str(schema_id), is_permanent=False)
             self._fetch_schema(schema_id)
 
         # The fetch may have found the schema, found that it is unknown, or not finished yet.
         if schema_id in self._schemas:
             return self._build_decoder(schema_id, members)
         if self._is_unknown_schema_id(schema_id, written_us):
-            return UnusableMessage(_UNKNOWN, str(schema_id))
+            return UnusableMessage(_UNKNOWN, str(schema_id), is_permanent=False)
         return None
 
     def log_registry_wait(self) -> None:

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Literal
 
 from trilith.base.clock import SystemClock
 from trilith.base.stopwatch import Stopwatch
-from trilith.ingest.errors import SKIP_DELETED, OffsetsReusedError, SourceError, SourceSpecError
+from trilith.ingest.errors import OffsetsReusedError, SourceError, SourceSpecError
 from trilith.ingest.kafka.connection import import_kafka
 from trilith.ingest.kafka.consumer import TopicConsumer
 from trilith.ingest.kafka.first_messages import FirstMessages
@@ -471,7 +471,8 @@ class KafkaTopicSource(Source):
                 partition,
                 offset,
                 f"the next {lost:,} messages were deleted before they were read; increase the topic's "
-                f"retention, or set {self._view.section}.{SKIP_DELETED} message",
+                f"retention, or set {self._view.section}.on_lost: skip to resume at the oldest remaining message",
+                is_deleted=True,
             )
         # Do not warn about deleted messages that the model has already trained on.
         trained_offset = first + self._trained.get(partition, 0) // self._payload.stride

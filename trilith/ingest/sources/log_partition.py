@@ -11,7 +11,6 @@ import pyarrow as pa
 
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import (
-    SKIP_DELETED,
     CorruptSegmentError,
     CutShortError,
     NewerSegmentError,
@@ -151,7 +150,10 @@ class LogPartition:
             lost = self._cursor.skip_lost()
         if lost is None:
             raise SourceError(
-                self._name, self.next_offset, f"{error}{_error_advice(error)}"
+                self._name,
+                self.next_offset,
+                f"{error}{_error_advice(error)}",
+                is_deleted=isinstance(error, RecordsGoneError),
             ) from error
 
         logger.warning("%s; skipping %d records", error, lost)
@@ -165,7 +167,7 @@ class LogPartition:
 
 def _error_advice(error: Exception) -> str:
     if isinstance(error, RecordsGoneError):
-        return f"; keep records longer, or set source.{SKIP_DELETED} record"
+        return "; keep records longer, or set source.on_lost: skip to resume at the oldest remaining record"
     if isinstance(error, CorruptSegmentError) and not isinstance(error, NewerSegmentError):
         return "; restore the file from a backup, or set source.on_lost: skip to resume after the damage"
     return ""

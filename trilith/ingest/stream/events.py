@@ -49,7 +49,8 @@ def replace_bad_times(event_ts_us: I64) -> I64:
 class RejectedRecord:
     """A record that cannot be used for training, with its position, the reason and its text.
 
-    `reason` is one of a few fixed strings, so that reasons can be counted. `value` is the offending value.
+    `reason` is one of a few fixed strings, so that reasons can be counted. It is a Reason if its code matters.
+    `value` is the offending value.
     If the file is read in shuffled order, `in_file` is the record's original number in the file.
     """
 

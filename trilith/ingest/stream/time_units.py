@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -46,7 +46,10 @@ def find_wrong_time_units(
     if counts_from_zero:
         return {}
     return {
-        row: f"{phrases.EVENT_TIME} {spec.column!r} is in {unit}, but event_time.unit is {spec.format}, which puts it in 1970"
+        row: Reason(
+            f"event time {spec.column!r} is in {unit}, but event_time.unit is {spec.format}, which puts it in 1970",
+            ReasonCode.INVALID_TIME,
+        )
         for row, unit in units.items()
     }
 

@@ -169,7 +169,7 @@ class _Assessment:
         if self.gaps:
             return WarningMessage(describe_gaps(self.gaps))
         if self.is_intended or self.may_be_worse:
-            return WarningMessage(self.comparison)
+            return WarningMessage(str(self.comparison))
         return RoutineMessage(self.comparison)
 
 
@@ -227,7 +227,7 @@ class _Reviewer:
             messages.append(f"the other weights take over the mean effect of {removed}")
         messages.append(summary)
         if comparison.invalid is not None:
-            messages.append(WarningMessage(comparison.invalid))
+            messages.append(WarningMessage(str(comparison.invalid)))
 
         has_other_labels = bool(edits.labels)
         return Review(

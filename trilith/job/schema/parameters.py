@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Discriminator, PlainValidator, WithJsonSchema
 from pydantic_core import PydanticCustomError
 
-from trilith.base.errors import SpecError
+from trilith.base.errors import OptimizerSettingError, SpecError
 from trilith.base.section import Duration, Text, bounded, key, section
 from trilith.job.schema.section import PydanticSection
 from trilith.model.models import MODELS
@@ -83,8 +83,8 @@ def _read_optimizer(value: Any) -> Optimizer:
         return optimizer_from_mapping(value)
     except SpecError as error:
         text = str(error)
-        # The error names the offending key only in its text.
-        wrong_key = next((key for key in value if f" {key} " in text or f"'{key}'" in text), None)
+        keys = error.keys if isinstance(error, OptimizerSettingError) else ()
+        wrong_key = next((key for key in value if key in keys), None)
         hint = _optimizer_hint(str(value.get("kind")), wrong_key)
         raise PydanticCustomError(
             "whole_message", "{text}{hint}", {"text": text, "hint": hint, "key": wrong_key}

@@ -6,9 +6,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base import phrases
 from trilith.base.section import key, section
-from trilith.model.features.rows import MISSING
+from trilith.model.features.rows import MISSING, NOT_A_NUMBER
 
 if TYPE_CHECKING:
     from trilith.model.features.rows import InputRows
@@ -34,7 +33,7 @@ class ColumnCheckSection:
         if has_bounds:
             numbers = rows.numeric_column(SUBJECT, name)
             if numbers.unreadable is not None:
-                rows.reject(numbers.unreadable, SUBJECT, name, phrases.NOT_A_NUMBER)
+                rows.reject(numbers.unreadable, SUBJECT, name, NOT_A_NUMBER)
             if self.min is not None:
                 below = numbers.values < self.min
                 rows.reject(below, SUBJECT, name, f"is below {self.min:g}")

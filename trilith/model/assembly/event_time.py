@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow.compute as pc
 
-from trilith.base import phrases
 from trilith.model.columns.time_patterns import UNKNOWN_ZONE, compile_time_pattern
 from trilith.model.columns.times import (
     AUTO,
@@ -22,6 +21,7 @@ from trilith.model.columns.times import (
 from trilith.model.columns.values import as_strings
 from trilith.model.columns.zones import load_zone
 from trilith.model.errors import FeatureError
+from trilith.model.features.rows import MISSING
 
 if TYPE_CHECKING:
     from trilith.base.arrays import I64
@@ -93,7 +93,7 @@ class EventTimeSpec:
                 bad & rows.numeric_column(_FEATURE, self.column).missing_mask,
                 _FEATURE,
                 self.column,
-                phrases.MISSING,
+                MISSING,
             )
             rows.reject(
                 times == UNKNOWN_ZONE,

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.columns.values import format_scalar
 from trilith.model.columns.zones import load_zone
@@ -21,9 +21,11 @@ if TYPE_CHECKING:
     from trilith.base.arrays import I64, Bool
     from trilith.model.assembly.event_time import EventTimeSpec
 
-_MISSING = f"{phrases.LABEL_TIME} is missing"
-_UNREADABLE = f"{phrases.LABEL_TIME} is not a time in the format of event_time"
-_TOO_EARLY = f"{phrases.LABEL_TIME} is before the event time"
+_MISSING = Reason("label.known_at is missing", ReasonCode.LABEL_TIME)
+_UNREADABLE = Reason(
+    "label.known_at is not a time in the format of event_time", ReasonCode.LABEL_TIME
+)
+_TOO_EARLY = Reason("label.known_at is before the event time", ReasonCode.LABEL_TIME)
 _DAY_US = 86_400_000_000
 # A log may round its times down to the second, the minute or the day.
 _ROUNDED_TO_US = (1_000_000, 60_000_000, _DAY_US)
@@ -70,7 +72,9 @@ class LabelDelay:
             known_us[list(rows.rejections)] = 0  # these zeros are not rounded times
 
         # The zeros of missing and unreadable times look too early here. The loop corrects those reasons.
-        reasons = dict.fromkeys(np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY)
+        reasons: dict[int, str] = dict.fromkeys(
+            np.flatnonzero(known_us < event_ts_us).tolist(), _TOO_EARLY
+        )
         for row, rejection in rows.rejections.items():
             if not rejection.is_missing:
                 reasons[row] = _UNREADABLE

@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.model.columns.arrow import ListColumn, as_lists, text_buffers
 from trilith.model.columns.canonical import as_string
 from trilith.model.columns.plain_values import column_to_strings
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import Bool
     from trilith.model.columns.arrow import Column
 
-NO_LIST = f"is a {phrases.TRUNCATED_LIST}, or an object"
+NO_LIST = Reason("is a list that was cut short, or an object", ReasonCode.TRUNCATED_LIST)
 # A list entry that has its own weight, such as sports:0.7.
 WEIGHTED_ID = r"^(.+)[:=] ?([-+]?[\d.]+(?:[eE][-+]?\d+)?)$"
 

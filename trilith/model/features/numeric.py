@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.base.section import Name, bounded, key, section
 from trilith.model.batch import FidColumn
 from trilith.model.columns.formatted_numbers import (
@@ -27,6 +27,7 @@ from trilith.model.features.feature import (
     attribute_of_field,
     format_exact_number,
 )
+from trilith.model.features.rows import NOT_A_NUMBER
 from trilith.model.fids import integer_fids, missing_fid, slot_prefix
 
 if TYPE_CHECKING:
@@ -55,8 +56,10 @@ _LOG1P_EDGE = -0.999
 _FLOAT32_DIGITS = 9
 # Advice for values outside a transform's domain.
 _DOMAIN_ADVICE = {"log1p": "; signed_log1p takes it", "sqrt": "; signed_log1p takes it"}
-_TWO_READINGS = (
-    f"is a number with {phrases.TWO_READINGS}, such as 1,234 or (5); write 1234, 1.234 or -5"
+_NO_DEFAULT = Reason("is missing and has no default", ReasonCode.NO_DEFAULT)
+_TWO_READINGS = Reason(
+    "is a number with two readings, such as 1,234 or (5); write 1234, 1.234 or -5",
+    ReasonCode.AMBIGUOUS_NUMBER,
 )
 # The largest magnitude of a bucket number, so that it fits an integer identity.
 _LARGEST_BUCKET = 2.0**47
@@ -435,24 +438,17 @@ def _reject_invalid_numbers(
         if unreadable.any():
             two_readings = ambiguous_number_mask(rows.column(feature, column), unreadable)
             rows.reject(two_readings, feature, column, _TWO_READINGS)
-        rows.reject(unreadable, feature, column, phrases.NOT_A_NUMBER)
+        rows.reject(unreadable, feature, column, NOT_A_NUMBER)
 
-    rows.reject(bad & numbers.missing_mask, feature, column, phrases.NO_DEFAULT)
-    rows.reject(bad & np.isinf(numbers.values), feature, column, f"is {phrases.INFINITE}")
+    rows.reject(bad & numbers.missing_mask, feature, column, _NO_DEFAULT)
+
+    def reject_out_of_range(where: Bool, problem: str) -> None:
+        rows.reject(bad & where, feature, column, Reason(problem, ReasonCode.OUT_OF_RANGE))
+
+    reject_out_of_range(np.isinf(numbers.values), "is infinite")
     large = np.abs(numbers.values) > LARGEST_INPUT
-    rows.reject(
-        bad & large,
-        feature,
-        column,
-        f"{phrases.TOO_LARGE} {LARGEST_INPUT:g}; scale it, or use log1p",
-    )
+    reject_out_of_range(large, f"is beyond {LARGEST_INPUT:g}; scale it, or use log1p")
     if instead:
         negative = numbers.values < 0
-        problem = f"is a number that the {phrases.TRANSFORM} cannot take{instead}"
-        rows.reject(bad & negative, feature, column, problem)
-    rows.reject(
-        bad,
-        feature,
-        column,
-        f"{phrases.TOO_LARGE} {LARGEST_INPUT:g} once scaled; give a larger scale",
-    )
+        reject_out_of_range(negative, f"is a number that the transform cannot take{instead}")
+    reject_out_of_range(bad, f"is beyond {LARGEST_INPUT:g} once scaled; give a larger scale")

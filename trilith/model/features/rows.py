@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 import pyarrow.types as pt
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode, reason_code
 from trilith.model.columns.arrow import as_lists, is_list, take_rows
 from trilith.model.columns.missing import USUAL_MISSING
 from trilith.model.columns.numbers import parse_numbers
@@ -25,37 +25,51 @@ if TYPE_CHECKING:
     from trilith.model.columns.missing import MissingStrings
     from trilith.model.columns.numbers import NumericColumn
 
-NOT_TEXT = f"is bytes that are not UTF-8, {phrases.OBJECT} a date beyond the year 9999"
-_SEVERAL = f"{phrases.SEVERAL_VALUES} where one is needed; a multi_valued feature takes them"
-
-
-# The rejection reason for a missing value. Rejection.is_missing recognizes only this exact problem.
-MISSING = phrases.MISSING
+# Problems that several kinds of columns share.
+MISSING = Reason("is missing", ReasonCode.MISSING)
+NOT_A_NUMBER = Reason("is not a number", ReasonCode.NOT_A_NUMBER)
+NOT_TEXT = Reason(
+    "is bytes that are not UTF-8, an object, or a date beyond the year 9999", ReasonCode.NOT_TEXT
+)
+_SEVERAL = Reason("holds several values where one is needed", ReasonCode.SEVERAL_VALUES)
 
 
 class Rejection(NamedTuple):
-    """The reason a row was rejected: the feature, the offending column, and the problem with its value."""
+    """The reason a row was rejected: the feature, the offending column, the fault of its value, and any advice."""
 
     feature: str
     column: str
-    problem: str
+    fault: str
+    advice: str = ""
+
+    @property
+    def problem(self) -> str:
+        """The fault, followed by the advice."""
+        return f"{self.fault}; {self.advice}" if self.advice else self.fault
 
     @property
     def reason(self) -> str:
-        """The reason as a string. It omits the value, so that equal reasons can be counted."""
+        """The whole Reason, with its code. It omits the value, so that equal reasons can be counted."""
         subject = _SUBJECTS.get(self.feature, f"feature {self.feature!r}:")
         column = "the packed column" if packed_statistic_names(self.column) else repr(self.column)
-        return f"{subject} {column} {self.problem}"
+        return Reason(f"{subject} {column} {self.problem}", self._code())
 
     @property
     def is_missing(self) -> bool:
         """Whether the row was rejected for a missing value."""
-        return self.problem == MISSING
+        return reason_code(self.fault) is ReasonCode.MISSING
 
-    @property
-    def problem_without_advice(self) -> str:
-        """The problem alone, for callers to whom its advice does not apply."""
-        return self.problem.partition(phrases.ADVICE_SEPARATOR)[0]
+    def _code(self) -> ReasonCode:
+        """Return the fault's code, unless the remedy depends on the column's role in the job."""
+        code = reason_code(self.fault)
+        match self.feature:
+            case "check":
+                return ReasonCode.FAILED_CHECK
+            case "event_time":
+                return ReasonCode.NO_TIME if self.is_missing else ReasonCode.INVALID_TIME
+            case "label" if code not in _LABEL_CODES:
+                return ReasonCode.NO_LABEL if self.is_missing else ReasonCode.INVALID_LABEL
+        return code
 
 
 class InputRows:
@@ -134,7 +148,8 @@ class InputRows:
         lists = as_lists(column)
         lengths = np.diff(lists.offsets)
         if (lengths > 1).any():
-            self.reject(lengths > 1, feature, name, _list_column_reason(name, lists.values))
+            fault, advice = _list_column_problem(name, lists.values)
+            self.reject(lengths > 1, feature, name, fault, advice)
         return take_rows(lists.values, np.where(lengths == 1, lists.offsets[:-1], -1))
 
     def id_column(self, feature: str, name: str) -> Column:
@@ -153,38 +168,47 @@ class InputRows:
             )
         return numbers
 
-    def reject(self, bad: Bool, feature: str, column: str, problem: str) -> None:
+    def reject(self, bad: Bool, feature: str, column: str, fault: str, advice: str = "") -> None:
         """Reject the rows in `bad` (bool[n]) because of a column's value. A row keeps its first reason.
 
-        problem: A description that omits the value itself, because reasons are counted.
+        fault: A description that omits the value itself, because reasons are counted. Pass a Reason to give it a code.
+        advice: Advice that callers may drop if it does not apply to them.
         """
         rows = np.flatnonzero(bad).tolist()
         if not rows:
             return
-        rejection = Rejection(feature, column, problem)
+        rejection = Rejection(feature, column, fault, advice)
         for row in rows:
             self.rejections.setdefault(row, rejection)
 
 
-def _list_column_reason(name: str, values: Column) -> str:
-    """Return the rejection reason for a list column, with advice if it looks like a map."""
+def _list_column_problem(name: str, values: Column) -> tuple[str, str]:
+    """Return the fault of a list column and advice, which is more specific if the column looks like a map."""
     holds_json_objects = pt.is_string(values.type) and str(python_value(values[0])).startswith("{")
     if pt.is_struct(values.type) or holds_json_objects:
-        return f"holds several objects where one value is needed; name a key or member of theirs, as {name}.NAME"
+        advice = f"name a key or member of theirs, as {name}.NAME"
+        return "holds several objects where one value is needed", advice
 
+    advice = "a multi_valued feature takes them"
     outer, value_suffix, _ = name.rpartition(".value")
     if value_suffix:
-        return f"{_SEVERAL}; of a list of key and value name the key, as {outer}.KEY"
-    return _SEVERAL
+        advice += f"; of a list of key and value name the key, as {outer}.KEY"
+    return _SEVERAL, advice
 
 
+_LABEL_CODES = {
+    ReasonCode.INVALID_CLICK,
+    ReasonCode.LARGE_LABEL,
+    ReasonCode.NEGATIVE_LABEL,
+    ReasonCode.NO_LABEL,
+}
 _SUBJECTS = {
-    "label": phrases.LABEL,
+    "label": "label",
     "weight": "weight",
-    "event_time": phrases.EVENT_TIME,
+    "event_time": "event time",
     "explode": "explode:",
-    "check": f"{phrases.CHECK}:",
-    "computed": f"{phrases.COMPUTED}:",
+    "check": "check:",
+    "computed": "computed:",
     "statistics": "statistics:",
     "selection": "selection:",
 }

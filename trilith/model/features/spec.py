@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import pyarrow as pa
 
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.model.columns.computed import SUBJECT, add_computed_columns
 from trilith.model.columns.missing import USUAL_MISSING, MissingStrings
 from trilith.model.errors import FeatureError
@@ -399,7 +400,8 @@ class FeatureSpec:
     def _reject_failed_computations(self, rows: InputRows, columns: pa.RecordBatch) -> None:
         for computed in self.computed:
             for kind, failed in computed.failure_masks(columns).items():
-                rows.reject(failed, SUBJECT, computed.error_column, f"raised {kind}")
+                problem = Reason(f"raised {kind}", ReasonCode.COMPUTED_COLUMN)
+                rows.reject(failed, SUBJECT, computed.error_column, problem)
 
     def _extract_dense(
         self,

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base import phrases
 from trilith.base.jit.decorators import BRIEF
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.base.section import Duration, Name, Text, key, section
 from trilith.model.features.counted import SUBJECT, CountingEnricher
 from trilith.model.features.enricher import Enriched, Keys
+from trilith.model.features.rows import NOT_A_NUMBER
 from trilith.model.features.statistic import VIEW, CounterKey, Statistic
 from trilith.model.kernels import counters as counter_kernels
 from trilith.model.kernels import slates as slate_kernels
@@ -218,9 +219,10 @@ class Statistics(CountingEnricher):
             numbers = rows.numeric_column(SUBJECT, name)
             values[:, index] = numbers.values
             if numbers.unreadable is not None:
-                rows.reject(numbers.unreadable, SUBJECT, name, phrases.NOT_A_NUMBER)
+                rows.reject(numbers.unreadable, SUBJECT, name, NOT_A_NUMBER)
             beyond = np.abs(numbers.values) > LARGEST_NUMBER
-            rows.reject(beyond, SUBJECT, name, f"{phrases.TOO_LARGE} {LARGEST_NUMBER:g}")
+            problem = Reason(f"is beyond {LARGEST_NUMBER:g}", ReasonCode.OUT_OF_RANGE)
+            rows.reject(beyond, SUBJECT, name, problem)
         return values
 
     def keys(self, examples: Examples) -> Keys:

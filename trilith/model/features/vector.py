@@ -11,7 +11,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.base.section import Name, Text, key, section
 from trilith.model.columns.arrow import (
     ListColumn,
@@ -111,7 +111,7 @@ class Vector(_VectorFeature):
         lists = _parse_vectors(rows.column(self.name, self.column), self.size, rows.missing.texts)
         lengths = np.diff(lists.offsets)
         has_size = lengths == self.size
-        problem = f"is {phrases.WRONG_VECTOR_SIZE.format(size=self.size)}"
+        problem = Reason(f"is no list of {self.size} numbers", ReasonCode.INVALID_VECTOR)
         rows.reject(~has_size & (lengths > 0), self.name, self.column, problem)
 
         # `values` has a row for each record whose list has the right size.
@@ -119,7 +119,9 @@ class Vector(_VectorFeature):
         values = all_values[np.repeat(has_size, lengths)].reshape(-1, self.size)
         usable = has_size.copy()
         usable[has_size] = (np.abs(values) <= LARGEST_INPUT).all(axis=1)
-        problem = f"has a {phrases.INVALID_VECTOR_ENTRY}, or beyond {LARGEST_INPUT:g}"
+        problem = Reason(
+            f"has a value that is no number, or beyond {LARGEST_INPUT:g}", ReasonCode.INVALID_VECTOR
+        )
         rows.reject(has_size & ~usable, self.name, self.column, problem)
 
         values = values[usable[has_size]]

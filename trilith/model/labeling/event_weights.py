@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 import pyarrow as pa
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
+from trilith.model.features.rows import MISSING
 from trilith.model.fids import MISSING_IDENTITY, column_fids
 from trilith.model.labeling.labels import LabelSpec
 from trilith.model.logged_columns import POSITION_COLUMN, SOURCE
@@ -85,7 +86,7 @@ class EventWeights(LabelSpec):
     def extract(self, rows: InputRows) -> F32:
         """Return the weights as float32[n]. Rows without an item or with an unknown type are rejected."""
         lacks_item = _hash_ids(rows, self.column) == MISSING_IDENTITY
-        rows.reject(lacks_item, _SUBJECT, self.column, phrases.MISSING)
+        rows.reject(lacks_item, _SUBJECT, self.column, MISSING)
 
         has_user = self.has_user(rows)
         clicks = self.clicks(rows)
@@ -161,15 +162,19 @@ class EventWeights(LabelSpec):
                 if rejection.is_missing:
                     has_label[row] = False
                 elif has_label[row]:
-                    problem = f"{rejection.problem_without_advice} (it is {phrases.FEED_CLICK})"
-                    rows.rejections[row] = rejection._replace(problem=problem)
+                    fault = Reason(
+                        f"{rejection.fault} (it is a feed's click)", ReasonCode.INVALID_CLICK
+                    )
+                    rows.rejections[row] = rejection._replace(fault=fault, advice="")
             clicks[has_label] = labels[has_label]
 
         if rows.has_typed_column(POSITION_COLUMN):
             # Without this check, the impressions of a misspelled label would all count as positive events.
             has_position = ~rows.numeric_column(POSITION_COLUMN, POSITION_COLUMN).missing_mask
-            problem = f"{phrases.MISSING}, but the record has a {POSITION_COLUMN}"
-            rows.reject(has_position & ~has_label, "label", column, problem)
+            fault = Reason(
+                f"is missing, but the record has a {POSITION_COLUMN}", ReasonCode.NO_LABEL
+            )
+            rows.reject(has_position & ~has_label, "label", column, fault)
         return clicks
 
 

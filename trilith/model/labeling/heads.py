@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.model.errors import ModelError
 from trilith.model.graph import concat_tensors
 from trilith.model.labeling.target import Target
@@ -208,9 +208,8 @@ class HeadLabels(Target):
                     rows.rejections.setdefault(row, rejection)
 
         has_no_label: Bool = np.isnan(labels).sum(axis=1) == len(self._labels)
-        rows.reject(
-            has_no_label, "label", self._labels[0].column, f"{phrases.MISSING}, as are all others"
-        )
+        problem = Reason("is missing, as are all others", ReasonCode.NO_LABEL)
+        rows.reject(has_no_label, "label", self._labels[0].column, problem)
         return labels
 
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.model.columns.arrow import to_simplest_type, trim_and_nullify_blanks
 from trilith.model.columns.values import as_strings
 from trilith.model.errors import FeatureError
@@ -153,15 +153,12 @@ class LabelSpec(Target):
         if not good.all():
             rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(~np.isfinite(values), _FEATURE, self.column, "is not a finite number")
-            rows.reject(
-                np.abs(values) > largest, _FEATURE, self.column, f"{phrases.TOO_LARGE} {largest:g}"
+            too_large = Reason(f"is beyond {largest:g}", ReasonCode.LARGE_LABEL)
+            rows.reject(np.abs(values) > largest, _FEATURE, self.column, too_large)
+            negative = Reason(
+                f"is negative, which {self.loss.name} loss cannot use", ReasonCode.NEGATIVE_LABEL
             )
-            rows.reject(
-                ~good,
-                _FEATURE,
-                self.column,
-                f"{phrases.NEGATIVE}, which {self.loss.name} loss cannot use",
-            )
+            rows.reject(~good, _FEATURE, self.column, negative)
             values = np.where(good, values, 0.0)
         return values.astype(np.float32)
 
@@ -183,8 +180,8 @@ class LabelSpec(Target):
             # If the column's encoding is known, they are rejected. Otherwise 0/1 is assumed, and -1 is read like 0.
             if column in rows.encodings:
                 stray = STANDARD.get(encoding, "another value")
-                problem = f"has {stray}, but its first records use {encoding}; {_AS_NUMBER}"
-                rows.reject(in_other_encoding, _FEATURE, column, problem)
+                problem = f"has {stray}, but its first records use {encoding}"
+                rows.reject(in_other_encoding, _FEATURE, column, problem, _AS_NUMBER)
             elif in_other_encoding.any():
                 rows.notes.add(f"label {column!r} has -1, which is read like 0; {_AS_NUMBER}")
             rows.reject(bad & ~in_other_encoding, _FEATURE, column, _NOT_BINARY)

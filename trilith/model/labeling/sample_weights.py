@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base import phrases
 from trilith.base.section import Text, key, section
+from trilith.model.features.rows import MISSING
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.optimizers import RunningMean
 
@@ -142,7 +142,7 @@ class WeightSpec:
         numbers = rows.numeric_column(_FEATURE, self.column)
         bad = ~((numbers.values >= 0.0) & np.isfinite(numbers.values))
         if bad.any():
-            rows.reject(numbers.missing_mask, _FEATURE, self.column, phrases.MISSING)
+            rows.reject(numbers.missing_mask, _FEATURE, self.column, MISSING)
             rows.reject(bad, _FEATURE, self.column, "is not a finite, non-negative number")
         weights = np.clip(numbers.values, *_RANGE).astype(np.float32)
         return np.where(bad | (numbers.values == 0), np.float32(0), weights)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import ReasonCode, reason_code
 from trilith.ingest.arrow import concat_batches, decode_columns, filter_rows
 from trilith.ingest.errors import SourceError
 from trilith.ingest.record_sizes import SAMPLE_BYTES, record_sizes
@@ -161,7 +161,7 @@ def _may_have_multiline_values(sample: Sample) -> bool:
     """Return whether records were rejected that `newlines_in_values` could make valid."""
     if not has_quoted_fields(sample.source) or sample.source.get("newlines_in_values"):
         return False
-    return any(phrases.QUOTE in record.reason for record in sample.rejected)
+    return any(reason_code(record.reason) is ReasonCode.QUOTING for record in sample.rejected)
 
 
 def _read_files(

@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as compute
 import pyarrow.csv as pc
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.arrow import as_arrow_file, filter_rows, table_to_batch
 from trilith.ingest.sources.csv.delimited_format import DelimitedFormat
 from trilith.ingest.sources.csv.headers import normalize_name, split_fields
@@ -239,10 +239,8 @@ class RecordParser:
             try:
                 line = self._recode_to_utf8(record)
             except UnicodeDecodeError:
-                reason = (
-                    f"not {self._encoding} text; is source.{phrases.ENCODING} that of the file?"
-                )
-                bad.append(_Bad(i, reason, printable_text(record)))
+                reason = f"not {self._encoding} text; is source.encoding that of the file?"
+                bad.append(_Bad(i, Reason(reason, ReasonCode.ENCODING), printable_text(record)))
                 continue
             if forbidden := self._find_forbidden_byte(line):
                 bad.append(_Bad(i, forbidden, printable_text(record)))
@@ -256,7 +254,7 @@ class RecordParser:
 
     def _find_forbidden_byte(self, text: bytes) -> str | None:
         if b"\0" in text:
-            return phrases.NUL_BYTE
+            return Reason("NUL byte", ReasonCode.ENCODING)
         if len(self._format.delimiter) > 1 and _UNIT_SEPARATOR.encode() in text:
             return "unit separator in the data"
         return None
@@ -288,7 +286,7 @@ class RecordParser:
             bad.append(
                 _Bad(
                     int(indices[0]),
-                    f"unclosed {phrases.QUOTE} or stray {phrases.CARRIAGE_RETURN}",
+                    Reason("unclosed quote or stray carriage return", ReasonCode.QUOTING),
                     text,
                 )
             )
@@ -321,8 +319,9 @@ class RecordParser:
             if row.number is None or row.number > len(indices):
                 return "error"
             has_too_few = row.actual_columns < row.expected_columns
-            reason = (
-                f"{'fewer' if has_too_few else 'more'} than {row.expected_columns} {phrases.FIELDS}"
+            comparison = "fewer" if has_too_few else "more"
+            reason = Reason(
+                f"{comparison} than {row.expected_columns} fields", ReasonCode.FIELD_COUNT
             )
             text = self._restore_delimiter(printable_text((row.text or "").encode()))
             wrong.append(_Bad(int(indices[row.number - 1]), reason, text))

@@ -13,7 +13,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
 from trilith.ingest.record_sizes import (
     CHUNK_BYTES,
@@ -158,7 +158,7 @@ class ColumnarReader(Reader):
 
         partition = chunk.span.partition
         first = chunk.span.begin
-        reason = f"{phrases.LONGER_THAN} {self.max_record_bytes} bytes"
+        reason = Reason(f"longer than {self.max_record_bytes} bytes", ReasonCode.TOO_LONG)
         for begin, end in size_bounds(np.where(is_too_long, 0, sizes), CHUNK_BYTES):
             is_kept = ~is_too_long[begin:end]
             rejected = [

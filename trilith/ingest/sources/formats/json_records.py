@@ -11,7 +11,7 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.sources.formats.change_records import DeleteFilter
 from trilith.ingest.sources.formats.fast_json import LEAST_BYTES, supports_fast_path, try_fast_parse
 from trilith.ingest.sources.formats.json_types import find_type_errors
@@ -266,14 +266,14 @@ def parse_object_leniently(line: bytes) -> dict[str, Any] | str:
         # Encoding the value raises UnicodeEncodeError if a string has a lone surrogate.
         json.dumps(value, ensure_ascii=False).encode()
     except UnicodeDecodeError:
-        return f"not {phrases.UTF_8} text"
+        return Reason("not UTF-8 text", ReasonCode.ENCODING)
     except UnicodeEncodeError:
         return "half of a surrogate pair, which is no text"
     except RecursionError:
         # The limit is Python's, which depends on its version. Every version parses at least this depth.
         return "JSON that is nested too deeply (over 500 levels)"
     except json.JSONDecodeError:
-        return phrases.NOT_JSON
+        return Reason("not JSON", ReasonCode.NOT_JSON)
     except ValueError:
         return "a number of too many digits"
     return value if isinstance(value, dict) else "not a JSON object"

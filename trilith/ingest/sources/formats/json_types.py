@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,7 +46,8 @@ def find_type_errors(columns: pa.RecordBatch, types: Mapping[str, JsonType]) -> 
         else:
             fits = _type_mask(column, scalar)
         for row in np.unique(rows[~fits]):
-            reasons.setdefault(int(row), f"{name} is not {kind}, as {phrases.DECLARED_TYPE}")
+            reason = Reason(f"{name} is not {kind}, as source.columns says", ReasonCode.COLUMN_TYPE)
+            reasons.setdefault(int(row), reason)
     return reasons
 
 

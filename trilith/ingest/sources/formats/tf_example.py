@@ -17,7 +17,7 @@ import pyarrow as pa
 from google.protobuf.struct_pb2 import Struct, Value
 from google.protobuf.wrappers_pb2 import BytesValue
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.arrow import filter_rows
 from trilith.ingest.kernels.tf_example import FLOATS, INTS, find_features, read_values
 from trilith.ingest.sources.text.records import printable_text
@@ -37,7 +37,7 @@ REASONS = (
     "a wrong checksum",
     "not a valid tf.train.Example; convert other messages, such as Monolith's own, to that",
     "a tf.train.SequenceExample or another message; write its lists as features of a tf.train.Example",
-    f"{phrases.LONGER_THAN} source.max_record_bytes",
+    Reason("longer than source.max_record_bytes", ReasonCode.TOO_LONG),
 )
 # The reader sets this fault itself.
 TOO_LONG = len(REASONS) - 1

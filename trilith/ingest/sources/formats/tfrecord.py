@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode, reason_code
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.kernels.tf_example import find_records
 from trilith.ingest.record_sizes import MAX_RECORD_BYTES
@@ -91,9 +91,10 @@ class TfRecordReader(ExampleParser):
                 yield idle_marker_chunk(file.partition, offset)
 
     def _state_limit(self, record: RejectedRecord) -> RejectedRecord:
-        if record.reason != REASONS[TOO_LONG]:
+        if reason_code(record.reason) is not ReasonCode.TOO_LONG:
             return record
-        return replace(record, reason=f"{phrases.LONGER_THAN} {self._max_record_bytes} bytes")
+        reason = Reason(f"longer than {self._max_record_bytes} bytes", ReasonCode.TOO_LONG)
+        return replace(record, reason=reason)
 
 
 def _split_records(

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.types as pt
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.sources.nested.stored_entries import (
     extract_json_member,
     extract_map_value,
@@ -243,7 +243,9 @@ def undecodable_rows(batch: pa.RecordBatch) -> dict[int, str]:
             raw.validate(full=True)
             for row, value in enumerate(raw.to_pylist()):
                 if not _is_valid_utf8(value):
-                    reasons.setdefault(row, f"{name} is not {phrases.UTF_8} text")
+                    reasons.setdefault(
+                        row, Reason(f"{name} is not UTF-8 text", ReasonCode.ENCODING)
+                    )
     return reasons
 
 

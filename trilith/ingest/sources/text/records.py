@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 import numpy as np
 
-from trilith.base import phrases
+from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.errors import CutShortError, SourceError
 from trilith.ingest.sources.file_access.content import (
     BLOCK_BYTES,
@@ -76,7 +76,7 @@ class Framing:
     @property
     def too_long_reason(self) -> str:
         """The reason for rejecting a record above the limit."""
-        return f"{phrases.LONGER_THAN} {self.max_record_bytes} bytes"
+        return Reason(f"longer than {self.max_record_bytes} bytes", ReasonCode.TOO_LONG)
 
 
 @dataclass(slots=True)
@@ -351,7 +351,9 @@ def _split_block(data: bytes, framing: Framing, limit: int) -> Generator[_Record
         if len(data) <= limit or line_end < 0:
             return data
         # An unclosed quote has swallowed whole lines: reject its line, keep the others.
-        yield _rejected_span(data[:line_end], f"{phrases.QUOTE} that is never closed")
+        yield _rejected_span(
+            data[:line_end], Reason("quote that is never closed", ReasonCode.QUOTING)
+        )
         data = data[line_end + 1 :]
 
 
