@@ -97,8 +97,8 @@ def check_serving_record(location: Location) -> ServingRecord:
     if fields.length not in (4, 5, 6):
         raise fields.corruption_error("is not a list of 4 to 6")
 
-    # The fields are [version, live, shares, sources, held, is_training_paused], of which the last two are optional. Each
-    # call below reads the next field, so the arguments must stay in the order of write_serving_record().
+    # The fields are [version, live, shares, sources, held, is_training_paused], and older records may lack the last two.
+    # Each call below reads the next field, so the arguments must stay in the order of write_serving_record().
     has_hold = fields.length >= 5
     has_training_pause = fields.length == 6
     return ServingRecord(
@@ -157,16 +157,14 @@ def write_serving_record(location: Location, record: ServingRecord) -> None:
         [source.name, source.text, source.file, source.folder, source.store, source.added]
         for source in record.sources
     ]
-    fields: list[object] = [record.version, record.live, shares, sources]
-
-    # Earlier releases can read only a record without the later fields, so these are written only if needed.
-    held = record.held
-    if held is not None:
-        reasons = [[reason, reason_code(reason)] for reason in held.reasons]
-        others = [[name, *at] for name, at in held.others.items()]
-        fields.append([held.since_us, held.is_paused, reasons, held.checkpoint, others])
-    if record.is_training_paused:
-        if held is None:
-            fields.append(None)  # this takes the place of the hold
-        fields.append(True)
+    hold = _hold_fields(record.held)
+    fields = [record.version, record.live, shares, sources, hold, record.is_training_paused]
     location.write(SERVING, [encode_record(FileKind.SERVING, fields)])
+
+
+def _hold_fields(held: HeldModels | None) -> list[object] | None:
+    if held is None:
+        return None
+    reasons = [[reason, reason_code(reason)] for reason in held.reasons]
+    others = [[name, *at] for name, at in held.others.items()]
+    return [held.since_us, held.is_paused, reasons, held.checkpoint, others]
