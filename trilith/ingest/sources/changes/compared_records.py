@@ -156,7 +156,9 @@ class ComparedRecords:
 
         records = self._hash((chunk.columns for chunk in chunks), columns)
         # The head is a copy, because it is kept longer than the records.
-        head = HashedRecords(*(values[:SAMPLED_RECORDS].copy() for values in records))
+        head = HashedRecords(
+            records.hashes[:SAMPLED_RECORDS].copy(), records.times_us[:SAMPLED_RECORDS].copy()
+        )
         size_bytes = sum(chunk.columns.get_total_buffer_size() for chunk in chunks)
         is_kept = is_whole_file and max(size_bytes, stamp.size_bytes) <= _MOST_KEPT_BYTES
         return FileStart(
