@@ -50,7 +50,7 @@ if TYPE_CHECKING:
 class Recommendation(Prediction):
     """The top items as ID strings, best first, with their predictions. `among` is the catalog size.
 
-    `reasons` has a text for each item, such as "after lamp" or "popular". Older servers send none.
+    `reasons` has a text for each item, such as "after lamp" or "popular".
     `next_page` is the token to pass as `page` for the items that follow.
     """
 

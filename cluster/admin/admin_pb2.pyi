@@ -1795,7 +1795,7 @@ class ExpireResponse(_message.Message):
     ROWS_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     dry_run: _builtins.bool
-    """False if the job runs an older release that ignores dry_run and has freed the rows."""
+    """Whether the rows were only counted."""
     @_builtins.property
     def rows(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """The number of rows freed per table, or the number that would be freed for a dry run."""

@@ -55,8 +55,6 @@ QUICK_S = 20.0
 LONG_S = 600.0
 # Resharding and scaling may have to wait for new machines to start.
 RESHARD_S = 3_600.0
-# An invalid slot, sent with a feature name so that older jobs that ignore the name reject the call.
-_NO_SLOT = 1 << 16
 
 # For replica discovery. On a timeout, the client keeps using the replicas it knows.
 _REPLICAS_TIMEOUT_S = 5.0
@@ -154,7 +152,7 @@ class AdminClient(CloseOnExit):
         self, slot: int | str, table: str | None, rows: int, order: RowOrder = "seen"
     ) -> list[InspectedSlot]:
         """Summarize a feature's embeddings, with up to `rows` per table. `slot` is its number or name."""
-        number, name = (_NO_SLOT, slot) if isinstance(slot, str) else (slot, None)
+        number, name = (0, slot) if isinstance(slot, str) else (slot, None)
         request = pb.InspectSlotRequest(
             slot=number,
             table=table,
@@ -239,12 +237,6 @@ class AdminClient(CloseOnExit):
         """Free all expired rows now, and return their number per table."""
         request = pb.ExpireRequest(dry_run=dry_run)
         response = self._call(self._stub.Expire, request, LONG_S, changes_job=not dry_run)
-        if response.dry_run != dry_run:
-            raise AdminError(
-                self.target,
-                "the job runs an older release that ignores --dry-run, so the expired rows were "
-                "deleted instead of only counted",
-            )
         return dict(sorted(response.rows.items()))
 
     def withdraw(self, items: Sequence[str], *, restore: bool = False) -> None:

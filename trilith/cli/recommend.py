@@ -159,9 +159,10 @@ def recommend(
         return
 
     screen = make_console()
-    rows = [{"item": item} for item in response.items]
-    for row, reason in zip(rows, response.reasons, strict=False):  # an older server sends none
-        row["reason"] = reason
+    rows = [
+        {"item": item, "reason": reason}
+        for item, reason in zip(response.items, response.reasons, strict=True)
+    ]
     screen.print(response_table(rows, response) if rows else "no items match")
     screen.print(
         f"of {formatting.format_count(response.among, 'item')}; {describe_freshness(response.version, response.staleness_s)}",

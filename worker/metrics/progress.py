@@ -28,14 +28,6 @@ LABEL_METRICS = (
     "window_log_loss",
     "rmse",
 )
-# Earlier releases pickle a RunProgress as a list of these fields, which `trilith stop` gets from their jobs.
-_PICKLED_FIELDS = """
-    elapsed_s examples examples_per_s event_ts_us auc log_loss normalized_entropy calibration window_auc
-    window_log_loss rows rows_admitted rows_expired epoch staleness_p50_s staleness_p99_s batches_dropped late
-    retimed repeated passed_over quarantined store saved_epoch examples_before ranking rmse state is_publishing
-    allocated_bytes history held stall skew underperformance retrieval has_labels catalog_updates loop
-    loop_problem recipe passes
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,13 +120,9 @@ class RunProgress(TrainingCounters):
     drifting_columns: Sequence[str] = ()
 
     def __setstate__(self, state: Any) -> None:
-        """Restore a pickle of any release. Fields that it lacks get their defaults."""
+        """Restore the progress that a job sends to a command of a later release. Missing fields get their defaults."""
         RunProgress.__init__(self)
-        if isinstance(state, list):
-            values = dict(zip(_PICKLED_FIELDS.split(), state, strict=False))
-        else:
-            _, values = state  # an object with slots is pickled as (None, slots)
-
+        _, values = state  # an object with slots is pickled as (None, slots)
         for name, value in values.items():
             if hasattr(self, name):
                 setattr(self, name, value)

@@ -187,14 +187,10 @@ class ServingReplica(ReplicaActor):
     def standing(self) -> dict[str, Any]:
         """Return the replica's state for `trilith serve --replace`, in a format that any release reads."""
         process = self._process
-        serve = self._plan.serve
         return {
             "is_answering": process.is_serving,
             "is_behind": process.is_behind,
             "stop_s": process.max_stop_s,
-            "parts": serve.parts,
-            "processes": serve.processes or 1,
-            "can_be_replaced": True,
             "inputs": accepted_inputs(self._plan),
             "store": self._plan.store_url,
         }

@@ -15,6 +15,7 @@ from ray.util.scheduling_strategies import (
     PlacementGroupSchedulingStrategy,
 )
 
+from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.ray.inline_arguments import inline_arguments
 from trilith.cluster.fleet.ray.internals import hide_unpickling_errors, live_actors
 from trilith.cluster.fleet.ray.names import (
@@ -48,6 +49,9 @@ _NEXT_TO_NOTHING = ResourcesSection(num_cpus=0, memory_bytes=1 << 20)
 _NOTHING = ResourcesSection(num_cpus=0)
 # Ray shows a GPU only to an actor that requests some of it. With this share, the workers of two runs fit into a bundle.
 _SHARE_OF_GPU = WorkerResourcesSection(num_cpus=0, num_gpus=0.0002)
+# Ray's handle of an actor lists its methods, even if the actor does not respond or its class cannot be loaded. The
+# coordinator of every supported release has this method, and that of no older release does.
+_METHOD_OF_SUPPORTED_RELEASES = "chosen_model"
 
 
 def make_member_actor(
@@ -56,14 +60,13 @@ def make_member_actor(
     args: tuple[Any, ...],
     needs: ResourcesSection,
     room: str,
-    bundle: int,
 ) -> ActorHandle:
-    """Get or create a named actor in a bundle of the placement group `room`. Raises ValueError if that is missing.
+    """Get or create a named actor in the bundle of the placement group `room`. Raises ValueError if that is missing.
 
     The bundle reserves `needs`. The actor leaves them free, so that its successor can load in the same bundle.
     """
     strategy = PlacementGroupSchedulingStrategy(
-        placement_group=get_placement_group(room), placement_group_bundle_index=bundle
+        placement_group=get_placement_group(room), placement_group_bundle_index=0
     )
     requested = _SHARE_OF_GPU if "GPU" in needs.to_ray_bundle() else _NOTHING
     return _create_actor(
@@ -166,12 +169,21 @@ def make_path_checker(job: str, actor: type, node_id: str) -> ActorHandle:
 def find_coordinator(job: str, run: int | None = None) -> ActorHandle | None:
     """Return the coordinator of a run, or by default the one that controls the job.
 
-    That is the oldest one, because a replacing run kills it when it takes over.
+    That is the oldest one, because a replacing run kills it when it takes over. Raises RunError if the job's release
+    is too old for this one to work with it.
     """
     for number in coordinator_runs(job) if run is None else [run]:
-        handle = find_actor(coordinator_name(job, number))
-        if handle is not None:
-            return handle
+        coordinator = find_actor(coordinator_name(job, number))
+        if coordinator is None:
+            continue
+
+        if not hasattr(coordinator, _METHOD_OF_SUPPORTED_RELEASES):
+            raise RunError(
+                f"job {job} runs a release of Trilith that is too old for this one, and was left running; "
+                f"stop it with the release that started it (trilith stop {job} --cluster ADDRESS), and "
+                "then start it with this release, which resumes from its store"
+            )
+        return coordinator
     return None
 
 

@@ -190,8 +190,7 @@ class ClusterRun:
                 # Pass keywords, because the handle of an actor from another release rejects positional arguments.
                 follower=self._name,
                 digest=digest,
-                # Omitted by default, because the job may run an earlier release without this argument.
-                **({"to_end": True} if self._has_reached_end else {}),
+                to_end=self._has_reached_end,
             )
         except PsError as error:
             self._raise_if_superseded()
@@ -256,9 +255,7 @@ class ClusterRun:
         )
 
     def _ask_coordinator(self, question: str, *, otherwise: bool) -> bool:
-        """Call a coordinator method that returns a bool. Return `otherwise` if it is missing or does not respond."""
-        if not hasattr(self._coordinator, question):  # an earlier release
-            return otherwise
+        """Call a coordinator method that returns a bool. Return `otherwise` if it does not respond."""
         try:
             return bool(
                 call_actor("the coordinator", self._coordinator, question, _POLL_DEADLINE_S)

@@ -33,15 +33,9 @@ def find_notices(
         if reservation.node in draining
     }
 
-    # Ray releases only whole groups, so the other members of a shared group must move too.
-    by_group = {reservation.group: notice for reservation, notice in notices.items()}
-    for reservation in reservations:
-        if reservation.group in by_group:
-            notices.setdefault(reservation, by_group[reservation.group])
-
-    # After the loss of a machine, Ray may put a bundle of a shared group beside a copy that was added later.
+    # Two searches that run at the same time may find the same machine for copies that must be apart.
     strict_by_node: dict[str, list[Reservation]] = {}
-    for reservation in sorted(reservations, key=lambda reservation: not reservation.is_shared):
+    for reservation in reservations:
         if not reservation.is_strict or not reservation.node:
             continue
         neighbors = strict_by_node.setdefault(reservation.node, [])

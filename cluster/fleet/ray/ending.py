@@ -50,9 +50,7 @@ def kill_job_actors(
     # Keep the groups of all replica numbers up to the highest that is spared. With -1, no group is kept.
     spared_replicas = filter(None, (parse_replica_name(job, name) for name in but))
     highest_spared = max((number for number, _ in spared_replicas), default=-1)
-    needed = {
-        name for name, numbers in replica_groups(job).items() if numbers.start <= highest_spared
-    }
+    needed = {name for name, number in replica_groups(job).items() if number <= highest_spared}
     unneeded = [name for name in job_groups(job) if name not in needed]
     if last is not None:
         # The coordinator may run in its group, and would end with it.

@@ -83,7 +83,7 @@ class Handover:
 
         has_old_replicas = bool(find_serving_replicas(self._job, before_run=self._run))
         places = plan_inheritance(self._plan, keeps_replica_groups=has_old_replicas)
-        unplaced = preloader.start_members(places, are_gpus_taken=self._may_hold_gpus())
+        unplaced = preloader.start_members(places)
         if unplaced:
             self._notify(
                 f"{', '.join(unplaced)} cannot load until resources are reserved, so training pauses "
@@ -160,11 +160,6 @@ class Handover:
             if actor.run == self._run and actor.member not in but
         }
         kill_actors(self._job, names, self._clock)
-
-    def _may_hold_gpus(self) -> bool:
-        """Return whether the old run may be of a release whose workers request all of their bundles' resources."""
-        # Releases whose coordinator has this method leave the bundles free.
-        return not any(hasattr(old, "chosen_model") for old in self._old_actors("coordinator"))
 
     def _old_actors(self, member: str) -> list[ActorHandle]:
         handles = (

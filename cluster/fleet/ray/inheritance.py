@@ -96,19 +96,11 @@ def _suitable_reservations(
         if request is None or reservation.group not in bundles:
             return False
         has_machine = bool(reservation.node) and reservation.node not in draining
-        has_resources = bundles[reservation.group][reservation.bundle] == request.bundles[0]
+        has_resources = bundles[reservation.group][0] == request.bundles[0]
         has_strategy = reservation.is_strict == (request.apart == "required")
         return has_machine and has_resources and has_strategy
 
-    # Ray cannot release a part of a group.
-    unsuitable = {
-        reservation.group for reservation in held.values() if not is_suitable(reservation)
-    }
-    return {
-        member: reservation
-        for member, reservation in held.items()
-        if reservation.group not in unsuitable
-    }
+    return {member: reservation for member, reservation in held.items() if is_suitable(reservation)}
 
 
 def _place_others(

@@ -105,7 +105,7 @@ class RayJobFinder:
                 reason=f"{job} has no admin service; remove admin: off from its job file"
             )
         self._destination = Destination(poll.admin, process.node_id)
-        self._secret = getattr(poll, "admin_secret", None)  # a job of an earlier release sends none
+        self._secret = getattr(poll, "admin_secret", None)  # a job of commit 4819f32 sends none
         return Presence(admin=poll.admin)
 
     def _without_coordinator(self) -> Presence:

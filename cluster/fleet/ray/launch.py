@@ -95,7 +95,7 @@ def job_stopper(name: str, address: str) -> Iterator[Callable[[], JobResult | No
     """Yield a function that stops a job gracefully, and kill whatever is left of the job on exit.
 
     The function returns None if the job has no coordinator. Raises ClusterUnreachableError,
-    JobNotRunningError, UnsavedError.
+    JobNotRunningError, UnsavedError, or RunError if the job's release is too old.
     """
     clock = SystemClock()
     with connect_to_cluster(address):
@@ -157,16 +157,13 @@ class _JobLauncher:
         if handle is None:
             return None
 
-        def call_coordinator(method: str, otherwise: object = None) -> Any:
-            """Call a coordinator method, or return `otherwise` if its Trilith version lacks it."""
-            if not hasattr(handle, method):
-                return otherwise
+        def call_coordinator(method: str) -> Any:
             return call_actor("the coordinator", handle, method, _CALL_TIMEOUT_S)
 
         plan = self.job.config()
         place = None
         try:
-            if plan.needs_ingest_process and hasattr(handle, "events_place"):
+            if plan.needs_ingest_process:
                 # Ray may still be restarting the coordinator, if it was lost together with the events service. With
                 # -1, Ray retries the call without limit.
                 call = handle.events_place.options(max_task_retries=-1).remote()
@@ -178,7 +175,7 @@ class _JobLauncher:
                 self._wait_until_stopped(handle)
                 return None
             difference = call_coordinator("job").difference(self.job)
-            run = call_coordinator("run", otherwise=0)
+            run = call_coordinator("run")
         except ShardUnavailableError as error:
             if find_coordinator(name) is None:
                 return None  # the run had ended, and has just been removed

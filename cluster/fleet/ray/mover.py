@@ -274,7 +274,7 @@ class RayMover:
     def _refresh_reservations(self, draining: Mapping[str, Notice]) -> None:
         """Record each actor's machine, and start over for the actors that cannot start where they are."""
         held = {
-            (reservation.group, reservation.bundle): reservation
+            reservation.group: reservation
             for reservations in all_reservations(self._job).values()
             for reservation in reservations
         }
@@ -282,7 +282,7 @@ class RayMover:
             for instance in (*slot.instances, *slot.outgoing):
                 known = instance.reservation
                 missing = known._replace(node="", is_strict=self._slots.must_be_apart(slot.role))
-                instance.reservation = held.get((known.group, known.bundle), missing)
+                instance.reservation = held.get(known.group, missing)
 
             incoming = slot.incoming
             if incoming is not None and incoming.is_started and incoming.process is None:
@@ -291,8 +291,7 @@ class RayMover:
                     self._drop_incoming(slot)
 
             current = slot.current.reservation
-            is_pinned = current.is_strict and not current.is_shared
-            if is_pinned and not current.node and slot.current.is_started:
+            if current.is_strict and not current.node and slot.current.is_started:
                 self._replace_lost_actor(slot)
 
     def _drop_incoming(self, slot: Slot) -> None:
@@ -340,18 +339,11 @@ class RayMover:
         """Return the machines of a member's copies, if it must be apart from them."""
         if not self._slots.must_be_apart(slot.role):
             return frozenset()
-        # A copy that has left a shared group keeps its bundle until this member has left too, so it must not count.
-        vacated = {
-            (instance.reservation.group, instance.reservation.bundle)
-            for other in self._slots.active
-            for instance in other.outgoing
-        }
         return frozenset(
             reservation.node
             for member, reservations in all_reservations(self._job).items()
             for reservation in reservations
             if reservation.node and are_copies(slot.member, member)
-            if (reservation.group, reservation.bundle) not in vacated
         )
 
     def _release_outgoing(self, draining: Mapping[str, Notice]) -> list[Departure]:
@@ -365,7 +357,6 @@ class RayMover:
             for _, instance in outgoing
         }
 
-        in_use = {instance.reservation.group for slot in slots for instance in slot.instances}
         actors = filter(
             None, (parse_actor_name(self._job, name) for name in actor_names(self._job))
         )
@@ -374,14 +365,12 @@ class RayMover:
         for slot, instance in outgoing:
             reservation = instance.reservation
             has_other_run = (slot.member, reservation.move) in of_other_runs
-            if has_other_run or self._stopping[instance].is_alive():
-                in_use.add(reservation.group)
             if has_other_run and slot.role == "replica" and reservation.node in draining:
                 kept.append(_old_run_departure(slot.member, draining[reservation.node]))
 
-        for slot, instance in outgoing:
-            if instance.reservation.group not in in_use:
-                release_groups(self._job, [instance.reservation.group])
+            is_in_use = has_other_run or self._stopping[instance].is_alive()
+            if not is_in_use:
+                release_groups(self._job, [reservation.group])
                 slot.outgoing = tuple(other for other in slot.outgoing if other is not instance)
         return kept
 

@@ -23,7 +23,7 @@ _ACTOR = re.compile(
 # The part after "JOB." in the name of a placement group. The lock for replacing the job does not match, so removing the
 # job's groups leaves the lock in place.
 _GROUP = re.compile(
-    r"(?P<group>coordinator|shard-\d+(?:\.\d+)?|worker-\d+|workers|replicas(?:-from-\d+)?)" + _MOVE
+    r"(?P<group>coordinator|shard-\d+(?:\.\d+)?|worker-\d+|replicas(?:-from-\d+)?)" + _MOVE
 )
 _WITNESS = re.compile(r"witness-[0-9a-f]+")
 

@@ -31,8 +31,8 @@ _POLL_S = 0.25
 class FoundReplica:
     """A replica's Ray actor and its reported state, which is None if the replica could not be queried.
 
-    The state is the result of the actor's method standing(), which actors of older releases lack. Its key
-    "is_answering" says whether the replica serves, and "stop_s" how long a graceful stop may take.
+    The state is the result of the actor's method standing(). Its key "is_answering" says whether the replica serves,
+    and "stop_s" how long a graceful stop may take.
     """
 
     name: str
@@ -43,11 +43,8 @@ class FoundReplica:
 
     @property
     def may_be_serving(self) -> bool:
-        """Whether this replica may be serving requests."""
-        # Assume that a silent replica serves, unless its release is too old to report its state.
-        if self.state is None:
-            return hasattr(self.handle, "standing")
-        return bool(self.state["is_answering"])
+        """Whether this replica may be serving requests, as a silent one may."""
+        return self.state is None or bool(self.state["is_answering"])
 
 
 def find_replicas(
@@ -68,11 +65,7 @@ def find_replicas(
         if handle is not None:
             replicas.append(FoundReplica(name, number, run, handle, state=None))
 
-    calls = {
-        replica.name: replica.handle.standing.remote()
-        for replica in replicas
-        if hasattr(replica.handle, "standing")
-    }
+    calls = {replica.name: replica.handle.standing.remote() for replica in replicas}
     states = _collect_actor_results(calls, _CALL_TIMEOUT_S)
     return [replace(replica, state=states.get(replica.name)) for replica in replicas]
 

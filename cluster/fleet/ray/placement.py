@@ -29,17 +29,18 @@ from trilith.cluster.fleet.ray.names import (
     coordinator_name,
     instance_name,
     member_name,
-    parse_group_first_replica,
     parse_group_name,
     replica_group_name,
 )
 from trilith.cluster.fleet.ray.probe import node_name
 from trilith.cluster.fleet.ray.reservations import (
     STRICT_STRATEGY,
+    all_reservations,
     are_copies,
     bundle_member,
     group_name,
     live_groups,
+    member_number,
 )
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ def shard_placements(job: str, plan: ClusterSection, shard: int) -> list[Placeme
 
 
 def job_placements(
-    job: str, plan: ClusterSection, kept: Mapping[str, range] | None = None
+    job: str, plan: ClusterSection, kept: Mapping[str, int] | None = None
 ) -> list[PlacementRequest]:
     """Return the Ray placement groups to request for a job's shards, workers and replicas.
 
@@ -138,10 +139,10 @@ def worker_placements(job: str, plan: ClusterSection) -> list[PlacementRequest]:
 
 
 def replica_placements(
-    job: str, plan: ClusterSection, kept: Mapping[str, range]
+    job: str, plan: ClusterSection, kept: Mapping[str, int]
 ) -> list[PlacementRequest]:
     """Return one request per replica beyond `kept`, or one for all if they must be apart."""
-    first = max((numbers.stop for numbers in kept.values()), default=0)
+    first = max((number + 1 for number in kept.values()), default=0)
     names = [replica_group_name(job, number) for number in range(first, plan.replicas or 0)]
     what = "more replicas" if first else "replicas"
     requests = _copies_placements(names, what, plan.resources.replica, plan.replicas_apart)
@@ -234,14 +235,14 @@ def merge_requests(requests: Sequence[PlacementRequest]) -> list[PlacementReques
     return merged
 
 
-def replica_groups(job: str) -> dict[str, range]:
-    """Return the job's existing replica groups by name, each with the replica numbers that it holds."""
-    groups = {}
-    for group in live_groups():
-        first = parse_group_first_replica(job, group["name"])
-        if first is not None:
-            groups[group["name"]] = range(first, first + len(group["bundles"]))
-    return groups
+def replica_groups(job: str) -> dict[str, int]:
+    """Return the number of the replica in each of the job's replica groups, by the group's name."""
+    return {
+        reservation.group: member_number(member)
+        for member, reservations in all_reservations(job).items()
+        for reservation in reservations
+        if member.startswith("replica-")
+    }
 
 
 def bundle_nodes(job: str) -> list[tuple[str, int, str]]:

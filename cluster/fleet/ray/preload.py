@@ -43,11 +43,8 @@ class Preloader:
         self._hellos: dict[str, ObjectRef] = {}
         self._loaded: set[str] = set()
 
-    def start_members(self, places: Inheritance, *, are_gpus_taken: bool = False) -> list[str]:
-        """Create the actor of each member that has a place, and return the members that have none.
-
-        are_gpus_taken: Whether old workers hold the whole GPUs of their bundles, as those of earlier releases do.
-        """
+    def start_members(self, places: Inheritance) -> list[str]:
+        """Create the actor of each member that has a place, and return the members that have none."""
         job = self._plan.name
         unplaced = []
         for member, request in wanted_members(self._plan).items():
@@ -56,11 +53,8 @@ class Preloader:
             name = actor_name(job, member, self._factory.run, move)
             actor, arguments = self._actor_spec(member, move)
 
-            if are_gpus_taken and "GPU" in request.bundles[0]:
-                unplaced.append(member)
-            elif reservation is not None and reservation.node:
-                group, bundle = reservation.group, reservation.bundle
-                handle = make_member_actor(name, actor, arguments, request.needs, group, bundle)
+            if reservation is not None and reservation.node:
+                handle = make_member_actor(name, actor, arguments, request.needs, reservation.group)
                 self.expect(member, handle)
             elif member in places.expected_nodes:
                 node = places.expected_nodes[member]

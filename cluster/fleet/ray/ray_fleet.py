@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import JobBusyError, PsError, SpecError
+from trilith.base.errors import JobBusyError, PsError
 from trilith.base.formatting import summarize_reasons
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.pace import is_throttled
@@ -227,7 +227,7 @@ class RayFleet:
         if is_being_replaced(job):
             raise JobBusyError("a new run is replacing the job; try again when it has started")
         if replicas != self.replicas:
-            self._check_replicas_can_change(replicas)
+            self._check_replicas_can_change()
 
         with self._scale_lock:
             # A successor cleans up after a crash only if these numbers were saved.
@@ -315,19 +315,11 @@ class RayFleet:
     def wait_for_change(self, timeout_s: float) -> bool:
         return self._watch.wait_for_change(timeout_s)
 
-    def _check_replicas_can_change(self, replicas: int) -> None:
-        """Raise JobBusyError or SpecError if the job cannot change to this number of replicas."""
+    def _check_replicas_can_change(self) -> None:
+        """Raise JobBusyError if the job cannot change its number of replicas now."""
         run = self._factory.run
         if run and find_replicas(self._job, but_run=run):
             raise JobBusyError("the replaced run's replicas still serve; try again when they stop")
-        # Ray cannot release a part of a group. For example, a group of replicas 2 to 4 allows scaling down to 2, but
-        # not to 3 or 4.
-        splits_group = any(replicas in held[1:] for held in replica_groups(self._job).values())
-        if replicas < self.replicas and splits_group:
-            raise SpecError(
-                "an earlier release has given the replicas one reservation, which Ray cannot shrink; stop "
-                "the job, and start it with the new number of replicas"
-            )
 
     def _reserve(
         self,

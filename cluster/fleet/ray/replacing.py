@@ -12,7 +12,6 @@ from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilith.base import phrases
-from trilith.base.clock import SystemClock
 from trilith.base.errors import ShardUnavailableError
 from trilith.base.module_calls import delegating_module_calls
 from trilith.base.redaction import redact_url
@@ -47,14 +46,12 @@ from trilith.cluster.fleet.ray.reservations import current_reservations
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.records.lease import current_holder
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping
 
     from trilith.base.clock import Clock
     from trilith.cluster.fleet.ray.events_place import EventsPlace
-    from trilith.cluster.fleet.ray.old_replicas import FoundReplica
     from trilith.cluster.fleet.ray.shipping import JobText
     from trilith.job.plan import JobConfig
     from trilith.job.schema.operator_sections import ResourcesSection
@@ -153,7 +150,7 @@ def check_replaceable(
     for run in coordinator_runs(job.name):
         _check_coordinator(job.name, run, call_s)
     old_replicas = find_serving_replicas(job.name)
-    why = _takeover_blocker(plan, old_replicas) if old_replicas else None
+    why = _takeover_blocker(plan) if old_replicas else None
     if why is not None:
         raise NotReplacedError(job.name, why)
 
@@ -175,7 +172,9 @@ def check_replaceable(
         return ReplacementCheck(needs_machines)
 
     _warn_of_kept_replica_resources(plan, notify)
-    store_change = _describe_store_change(plan.store_url or "", old_replicas, SystemClock())
+    states = [replica.state for replica in old_replicas if replica.state]
+    other_stores = {state["store"] for state in states} - {plan.store_url}
+    store_change = _describe_store_change(plan.store_url or "", other_stores)
     if store_change is None:
         return ReplacementCheck(needs_machines)
 
@@ -183,36 +182,26 @@ def check_replaceable(
         f"{phrases.WARNING_PREFIX} {store_change}. The old replicas serve until that model has caught up "
         "with its stream. If you did not intend this, restore store.url and replace the job again"
     )
-    # The replicas of earlier releases do not report their inputs.
-    states = [replica.state for replica in old_replicas if replica.state]
-    inputs = {name for state in states for name in state.get("inputs", ())}
-    stores = {state.get("store") for state in states} - {None, plan.store_url}
+    inputs = {name for state in states for name in state["inputs"]}
     return ReplacementCheck(
         needs_machines,
         awaits_catch_up=True,
         earlier_inputs=tuple(inputs),
-        earlier_stores=tuple(map(str, stores)),
+        earlier_stores=tuple(other_stores),
     )
 
 
-def _describe_store_change(
-    url: str, old_replicas: Sequence[FoundReplica], clock: Clock
-) -> str | None:
-    """Describe the new run's store if the old replicas do not serve its model, or else return None."""
+def _describe_store_change(url: str, other_stores: Collection[str]) -> str | None:
+    """Describe the new run's store if the old replicas do not serve its model, or else return None.
+
+    other_stores: The stores of the old replicas, if they are not the new run's.
+    """
     location = open_location(url)
     # The lease of a running job gives its store a generation, even before the first checkpoint.
     if CheckpointCatalog(location).newest_cursor() == Cursor(0, 0):
         return f"the store {redact_url(url)} is empty, so the job starts a new model"
-
-    states = [replica.state for replica in old_replicas if replica.state]
-    if any(state.get("store", url) != url for state in states):
+    if other_stores:
         return f"the job moves to the model in another store, {redact_url(url)}"
-
-    # The replicas of earlier releases do not report their store. It is this one if their run still writes to it.
-    unreported = [state for state in states if "store" not in state]
-    has_run_ended = any(state["is_behind"] for state in unreported)
-    if unreported and (has_run_ended or current_holder(location, clock.now_us()) is None):
-        return f"the old replicas may serve another model than the one in {redact_url(url)}"
     return None
 
 
@@ -245,11 +234,6 @@ def _check_coordinator(job: str, run: int, call_s: float) -> None:
     handle = find_coordinator(job, run)
     if handle is None:
         return
-    if not hasattr(handle, "hand_over"):
-        raise NotReplacedError(
-            job,
-            f"the running job uses an older release that cannot hand over to a new run; {_RESTART_ADVICE}",
-        )
     try:
         phase = call_actor("the coordinator", handle, "phase", call_s)
     except ShardUnavailableError as error:
@@ -258,7 +242,7 @@ def _check_coordinator(job: str, run: int, call_s: float) -> None:
         raise NotReplacedError(job, BLOCKING_PHASES[phase])
 
 
-def _takeover_blocker(plan: JobConfig, old_replicas: Sequence[FoundReplica]) -> str | None:
+def _takeover_blocker(plan: JobConfig) -> str | None:
     """Return why the new run's replicas cannot take over from the old ones, or None if they can."""
     replicas = plan.cluster.replicas or 0
     if not replicas:
@@ -271,14 +255,6 @@ def _takeover_blocker(plan: JobConfig, old_replicas: Sequence[FoundReplica]) -> 
     for member, reservation in current_reservations(plan.name).items():
         if member.startswith("replica-") and reservation.node in draining:
             return f"{member} is on a draining machine; try again when it has moved (see ps-admin status)"
-
-    # Earlier releases cannot share the ports of several parts or processes.
-    for state in (replica.state for replica in old_replicas):
-        if state is None or state.get("can_be_replaced"):
-            continue
-        for key in ("parts", "processes"):
-            if state[key] > 1:
-                return f"the running job sets serve.{key} above 1, and its release cannot hand those ports over; {_RESTART_ADVICE}"
     return None
 
 
@@ -290,7 +266,7 @@ def _check_store(job: JobText, wanted: ResumeSpec) -> None:
 def _check_free_capacity(
     plan: JobConfig,
     events: EventsPlace | None,
-    kept: Mapping[str, range],
+    kept: Mapping[str, int],
     notify: Callable[[str], None],
 ) -> bool:
     """Return whether the new run needs more machines, even if the old one frees all but the replica groups in `kept`.
@@ -326,14 +302,11 @@ def _check_free_capacity(
 
 
 def _ungrouped_resources(job: str, call_s: float) -> list[Any]:
-    """Return the node and resources of each of the job's actors that runs outside a placement group."""
-    actors = [
-        (name, find_actor(name))
-        for name, actor in member_actors(job).items()
-        if actor.member in ("coordinator", "events")
-    ]
+    """Return the node and resources of each of the job's events actors, which run outside placement groups."""
+    names = [name for name, actor in member_actors(job).items() if actor.member == "events"]
+    handles = {name: find_actor(name) for name in names}
     return [
         call_actor(name, handle, "held", call_s)
-        for name, handle in actors
-        if hasattr(handle, "held")  # false if the actor is missing or does not report its resources
+        for name, handle in handles.items()
+        if handle is not None
     ]

@@ -1,8 +1,8 @@
 """Find the bundle that Ray has reserved for each of a job's shard instances, workers and replicas.
 
 Each of these members has a placement group of its own, because Ray cannot release or move a part of a group. A member
-has two while it moves. A job that an earlier release started may also hold *shared* groups, whose bundles belong to
-consecutive replicas or to the instances of one shard.
+has two while it moves. A group with several bundles only finds machines for copies that must be apart, and is then split
+(placement.pin_requests). No actor runs in it, so it is no member's reservation, even if a killed command has left it.
 """
 
 from __future__ import annotations
@@ -32,16 +32,13 @@ class Reservation(NamedTuple):
     move: How often the member has moved before it got this bundle.
     node: The ID of the bundle's machine, or "" while it has none.
     is_strict: Whether the member must not share a machine with its copies.
-    is_shared: Whether the group has other bundles too.
     """
 
     member: str
     group: str
-    bundle: int = 0
     move: int = 0
     node: str = ""
     is_strict: bool = False
-    is_shared: bool = False
 
 
 def live_groups() -> list[dict[str, Any]]:
@@ -54,20 +51,17 @@ def all_reservations(job: str) -> dict[str, list[Reservation]]:
     reservations = []
     for group in live_groups():
         name = parse_group_name(job, group["name"])
-        for bundle in group["bundles"]:
-            member = bundle_member(job, group["name"], bundle)
-            if name is None or member is None:
-                continue
-            reservation = Reservation(
-                member,
-                group["name"],
-                bundle,
-                name.move,
-                node=group["bundles_to_node_id"].get(bundle, ""),
-                is_strict=group["strategy"] == STRICT_STRATEGY,
-                is_shared=len(group["bundles"]) > 1,
-            )
-            reservations.append(reservation)
+        member = bundle_member(job, group["name"], 0)
+        if name is None or member is None or len(group["bundles"]) > 1:
+            continue
+        reservation = Reservation(
+            member,
+            group["name"],
+            name.move,
+            node=group["bundles_to_node_id"].get(0, ""),
+            is_strict=group["strategy"] == STRICT_STRATEGY,
+        )
+        reservations.append(reservation)
 
     by_member: dict[str, list[Reservation]] = {}
     for reservation in sorted(reservations, key=lambda reservation: reservation.move):

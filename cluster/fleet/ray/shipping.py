@@ -50,7 +50,7 @@ class JobText:
     serve: Follow the source, and start replicas even if the cluster section sets none.
     keep_going: Allow any number of invalid records.
     base: The job that trains the base model.
-    code: The copy of the user's code, from which every process imports. Earlier releases sent none.
+    code: The copy of the user's code, from which every process imports.
     module_results: The description of the PyTorch module, for the processes that do not run it (base.module_calls).
 
     A running job returns this object to the commands of later releases. So add fields only at the end, with a default.

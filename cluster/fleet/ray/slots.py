@@ -157,9 +157,7 @@ class Slots:
         def make_actor() -> ActorHandle:
             actor_class, arguments = self._actor_spec(role, name)
             needs = self.needs(role)
-            return make_member_actor(
-                actor, actor_class, arguments, needs, reservation.group, reservation.bundle
-            )
+            return make_member_actor(actor, actor_class, arguments, needs, reservation.group)
 
         return ActorInstance(WatchedActor(name, actor, make_actor), reservation, self.rows_bytes)
 

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from trilith.cluster.fleet.ray.actors import actor_names, kill_actor
 from trilith.cluster.fleet.ray.names import parse_actor_name
 from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
-from trilith.cluster.fleet.ray.placement import release_groups, wait_until_released
-from trilith.cluster.fleet.ray.reservations import all_reservations, member_number
+from trilith.cluster.fleet.ray.placement import job_groups, release_groups, wait_until_released
+from trilith.cluster.fleet.ray.reservations import bundle_member, member_number
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -27,7 +27,7 @@ def remove_surplus_actors(job: str, run: int, workers: int, replicas: int, clock
 def remove_members(job: str, run: int, counts: Mapping[str, int]) -> list[str]:
     """Kill a run's members of each role from its count upward, and release and return their groups.
 
-    A group stays if it also holds a member that is not surplus, or an actor of another run.
+    A group stays if it also holds an actor of another run.
     """
 
     def is_surplus(member: str) -> bool:
@@ -43,11 +43,12 @@ def remove_members(job: str, run: int, counts: Mapping[str, int]) -> list[str]:
         elif actor is not None and is_surplus(actor.member):
             kill_actor(name)
 
-    surplus: set[str] = set()
-    needed: set[str] = set()
-    for member, reservations in all_reservations(job).items():
-        groups = surplus if is_surplus(member) and member not in of_other_runs else needed
-        groups.update(reservation.group for reservation in reservations)
-    released = sorted(surplus - needed)
+    # These include a group that is not split yet, if a coordinator died while it waited for machines.
+    first_members = {group: bundle_member(job, group, 0) for group in job_groups(job)}
+    released = [
+        group
+        for group, member in first_members.items()
+        if member is not None and is_surplus(member) and member not in of_other_runs
+    ]
     release_groups(job, released)
     return released

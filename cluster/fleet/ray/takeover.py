@@ -12,8 +12,9 @@ from trilith.cluster.coordinator.catch_up import CatchUp
 from trilith.cluster.coordinator.status import replica_heartbeats
 from trilith.cluster.fleet.ray.actors import member_actors
 from trilith.cluster.fleet.ray.ending import kill_actors, release_unused_groups
+from trilith.cluster.fleet.ray.names import parse_group_first_replica
 from trilith.cluster.fleet.ray.old_replicas import find_replicas, retire_replicas
-from trilith.cluster.fleet.ray.placement import replica_groups
+from trilith.cluster.fleet.ray.placement import job_groups
 from trilith.ingest.errors import SourceError
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.ps.shard.layer_sync import Layers
@@ -123,8 +124,11 @@ class ReplicaTakeover:
 
     def _release_surplus_groups(self, job: CoordinatorContext) -> None:
         """Release the replicas' groups beyond this run's number, except those in which a later run is loading."""
-        groups = replica_groups(self._name).items()
-        surplus = [name for name, numbers in groups if numbers.start >= job.fleet.replicas]
+        surplus = []
+        for group in job_groups(self._name):
+            number = parse_group_first_replica(self._name, group)
+            if number is not None and number >= job.fleet.replicas:
+                surplus.append(group)
         release_unused_groups(self._name, surplus)
 
     def _wait_until_caught_up(self, coordinator: Coordinator) -> None:

@@ -198,7 +198,7 @@ def test_a_slot_is_found_by_its_number_or_by_a_feature(
     assert [call[1] for call in job.calls] == [3, "user"]
     job.calls.clear()
     assert run("inspect", "fid", "user:42", "-t", server.address).exit_code == 0
-    assert job.calls == [("inspect_fid", 65_535 << 48 | 42, None, "user")]
+    assert job.calls == [("inspect_fid", 42, None, "user")]
 
 
 def test_scale_sends_only_the_given_counts_and_reports_idle_workers() -> None:

@@ -59,8 +59,6 @@ def test_status_prints_human_readable_output(server: AdminServer) -> None:
         ({}, 0),
         ({"problems": (Problem("warning", "Publishing is paused", "", "paused"),)}, 0),
         ({"problems": (Problem("bad", "1 shard without a leader", "", "leader"),)}, 6),
-        ({"state": "failed"}, 6),
-        ({"store": STATUS.store}, 6),
         ({"state": "stopped"}, 3),
     ],
 )
@@ -84,8 +82,6 @@ def test_status_starts_with_a_verdict(server: AdminServer, job: RecordingJob) ->
 
     assert first_lines() == ["HEALTHY: clicks has no problems"]
     assert first_lines(state="stopped") == ["STOPPED: clicks no longer trains"]
-    for unlisted in ({"state": "failed"}, {"paused": ("training",)}, {"store": STATUS.store}):
-        assert first_lines(**unlisted) == ["WARNING: clicks needs attention; see its status below"]
     problems = (
         Problem("bad", "Checkpoints are not being saved", "training continues", "store"),
         Problem("bad", "1 shard without a leader", "", "leader", "Checkpoints are not being saved"),

@@ -94,9 +94,8 @@ def inspect_fid(
     feature, _, value = fid.partition(":")
     names_feature = bool(feature and value) and not feature.isdigit()
     if names_feature:
-        # The job or store finds the feature's slot by its name. Send a placeholder slot, in which an older job that
-        # ignores feature names finds nothing.
-        number = parse_fid(f"{_LAST_SLOT}:{value}")
+        # The job or store replaces this slot with that of the named feature.
+        number = parse_fid(f"0:{value}")
         feature_name = feature
     else:
         number = parse_fid(fid)

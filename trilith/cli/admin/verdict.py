@@ -75,11 +75,7 @@ def render_verdict(status: JobStatus) -> RenderableType:
 
 def verdict_exit_code(status: JobStatus) -> AdminExit:
     """Return the exit code of `status --check`."""
-    has_bad_problem = any(problem.level == "bad" for problem in status.problems)
-    # A job of the first release lists no problems, so its state and its store decide.
-    is_store_failing = status.store is not None and status.store.state == "failing"
-    has_unlisted_problem = not status.problems and (status.state == "failed" or is_store_failing)
-    if has_bad_problem or has_unlisted_problem:
+    if any(problem.level == "bad" for problem in status.problems):
         return AdminExit.UNHEALTHY
     return AdminExit.NO_JOB if status.state == "stopped" else AdminExit.OK
 
@@ -87,11 +83,6 @@ def verdict_exit_code(status: JobStatus) -> AdminExit:
 def _render_without_problems(status: JobStatus) -> Text:
     if status.state == "stopped":
         return Text(f"STOPPED: {status.job} no longer trains", "bold")
-
-    # A job of the first release lists no problems, even if its status shows one.
-    has_store_problem = status.store is not None and status.store.state != "ok"
-    if status.state == "failed" or status.paused or has_store_problem:
-        return Text(f"WARNING: {status.job} needs attention; see its status below", "bold yellow")
     return Text(f"HEALTHY: {status.job} has no problems", "bold green")
 
 

@@ -65,7 +65,9 @@ class Cluster:
         job: Any = SimpleNamespace(name="job")
         return launch.launch_job(job, "head", wanted=ResumeSpec(), notify=print, step=print)
 
-    def call_actor(self, where: str, *_: object, **__: object) -> JobPoll:
+    def call_actor(self, where: str, _: object, method: str, *__: object, **___: object) -> object:
+        if method in ("is_catching_up", "has_published_addresses"):
+            return method == "has_published_addresses"
         if not self.glances:
             raise ShardUnavailableError(where, "no answer")
         return self.glances.pop(0)
@@ -76,8 +78,7 @@ class Cluster:
 
     def find_replicas(self, _: str) -> list[FoundReplica]:
         self._ask_head()
-        handle = SimpleNamespace(standing=None)
-        return [FoundReplica("replica", 0, 0, handle, state) for state in self.states]
+        return [FoundReplica("replica", 0, 0, None, state) for state in self.states]
 
     def kill_run(self, *_: object) -> None:
         self.is_ended = True
@@ -119,7 +120,7 @@ def test_a_coordinator_of_another_release_is_called_with_keywords_only() -> None
     with patch("ray.get", side_effect=responses):
         run.monitor(threading.Event(), print)
         run.finish()
-    # These are the names of the parameters in release 0431b5b.
+    # These are the names of the parameters in commit 4819f32.
     assert calls == {
         "look": {"process", "seen", "follower"},
         "finish": {"follower", "digest", "to_end"},

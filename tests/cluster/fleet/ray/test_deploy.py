@@ -154,7 +154,7 @@ def test_new_processes_load_on_a_full_cluster_while_the_old_run_trains(cluster, 
         for number, worker in enumerate(workers):
             reservation = reserved[f"worker-{number}"]
             assert reservation.node == processes[worker].node_id
-            assert bundles[reservation.group][reservation.bundle] == {"CPU": 2.5}
+            assert bundles[reservation.group][0] == {"CPU": 2.5}
         run.finish()
 
     plan, manifest = job.plan(), newest(tmp_path)

@@ -306,34 +306,6 @@ def test_replicas_that_must_be_apart_are_added_lost_and_removed(machines, tmp_pa
 
 
 @pytest.mark.more
-def test_shared_groups_of_an_earlier_release_are_drained_and_then_replaced(
-    machines, tmp_path, monkeypatch
-) -> None:
-    from trilith.cluster.fleet.ray.placement import job_groups
-    from trilith.cluster.fleet.ray.spreading import Spreader
-
-    draining, staying = machines.add(), machines.add()
-    monkeypatch.setattr(Spreader, "_pin", lambda *_: None)  # earlier releases did not split groups
-    settings = {"standbys": 1, "replicas": 2, **APART}
-    with running(tmp_path, machines.cluster, keeps_running=True, **settings) as job:
-        assert len(job_groups(JOB)) == 4
-        with requests_in_flight(job):
-            added = machines.add()
-            machines.drain(draining)
-            wait_until_empty(job, draining)
-        machines.end(draining)
-        assert sorted(nodes_of("shard")) == sorted(nodes_of("replica")) == sorted([staying, added])
-
-    monkeypatch.undo()
-    last = machines.add()
-    with running(tmp_path, machines.cluster, replace=True, **settings | {"replicas": 3}) as job:
-        with requests_in_flight(job):
-            job.learn(100)
-        assert sorted(nodes_of("replica")) == sorted([staying, added, last])
-        job.check(job.target.create_snapshot("replaced"))
-
-
-@pytest.mark.more
 def test_job_recovers_if_the_machine_ends_during_the_move(machines, tmp_path) -> None:
     draining = machines.add()
     with running(tmp_path, machines.cluster, standbys=0, replicas=1) as job:

@@ -83,22 +83,6 @@ def test_a_replacement_first_loads_the_challengers_if_there_is_time(
     assert departure.replacement.is_ready == is_ready
 
 
-def test_a_replica_may_move_to_the_machine_that_its_copy_has_left(monkeypatch) -> None:
-    vacated = Reservation("replica-0", "shared", 0, node="staying")
-    moved = Reservation("replica-0", "own", move=1, node="added")
-    remaining = Reservation("replica-1", "shared", 1, node="draining")
-    held = {"replica-0": [vacated, moved], "replica-1": [remaining]}
-    monkeypatch.setattr(ray_mover, "all_reservations", lambda _: held)
-
-    copy = Slot(
-        "replica-0", "replica", Mock(reservation=moved), outgoing=(Mock(reservation=vacated),)
-    )
-    slot = Slot("replica-1", "replica", Mock(reservation=remaining))
-    mover = make_mover(slot, Mock(), ManualClock())
-    mover._slots.active.append(copy)
-    assert mover._avoided_nodes(slot) == {"added"}
-
-
 def test_a_replica_without_a_machine_reports_what_it_waits_for() -> None:
     lost = Mock(is_started=False, reservation=Reservation("replica-0", "own"))
     lost.name = "replica-0"

@@ -597,7 +597,7 @@ def test_the_coordinator_starts_on_another_machine_if_this_one_is_full(
         whole = ResourcesSection(num_cpus=NUM_CPUS)
         until(lambda: free_resources_by_node()[here].get("CPU") == NUM_CPUS, "the room to be free")
         reserve_groups(
-            [PlacementRequest("small.workers", "", whole, 1, "preferred", here)], TIMEOUT_S, print
+            [PlacementRequest("small.worker-0", "", whole, 1, "preferred", here)], TIMEOUT_S, print
         )
         assert start() != here
 

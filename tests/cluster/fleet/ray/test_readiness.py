@@ -38,7 +38,7 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 
 def replica(run: int, state: dict[str, bool] | None) -> FoundReplica:
-    return FoundReplica("replica", 0, run, SimpleNamespace(standing=None), state)
+    return FoundReplica("replica", 0, run, None, state)
 
 
 def catching_up(examples: int) -> JobPoll:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from trilith.cluster.fleet.ray import placement, reservations, slots
+from trilith.cluster.fleet.ray import placement, reservations, slots, surplus
 from trilith.cluster.fleet.ray.departures import Notice, find_notices
 from trilith.cluster.fleet.ray.reservations import bundle_member, current_reservations, group_name
 from trilith.job.schema.operator_sections import ClusterSection
@@ -43,10 +43,21 @@ def test_group_name_identifies_its_member(member: str, move: int) -> None:
 
 
 def test_new_run_uses_the_latest_reservation_that_has_a_machine(monkeypatch) -> None:
-    groups = {"coordinator": ["a"], "replicas": ["a", "b"], "replicas-move1": ["c"]}
-    reserve(monkeypatch, groups | {"replicas-from-1-move1": [""]})
-    places = {name: (one.group, one.bundle) for name, one in current_reservations("job").items()}
-    assert places == {"replica-0": ("job.replicas-move1", 0), "replica-1": ("job.replicas", 1)}
+    groups = {"coordinator": ["a"], "replicas": ["a"], "replicas-move1": ["c"]}
+    reserve(monkeypatch, groups | {"replicas-from-1": ["b"], "replicas-from-1-move1": [""]})
+    places = {name: one.group for name, one in current_reservations("job").items()}
+    assert places == {"replica-0": "job.replicas-move1", "replica-1": "job.replicas-from-1"}
+
+
+def test_a_group_that_was_not_split_is_no_reservation_but_is_released(monkeypatch) -> None:
+    reserve(monkeypatch, {"replicas": ["a"], "replicas-from-1": ["b", "c"]}, "STRICT_SPREAD")
+    assert [*current_reservations("job")] == ["replica-0"]
+    assert placement.replica_groups("job") == {"job.replicas": 0}
+
+    monkeypatch.setattr(placement, "live_groups", reservations.live_groups)
+    monkeypatch.setattr(surplus, "actor_names", lambda _: [])
+    monkeypatch.setattr(surplus, "release_groups", Mock())
+    assert surplus.remove_members("job", 0, {"replica": 1}) == ["job.replicas-from-1"]
 
 
 @pytest.mark.parametrize("has_switched", [False, True])
@@ -63,9 +74,9 @@ def test_new_coordinator_continues_a_move(monkeypatch, has_switched: bool) -> No
     assert (members, outgoing) == (([new], [old]) if has_switched else ([old, new], []))
 
 
-def test_all_members_of_a_shared_group_leave_and_the_endangered_one_first(monkeypatch) -> None:
-    reserve(monkeypatch, {"shard-0": ["b", "a"], "shard-1": ["b"], "shard-1.1": ["a"]})
-    assert leaving({"a": NOTICE}) == ["shard-0.1", "shard-1.1", "shard-0.0"]
+def test_only_the_members_on_a_draining_machine_leave(monkeypatch) -> None:
+    reserve(monkeypatch, {"shard-0": ["b"], "shard-0.1": ["a"], "shard-1": ["a"]})
+    assert leaving({"a": NOTICE}) == ["shard-0.1", "shard-1.0"]
     assert leaving({}) == []
 
 
@@ -75,7 +86,7 @@ def test_all_members_of_a_shared_group_leave_and_the_endangered_one_first(monkey
 def test_copy_that_must_be_apart_leaves_if_another_joins_it(
     monkeypatch, strategy, expected
 ) -> None:
-    groups = {"replicas-from-2": ["b"], "replicas": ["a", "b"], "shard-0": ["b"], "shard-1": ["b"]}
+    groups = {"replicas": ["b"], "replicas-from-2": ["b"], "shard-0": ["b"], "shard-1": ["b"]}
     reserve(monkeypatch, groups, strategy)
     assert leaving({}) == expected
 

@@ -11,7 +11,7 @@ import ray
 from trilith.base.clock import ManualClock
 from trilith.cluster.errors import ProcessStartError
 from trilith.cluster.fleet.ray import ending, run_start
-from trilith.cluster.fleet.ray.coordinator import CoordinatorActor, HandoverPoll
+from trilith.cluster.fleet.ray.coordinator import HandoverPoll
 from trilith.cluster.fleet.ray.inline_arguments import inline_arguments
 from trilith.cluster.fleet.ray.startup import STOPPING_OLD_RUN
 
@@ -67,5 +67,4 @@ def test_ray_keeps_the_methods_of_two_releases_coordinators_apart(argument_bytes
         return ray.remote(actor).__ray_metadata__.actor_creation_function_descriptor.class_name
 
     releases = [run_start._coordinator_class(f"0.2.0 py3.11 {sources}") for sources in "ab"]
-    # Earlier releases used the class itself.
-    assert len({name_in_ray(actor) for actor in (CoordinatorActor, *releases)}) == 3
+    assert len({name_in_ray(actor) for actor in releases}) == 2

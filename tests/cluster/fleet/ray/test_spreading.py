@@ -57,9 +57,9 @@ class Ray:
 
     def _reservations(self, job):
         reservations = (
-            Reservation(bundle_member(job, name, bundle), name, bundle, node=node)
+            Reservation(bundle_member(job, name, 0), name, node=nodes[0])
             for name, (_, nodes) in self.groups.items()
-            for bundle, node in enumerate(nodes)
+            if len(nodes) == 1
         )
         return {reservation.member: [reservation] for reservation in reservations}
 
@@ -115,7 +115,7 @@ def test_replicas_of_each_embedding_shard_are_on_different_machines(
 def test_added_replicas_avoid_machines_that_serve_the_same_embedding_shard(monkeypatch) -> None:
     ray = Ray(monkeypatch, a=(8, 0), b=(8, 0))
     ray.start(PLAN, parts=2)
-    more = replica_placements("job", replace(PLAN, replicas=4), {"kept": range(2)})
+    more = replica_placements("job", replace(PLAN, replicas=4), {"kept": 1})
     Spreader("job", 2).reserve(more, 60.0, print, ray.clock)
     assert ray.nodes("replicas") in ([*"abba"], [*"baab"])
 
@@ -140,17 +140,20 @@ def test_copies_that_must_be_apart_end_up_in_groups_of_their_own(monkeypatch) ->
         assert sorted(ray.nodes(copies)) == ["a", "b"]
 
 
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_added_replica_that_must_be_apart_waits_for_a_machine_of_its_own(
-    monkeypatch, is_shared
-) -> None:
+def test_added_replica_that_must_be_apart_waits_for_a_machine_of_its_own(monkeypatch) -> None:
     ray = Ray(monkeypatch, a=(16, 0), b=(16, 0), c=(1, 30))
     plan = replace(PLAN, replicas_apart="required")
-    if is_shared:  # as an earlier release has reserved them
-        ray.groups["job.replicas"] = 1, ["a", "b"]
     ray.start(plan)
     ray.start(replace(plan, replicas=3))
     assert sorted(ray.nodes("replicas")) == ["a", "b", "c"]
+
+
+def test_a_group_that_a_killed_command_has_left_is_split(monkeypatch) -> None:
+    ray = Ray(monkeypatch, a=(16, 0), b=(16, 0))
+    ray.groups["job.replicas"] = 1, ["a", "b"]
+    ray.start(replace(PLAN, replicas_apart="required"))
+    assert {len(nodes) for _, nodes in ray.groups.values()} == {1}
+    assert sorted(ray.nodes("replicas")) == ["a", "b"]
 
 
 def test_process_that_has_moved_gets_no_second_reservation(monkeypatch) -> None:
