@@ -473,7 +473,3 @@ def replicas_from_admin(
         return query_ready_replicas(final)
 
     return ready_replicas
-
-
-# The name in earlier releases.
-from_admin = replicas_from_admin
