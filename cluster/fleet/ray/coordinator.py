@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import ray
 
-from trilith.base import phrases
 from trilith.base.clock import SystemClock
 from trilith.base.errors import (
     JobBusyError,
@@ -23,6 +22,7 @@ from trilith.base.errors import (
 )
 from trilith.base.module_calls import delegate_module_calls
 from trilith.base.rpc.tracing import start_tracing
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.pace import heartbeat_scan_interval_s
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.ray.actor_factory import JobActorFactory
@@ -385,7 +385,7 @@ class CoordinatorActor:
         elif len(self._messages) == _MAX_MESSAGES:
             # This warning takes the list past its limit, so it is the last message.
             self._messages.append(
-                f"{phrases.WARNING_PREFIX} further events appear only on the status page"
+                WarningMessage("further events appear only on the status page", WarningLevel.JOB)
             )
 
 

@@ -6,9 +6,9 @@ import sys
 from contextlib import suppress
 from datetime import UTC, datetime
 
-from trilith.base import phrases
 from trilith.base.clock import SystemClock
 from trilith.base.log_format import format_json_line, is_json_logging
+from trilith.base.units import WarningLevel, warning_level
 
 _US_PER_S = 1_000_000
 
@@ -17,7 +17,7 @@ def log_message(job: str, message: str) -> None:
     """Write a message with its time and the job's name, because Ray adds neither and names a log by its process."""
     at_s = SystemClock().now_us() / _US_PER_S
     if is_json_logging():
-        level = "warning" if message.startswith(phrases.WARNING_PREFIX) else "info"
+        level = "warning" if warning_level(message) is WarningLevel.JOB else "info"
         line = format_json_line(level, message, at_s=at_s, job=job)
     else:
         at = datetime.fromtimestamp(at_s, UTC).isoformat(timespec="milliseconds")

@@ -11,10 +11,10 @@ import ray
 from ray.util.placement_group import placement_group, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from trilith.base import phrases
 from trilith.base.errors import ShardUnavailableError
 from trilith.base.module_calls import delegating_module_calls
 from trilith.base.redaction import redact_url
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.coordinator.checkpointing.recovery import check_plan
 from trilith.cluster.errors import NotReplacedError
 from trilith.cluster.fleet.ray.actors import (
@@ -179,8 +179,11 @@ def check_replaceable(
         return ReplacementCheck(needs_machines)
 
     notify(
-        f"{phrases.WARNING_PREFIX} {store_change}. The old replicas serve until that model has caught up "
-        "with its stream. If you did not intend this, restore store.url and replace the job again"
+        WarningMessage(
+            f"{store_change}. The old replicas serve until that model has caught up "
+            "with its stream. If you did not intend this, restore store.url and replace the job again",
+            WarningLevel.JOB,
+        )
     )
     inputs = {name for state in states for name in state["inputs"]}
     return ReplacementCheck(

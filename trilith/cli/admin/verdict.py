@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from rich.table import Table
 from rich.text import Text
 
-from trilith.base import phrases
 from trilith.cli.admin.exit_codes import AdminExit
 
 if TYPE_CHECKING:
@@ -88,10 +87,11 @@ def _render_without_problems(status: JobStatus) -> Text:
 
 def _explain(problem: Problem) -> tuple[str, str]:
     """Return a problem's explanation and its next step. Either may be empty."""
+    from trilith.cluster.coordinator.reports import LIKELY_CAUSE
+
     if step := NEXT_STEPS.get(problem.kind):
         return problem.advice, step
-    # The admin protocol has one string for both parts, in the form "likely cause: CAUSE; REMEDY".
-    if problem.advice.startswith(phrases.LIKELY_CAUSE):
-        cause, _, remedy = problem.advice.partition(phrases.ADVICE_SEPARATOR)
+    if problem.advice.startswith(LIKELY_CAUSE):
+        cause, _, remedy = problem.advice.partition("; ")
         return cause, remedy
     return "", problem.advice

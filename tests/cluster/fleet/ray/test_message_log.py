@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 
+from trilith.base.units import WarningLevel, WarningMessage
 from trilith.cluster.fleet.ray.message_log import log_message
 
 
@@ -18,6 +19,6 @@ def test_a_line_has_the_time_and_the_job(capsys, monkeypatch) -> None:
 
 def test_a_json_line_has_the_level(capsys, monkeypatch) -> None:
     monkeypatch.setenv("TRILITH_LOG", "json")
-    log_message("shop", "warning: the store is slow")
+    log_message("shop", WarningMessage("the store is slow", WarningLevel.JOB))
     line = json.loads(capsys.readouterr().err)
     assert (line["job"], line["level"]) == ("shop", "warning")
