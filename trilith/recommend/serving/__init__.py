@@ -1,4 +1,4 @@
 """Top-k retrieval: search the item catalog, and rank the shortlist with the full model (docs/design/retrieval.md#catalog).
 
-Interface: `recommender.Recommender`. `messages` defines the filters and results.
+Interface: `recommender.Recommender`. The messages are in serving.recommend_messages.
 """
