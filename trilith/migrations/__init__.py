@@ -20,4 +20,6 @@ These conversions need more than the old data, so they are elsewhere:
 A recipe without `trained_keep`               job.recipe.negatives applies the job's rules to the stored keys.
 A module without a full trace                 model.models.pytorch.changes.stored_module runs the user's code.
 A pickled object with fewer attributes        Its class completes it in __setstate__().
+
+Interface: `recipes`, `labels`, `state_tables`, `joiner`, `embeddings` and `reasons`.
 """
