@@ -25,6 +25,7 @@ from trilith.ingest import events_pb2_grpc as pb_grpc
 from trilith.ingest.errors import SourceError
 from trilith.ingest.events_service.connection import EventsAddress
 from trilith.ingest.events_service.served_log import ServedLogSource
+from trilith.ingest.events_service.served_streams import ServedStreams
 from trilith.ingest.events_service.server import EventsLimits, EventsServer
 from trilith.ingest.log.retention import Retention, committed_offsets
 from trilith.ingest.log.writer import LogSettings
@@ -247,3 +248,24 @@ def test_log_is_scanned_only_when_known_columns_is_called(
     assert [source.count_records(partition) for partition in source.partitions()] == [3]
     assert scan.call_count == 0
     assert source.known_columns() == ["n"]
+
+
+def test_deleted_records_are_recognized_by_their_offsets(server: EventsServer, monkeypatch) -> None:
+    log = server.streams.stream("clicks")
+    for n in range(400):
+        log.append(numbered(n))
+    # This partition starts at the oldest remaining record, so its offsets differ from the log's.
+    source = open_served_log(server, follow=False)
+    [partition] = source.partitions()
+    error = SourceError(partition, 0, "a message that explains nothing")
+    monkeypatch.setattr(ServedStreams, "read", Mock(side_effect=error))
+
+    def is_reported_as_deleted() -> bool:
+        with pytest.raises(SourceError, match="explains nothing") as raised:
+            list(source.read(partition, 0))
+        return raised.value.is_deleted
+
+    assert not is_reported_as_deleted()
+    for n in range(400, 800):
+        log.append(numbered(n))
+    assert is_reported_as_deleted()

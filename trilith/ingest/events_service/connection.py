@@ -33,9 +33,6 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.enable_http_proxy", 0),
 )
 
-# The trailer of a read that failed because retention has deleted the next record.
-DELETED_TRAILER = ("trilith-records-deleted", "1")
-
 # Status codes for which a retry cannot succeed.
 FINAL = frozenset(
     {

@@ -11,12 +11,7 @@ import grpc
 import pyarrow as pa
 
 from trilith.ingest import events_pb2 as pb
-from trilith.ingest.events_service.connection import (
-    DELETED_TRAILER,
-    FINAL,
-    failure_reason,
-    retry_delay_s,
-)
+from trilith.ingest.events_service.connection import FINAL, failure_reason, retry_delay_s
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -59,7 +54,6 @@ class LogFeed:
     hold the condition `changed`. Only the receiver uses `_next_offset`, at which it resumes after a reconnection.
 
     failure: The permanent error that ended the feed, if any.
-    is_deleted: Whether that error is that retention has deleted the next record.
     """
 
     def __init__(self, read: ReadCall, begin: pb.ReadRequest, changed: threading.Condition) -> None:
@@ -79,7 +73,6 @@ class LogFeed:
         self._closed = threading.Event()
         self._call: Any = None
         self.failure: str | None = None
-        self.is_deleted = False
         self._thread = threading.Thread(target=self._run, name=f"read {begin.stream}", daemon=True)
         self._thread.start()
 
@@ -135,7 +128,6 @@ class LogFeed:
                 if self._closed.is_set() or call.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                     continue
                 if call.code() in FINAL:
-                    self.is_deleted = DELETED_TRAILER in (call.trailing_metadata() or ())
                     self._fail(call.details())
                     return
 

@@ -155,7 +155,8 @@ class ServedLogSource(EventLogSource):
 
                 # There are no records now. The feed has failed, is at the end of the log, or has timed out.
                 if feed.failure is not None:
-                    raise SourceError(partition, begin, feed.failure, is_deleted=feed.is_deleted)
+                    is_deleted = self._is_deleted(identity, first + begin)
+                    raise SourceError(partition, begin, feed.failure, is_deleted=is_deleted)
                 if follow:
                     yield idle_marker_chunk(partition, begin, is_silent=not feed.has_responded)
                 elif feed.is_at_end:
@@ -166,6 +167,14 @@ class ServedLogSource(EventLogSource):
             with self._changed:
                 self._feeds.discard(feed)
             feed.close()
+
+    def _is_deleted(self, identity: str, offset: int) -> bool:
+        """Return whether retention has deleted the record at a log's offset, or False if the service cannot tell."""
+        try:
+            logs = self._describe_stream(self._away_s).logs
+        except SourceError:
+            return False
+        return any(log.identity == identity and offset < log.first for log in logs)
 
     def _merge_into_chunks(
         self, partition: str, begin: int, received: Sequence[ReceivedRecords]

@@ -31,7 +31,6 @@ from trilith.ingest.errors import (
     SourceError,
     StreamNameError,
 )
-from trilith.ingest.events_service.connection import DELETED_TRAILER
 from trilith.ingest.events_service.ignored_fields import ignored_field_warning
 from trilith.ingest.events_service.live_time import LiveTime
 from trilith.ingest.events_service.payload import read_records, request_fingerprint
@@ -220,8 +219,6 @@ class EventsService(pb_grpc.EventsServicer):
         except SinkError as error:
             abort_call(context, grpc.StatusCode.UNAVAILABLE, self._redact(error))
         except SourceError as error:
-            if error.is_deleted:
-                context.set_trailing_metadata((DELETED_TRAILER,))
             abort_call(context, grpc.StatusCode.FAILED_PRECONDITION, self._redact(error.reason))
         except CorruptSegmentError as error:
             abort_call(context, grpc.StatusCode.DATA_LOSS, self._redact(error))
