@@ -24,7 +24,7 @@ find_python() {
 [[ $* != *deployed* ]] || deployed=$(find_python "$(sed -n 's/^ARG BASE=python:\([0-9.]*\).*/\1/p' cluster/deploy/Containerfile)")
 
 # Both commands, a closed loop over HTTP and gRPC with kernels from a folder, hostile clients, a cluster, and the last release's
-# program and stores.
+# stores.
 tests=(
     tests/job/test_ahead.py
     tests/cli/test_help.py

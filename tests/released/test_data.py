@@ -16,6 +16,7 @@ from tests.cli.admin.commands import run as admin
 from tests.cluster.recipes import rows, run
 from tests.conditions import until
 from tests.e2e.modeling.test_recipe import description_in, recipe_in
+from tests.e2e.serving import serving
 from tests.ps.pieces import assemble_base
 from tests.released.archives import extract_release, records_of
 from tests.released.commands import run_train, scores, verify
@@ -251,4 +252,25 @@ def test_a_store_that_was_resharded_before_its_migration_still_migrates(tmp_path
 
     run_train(tmp_path, "stateful")
     assert not description_in(store).old_tables
+    verify(store)
+
+
+def test_a_migrated_store_rolls_back_to_a_checkpoint_of_its_release(tmp_path: Path) -> None:
+    released = extract_release("499ec90", tmp_path)["stateful"]["probabilities"]
+    expected = pytest.approx(released, abs=1e-6)
+    store = tmp_path / "stores" / "stateful"
+    old = CheckpointCatalog(open_location(str(store))).newest_intact()
+    run_train(tmp_path, "stateful")
+    assert scores(tmp_path, "stateful", "ask.jsonl") != expected
+
+    # The archive's job has a fixed port, which may be in use.
+    file = tmp_path / "stateful.yaml"
+    keys = json.loads(file.read_text())
+    keys["serve"]["listen"] = "127.0.0.1:0"
+    file.write_text(json.dumps(keys))
+
+    with serving(resolve_plan(load_job(file))) as job:
+        job.target.pause("training")
+        job.target.rollback(old.at.epoch, {}, dry_run=False)
+        assert scores(tmp_path, "stateful", "ask.jsonl") == expected
     verify(store)
