@@ -41,10 +41,10 @@ class JsonFormatter(logging.Formatter):
 
 
 def format_json_line(level: str, message: str, *, at_s: float, **more: object) -> str:
-    """Format a log entry as JSON without a trailing newline. at_s is a Unix timestamp."""
+    """Format a log entry as ASCII JSON, which every stream can encode, without a trailing newline. at_s is a Unix timestamp."""
     at = datetime.fromtimestamp(at_s, UTC).isoformat(timespec="milliseconds")
     reported = {"at": at, "level": level, "message": message, **more}
-    return escape_controls(json.dumps(reported, ensure_ascii=False, default=str))
+    return json.dumps(reported, default=str)
 
 
 def configure_logging() -> None:
