@@ -130,7 +130,9 @@ def running_job(plan: Plan) -> Iterator[SavedJob]:
     try:
         coordinator.start()
         coordinator.wait_for_leaders(START_S)
-        leaders = [leader for leader in coordinator.routing_table.leaders if leader is not None]
+        leaders = [
+            leader for leader in coordinator.job.leaders.routing_table.leaders if leader is not None
+        ]
         client = RoutingClient([fleet.connect(leader, len(leaders)) for leader in leaders])
         store = coordinator.job.store.require_store("a benchmark")
         yield SavedJob(client, coordinator.checkpoints, store)

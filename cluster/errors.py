@@ -70,7 +70,6 @@ class ClusterTooSmallError(ClusterError, OperationalError):
         free: Sequence[str],
         num_cpus: float | None = None,
     ) -> None:
-        self.waited_s = waited_s
         self.num_cpus = num_cpus
         self.wanted = tuple(wanted)
         self.free = tuple(free)

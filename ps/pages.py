@@ -45,7 +45,7 @@ def reserve_memory(size_bytes: int, *, huge_pages: bool = True) -> U8:
 
     The mapping is freed with the array. Raises SpecError if the address space is unavailable.
     """
-    rounded = _round_up_to_huge_pages(max(size_bytes, 1))
+    rounded = round_up_to_huge_pages(max(size_bytes, 1))
     try:
         # Map one extra huge page, so that the array can be aligned to one.
         mapping = map_anonymous_memory(rounded + HUGE_PAGE_BYTES)
@@ -76,10 +76,10 @@ def populate_pages(memory: npt.NDArray[Any], size_bytes: int) -> None:
 
 def release_pages(memory: U8, kept_bytes: int) -> None:
     """Release the pages after the first kept_bytes of reserved memory, discarding their contents."""
-    offset = _round_up_to_huge_pages(kept_bytes)
+    offset = round_up_to_huge_pages(kept_bytes)
     if offset < memory.size:
         discard_pages(memory.ctypes.data + offset, memory.size - offset)
 
 
-def _round_up_to_huge_pages(size_bytes: int) -> int:
+def round_up_to_huge_pages(size_bytes: int) -> int:
     return -(-size_bytes // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES

@@ -54,11 +54,6 @@ class ServedFeatures(NamedTuple):
     ids: Mapping[str, FidColumn]
     dense: F32
 
-    @property
-    def nbytes(self) -> int:
-        """The approximate size of the inputs in bytes."""
-        return self.dense.nbytes + sum(column.fids.nbytes for column in self.ids.values())
-
     def columns(self) -> dict[str, Any]:
         """Return the feature values that the server filled in, as columns for the impression log."""
         size = len(self.dense)

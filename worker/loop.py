@@ -421,11 +421,6 @@ class WorkerLoop:
         """Send a heartbeat now to fetch the coordinator's latest instructions. Thread-safe."""
         self._heartbeats.request_heartbeat()
 
-    @property
-    def desired_state(self) -> DesiredWorkerState | None:
-        """The coordinator's latest instructions for this worker. Thread-safe."""
-        return self._heartbeats.desired_state
-
     def _check_interruption(
         self, desired: DesiredWorkerState, stop: threading.Event
     ) -> Interruption | None:

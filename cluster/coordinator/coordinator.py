@@ -94,7 +94,6 @@ if TYPE_CHECKING:
     from trilith.engine.checkpoint_store import CheckpointStore
     from trilith.engine.warm_start import WarmStart
     from trilith.job.plan import Plan
-    from trilith.ps.net.routing_table import RoutingTable
     from trilith.ps.store.manifest import Manifest
     from trilith.ps.store.removals.notice import Removals
     from trilith.ps.stream import Positions
@@ -536,10 +535,6 @@ class Coordinator:
     def drifting_columns(self) -> Sequence[str]:
         """The columns whose drift is hidden because the source shuffles its records."""
         return self._partitions.drifting
-
-    @property
-    def routing_table(self) -> RoutingTable:
-        return self.job.leaders.routing_table
 
     @property
     def is_finished(self) -> bool:

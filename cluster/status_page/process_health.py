@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base.formatting import summarize_reasons
+from trilith.base.formatting import format_count, summarize_reasons
 from trilith.cluster.coordinator.reports import Problem, Unresponsive
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.worker.metrics.progress import CATCHING_UP
@@ -105,7 +105,7 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
     if leaderless > 0:
         yield Problem(
             "bad",
-            f"{_format_count(leaderless, 'shard')} without a leader",
+            f"{format_count(leaderless, 'shard')} without a leader",
             "a standby is being promoted, or the shard is being restored from the store",
             "leader",
         )
@@ -162,7 +162,7 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
     if not ready:
         yield Problem("bad", "No replica is ready, so no requests are served", why, "serving")
     elif len(ready) + down < wanted:
-        missing = _format_count(wanted - len(ready) - down, "replica")
+        missing = format_count(wanted - len(ready) - down, "replica")
         advice = f"the other replicas are serving; {why}"
         yield Problem("warning", f"{missing} of {wanted} not ready", advice, "serving")
 
@@ -224,10 +224,6 @@ def _is_behind_shards(replica: ReplicaHeartbeat, status: JobStatus) -> bool:
     """Return whether a replica lacks the newest version of some shard."""
     required = {shard.shard: shard.epoch for shard in status.shards}
     return any(epoch < required.get(shard, 0) for shard, epoch in enumerate(replica.status.epochs))
-
-
-def _format_count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def join_with_commas(numbers: Sequence[int]) -> str:

@@ -94,7 +94,7 @@ def iter_encoded_chunks(block: Block) -> Iterator[bytes | memoryview]:
     yield head
 
     for array in arrays:
-        for part in (_byte_view(array), padding_bytes(array.nbytes)):
+        for part in (byte_view(array), padding_bytes(array.nbytes)):
             if len(part) > 0:
                 checksum.update(part)
                 yield part
@@ -453,7 +453,7 @@ def _to_little_endian(array: npt.NDArray[Any], dtype: np.dtype[Any]) -> npt.NDAr
     return np.ascontiguousarray(array, dtype=dtype)
 
 
-def _byte_view(array: npt.NDArray[Any]) -> memoryview:
+def byte_view(array: npt.NDArray[Any]) -> memoryview:
     return array.reshape(-1).view(_BYTE).data
 
 

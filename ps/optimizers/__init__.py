@@ -3,7 +3,6 @@
 Interface: `Optimizer` and its subclasses, the registry `OPTIMIZERS`, and `optimizer_from_mapping`.
 """
 
-from trilith.ps.kernels.optimize import HYPER_WIDTH
 from trilith.ps.optimizers.adaptive import AdaGrad, Adam, RowwiseAdaGrad, SplitAdaGrad
 from trilith.ps.optimizers.descent import Momentum, Sgd
 from trilith.ps.optimizers.ftrl import FtrlProximal, GroupLassoFtrl
@@ -16,7 +15,6 @@ from trilith.ps.optimizers.stacking import StackedRegression
 __all__ = [
     "BASE_RATE",
     "GAINS",
-    "HYPER_WIDTH",
     "OPTIMIZERS",
     "AdaGrad",
     "Adam",

@@ -61,7 +61,6 @@ class ReplicaStats:
     staleness: StalenessSummary
     rows: int
     blocks_applied: int
-    blocks_ignored: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +137,6 @@ class Replica:
         self._window = StalenessWindow(capacity=4_096)
         self._apply_lock = threading.Lock()
         self.blocks_applied = 0
-        self._ignored_count = 0
         self._loading_rows = 0  # of the snapshot that is being read, to show progress
         self.synced = SyncTotals()
 
@@ -275,7 +273,6 @@ class Replica:
             staleness=self._window.summary(),
             rows=loading + sum(tables.row_count() for tables in published.shards.tables()),
             blocks_applied=self.blocks_applied,
-            blocks_ignored=self._ignored_count,
         )
 
     def apply(self, block: Block) -> bool:
@@ -310,7 +307,6 @@ class Replica:
         with self._apply_lock:
             shards = self._published.shards
             if not shards.should_apply(block, self.model):
-                self._ignored_count += 1
                 return False
 
             if self._layers is None:

@@ -18,13 +18,12 @@ import numpy as np
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.base.system import discard_pages, has_memory_files, memory_file, prefer_huge_pages
-from trilith.ps.pages import reserve_memory
+from trilith.ps.pages import HUGE_PAGE_BYTES, reserve_memory, round_up_to_huge_pages
 from trilith.serving.kernels.layout import HEADER_WORDS, PLACES, RowArrays
 
 if TYPE_CHECKING:
     from trilith.base.arrays import U8
 
-_HUGE_PAGE_BYTES = 2 << 20
 _WORD_BYTES = 4
 _ENTRY_BYTES = 8
 # The load factor at which the index grows. Late rows overflow their home lines and are often the most read.
@@ -58,10 +57,10 @@ class _RegionSizes:
         """Compute the sizes for a table of `capacity_rows` rows, with two index buffers and space to grow."""
         # Each of the two buffers can hold twice the lines that a full table needs.
         buffer_lines = 2 * index_lines_for_rows(capacity_rows)
-        index = 2 * _round_up_to_huge_pages(buffer_lines * PLACES * _ENTRY_BYTES)
+        index = 2 * round_up_to_huge_pages(buffer_lines * PLACES * _ENTRY_BYTES)
         # Slot 0 means none, and an update writes one extra slot before it frees the old one.
-        rows = _round_up_to_huge_pages((capacity_rows + 2) * stride * _WORD_BYTES)
-        return cls(_HUGE_PAGE_BYTES, index, rows, capacity_rows)
+        rows = round_up_to_huge_pages((capacity_rows + 2) * stride * _WORD_BYTES)
+        return cls(HUGE_PAGE_BYTES, index, rows, capacity_rows)
 
     @property
     def total(self) -> int:
@@ -135,7 +134,7 @@ class RowMemory:
         """
         used = self.arrays.entries.reshape(2, -1)[area]
         if lines is not None:
-            used = used[: _round_up_to_huge_pages(lines * PLACES * _ENTRY_BYTES) // _ENTRY_BYTES]
+            used = used[: round_up_to_huge_pages(lines * PLACES * _ENTRY_BYTES) // _ENTRY_BYTES]
         if not discard_pages(used.ctypes.data, used.nbytes, shared=self.fd is not None):
             used[:] = 0
 
@@ -149,7 +148,3 @@ def _map_shared(fd: int, size: int, access: int) -> U8:
         ) from error
     prefer_huge_pages(mapping)
     return np.frombuffer(mapping, dtype=np.uint8)
-
-
-def _round_up_to_huge_pages(size: int) -> int:
-    return -(-size // _HUGE_PAGE_BYTES) * _HUGE_PAGE_BYTES

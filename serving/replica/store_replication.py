@@ -42,12 +42,10 @@ class StoreReplication:
         stored: StoredBlocks,
         *,
         read_hold: Callable[[], StoreHold | None] = lambda: None,
-        poll_s: float = _POLL_S,
     ) -> None:
         self._replica = replica
         self._stored = stored
         self._read_hold = read_hold
-        self._poll_s = poll_s
         self._follower = Follower(replica, _StoreReceiver(replica, stored))
         self._stopped = threading.Event()
         # The error of the last attempt, or None if it succeeded.
@@ -167,7 +165,7 @@ class StoreReplication:
             else:
                 failures = 0
                 self.fault = None
-                self._stopped.wait(self._poll_s)
+                self._stopped.wait(_POLL_S)
 
 
 class _StoreReceiver:

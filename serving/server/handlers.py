@@ -91,7 +91,6 @@ class ModelHandlers:
         max_candidates: int,
         max_ids: int | None = None,
         parallel_predictions: int = 1,
-        new_id: Callable[[], str] = lambda: uuid.uuid4().hex,
         impressions: ImpressionLog | None = None,
         lock: ComputeLock | None = None,
         recommend: RecommendSettings | None = None,
@@ -99,7 +98,6 @@ class ModelHandlers:
     ) -> None:
         """Create the handlers.
 
-        new_id: Generates incident and request IDs.
         impressions: Logs the shown items.
         lock: A compute lock shared with the server's other models.
         recommend: The settings of retrieval.
@@ -115,7 +113,6 @@ class ModelHandlers:
             else None
         )
         self._response_writer = ResponseWriter()
-        self._new_id = new_id
         self._random_share = random_share
         self._impressions = impressions
 
@@ -333,7 +330,7 @@ class ModelHandlers:
             wanted = None
             if request.places or explore_message is not None:
                 # The request ID seeds the random choice, so a retry gets the same response.
-                request_id = request_id or self._new_id()
+                request_id = request_id or uuid.uuid4().hex
                 explore = decode_exploration(
                     explore_message, request.places, self._predictor.default_policy
                 )
@@ -505,7 +502,7 @@ class ModelHandlers:
             # The base class's code marks an internal error. Errors with other codes are meant for the client.
             if code != ServingError.code:
                 raise
-            incident = self._new_id()
+            incident = uuid.uuid4().hex
             logger.exception("%s failed, incident %s", method, incident)
             raise IncidentError(incident) from error
         finally:

@@ -56,7 +56,6 @@ class PartClient(ServiceClient):
         tls: Tls | None = None,
         clock: Clock | None = None,
         timeout_s: float = TIMEOUT_S,
-        hedge_after_s: float = HEDGE_AFTER_S,
     ) -> None:
         """Connect to the servers that hold one partition of the embeddings.
 
@@ -71,7 +70,7 @@ class PartClient(ServiceClient):
             lambda target, clock: Upstream(target, token, tls, clock, _ROWS),
             timeout_s=timeout_s,
             retry=_RETRY,
-            hedge_after_s=hedge_after_s,
+            hedge_after_s=HEDGE_AFTER_S,
             clock=clock,
         )
 

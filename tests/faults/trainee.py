@@ -143,11 +143,14 @@ def _wait_for_request(
     """
     if operated.is_set():
         return
-    workers = run.fleet.worker_loops
+    workers = [local.loop for local in run.fleet._workers]
     for _ in range(LONGEST_WAIT):
-        if operated.wait(0.001) or [worker.desired_state for worker in workers] != heeded:
+        if (
+            operated.wait(0.001)
+            or [worker._heartbeats.desired_state for worker in workers] != heeded
+        ):
             break
-    heeded[:] = [worker.desired_state for worker in workers]
+    heeded[:] = [worker._heartbeats.desired_state for worker in workers]
 
 
 def _operate(

@@ -14,6 +14,7 @@ import pytest
 
 import trilith
 from tests.ingest.sources.tf_examples import tfrecords
+from tests.job.passes import iter_passes
 from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import ManualClock, SystemClock
 from trilith.cluster.coordinator.partitions.ownership import Partitions
@@ -25,7 +26,7 @@ from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.ordering import shuffled
 from trilith.job.errors import JobFileError
 from trilith.job.model_spec import TrainedModel
-from trilith.job.opening.stream import iter_passes, open_stream
+from trilith.job.opening.stream import open_stream
 from trilith.job.planner import resolve_plan
 from trilith.ps.store.description import describe_model
 from trilith.tools.report.run import Run

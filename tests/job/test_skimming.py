@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
+from tests.job.passes import iter_passes
 from tests.seeds import seed_of
 from tests.worker.pacing import EveryNth
 from trilith.ingest.errors import SourceError
@@ -106,7 +107,7 @@ def csv_text(rng, names, count=150, *, is_clean=False):
 def read_passes(plan, turns=ALONE, states=({},)):
     source, _ = source_for_partitions(plan.source, plan.source.partitions())
     request = StreamRequest(source.partitions(), states, pacing=turns)
-    return [[*map(describe, batches)] for _, batches in stream.iter_passes(plan, request)]
+    return [[*map(describe, batches)] for _, batches in iter_passes(plan, request)]
 
 
 def describe(batch):
@@ -152,7 +153,7 @@ def test_held_batches_come_before_the_error_of_a_damaged_file(tmp_path, monkeypa
     plan, alone, own = plan_of(tmp_path), [], []
     for turns, received in (ALONE, alone), (EveryNth(2, 1), own):
         request = StreamRequest(plan.source.partitions(), [{}], pacing=turns)
-        [(_, batches)] = stream.iter_passes(plan, request)
+        [(_, batches)] = iter_passes(plan, request)
         with pytest.raises(SourceError, match="truncated"):
             received.extend(map(describe, batches))
     assert own == alone[1::2] != []

@@ -17,7 +17,6 @@ from trilith.model.features import (
     Categorical,
     Cross,
     DayOfWeek,
-    Extracted,
     Feature,
     FeatureSpec,
     HourOfDay,
@@ -28,6 +27,7 @@ from trilith.model.fids import make_fid
 
 if TYPE_CHECKING:
     from trilith.model.features.numeric import Transform
+    from trilith.model.features.spec import Extracted
 
 
 def extract(feature: Feature, column: Any, ts_us: int = 0) -> Extracted:

@@ -16,7 +16,6 @@ from trilith.model.features import (
     Categorical,
     Cross,
     DayOfWeek,
-    Extracted,
     FeatureSpec,
     HourOfDay,
     MultiValued,
@@ -25,6 +24,7 @@ from trilith.model.features import (
 
 if TYPE_CHECKING:
     from trilith.model.batch import FidColumn
+    from trilith.model.features.spec import Extracted
 
 SPEC = FeatureSpec(
     (

@@ -10,8 +10,8 @@ import pytest
 
 from tests.ps.variable import Variable
 from trilith.base.errors import SpecError
+from trilith.ps.kernels.optimize import HYPER_WIDTH
 from trilith.ps.optimizers import (
-    HYPER_WIDTH,
     OPTIMIZERS,
     AdaGrad,
     Adam,

@@ -36,7 +36,7 @@ from trilith.worker.stream.preparation import PreparedBatch
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
-    from trilith.model.features import Pooling
+    from trilith.model.features.feature import Pooling
     from trilith.ps.messages import ExamplePush
     from trilith.worker.learning.learners import Learner
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, cast
 import pytest
 
 from tests.e2e.plans import Job, plan_of
+from tests.job.passes import iter_passes
 from tests.worker.command import Command, make_open_stream, running_workers, worker
 from tests.worker.counts import BATCH, assert_counted_once, reported_examples, shards_of
 from tests.worker.elsewhere import TIMEOUT_S, Shards
@@ -18,7 +19,7 @@ from trilith.base.backoff import RetryDelays
 from trilith.base.clock import SystemClock
 from trilith.base.errors import PositionGapError, ShardUnavailableError
 from trilith.cluster.fleet.local.run import LocalRun
-from trilith.job.opening.stream import iter_passes, open_stream
+from trilith.job.opening.stream import open_stream
 from trilith.ps.shard.shard import Shard
 from trilith.worker.actor import WorkerActor
 from trilith.worker.metrics.progressive import ProgressiveMetrics

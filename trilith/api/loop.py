@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from trilith.api.client import Client
 from trilith.base.clock import SystemClock
@@ -89,9 +89,6 @@ class Loop(Client):
             self._thread = threading.Thread(target=self._train, name="loop", daemon=True)
             self._thread.start()
             stack.pop_all()  # the start has succeeded, so close() now ends the run
-
-    def __enter__(self) -> Self:
-        return self
 
     @property
     def progress(self) -> RunProgress:

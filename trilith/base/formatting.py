@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 UNKNOWN = "–"
 # The most characters in a progress line.
@@ -132,6 +132,13 @@ def limit_similar[T](lines: Sequence[T], key: Callable[[T], object]) -> list[tup
         shown += [(line, []) for line in first_lines]
         shown.append((last_line, group[count:]))
     return shown
+
+
+def list_names(names: Collection[str], most: int = 8) -> str:
+    """Join the first names for a message."""
+    listed = ", ".join([*names][:most])
+    others = len(names) - most
+    return f"{listed} and {others:,} more" if others > 0 else listed
 
 
 def limit_reasons(reasons: Iterable[str]) -> list[str]:

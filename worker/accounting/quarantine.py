@@ -64,7 +64,7 @@ class Quarantine:
     A record's line is {"partition", "offset", "reason", "code", "value", "record"}. In a shuffled file, "offset"
     is the record's number in the file, and "position" is its stream offset. A dropped batch's line is
     {"partition", "begin", "end", "reason", "code"}, and "and" lists its spans in other partitions. Once the file
-    reaches `max_bytes`, records are only counted (see `unwritten`).
+    reaches `max_bytes`, records are only counted.
 
     Each partition's records must arrive in offset order. A record before the counted position is a replay and
     is ignored. The lines of an existing file are counted when it is opened, so a restarted worker does not
@@ -81,7 +81,6 @@ class Quarantine:
         self.records = 0
         self.dropped_batches = 0
         self.dropped_positions = 0
-        self.unwritten = 0
         self.write_errors = 0
 
         self._path = Path(path) if path is not None else None
@@ -196,7 +195,6 @@ class Quarantine:
                 break
             data += encoded
             written += 1
-        self.unwritten += len(lines) - written
         if not written:
             return
 
@@ -206,7 +204,6 @@ class Quarantine:
                 file.write(data)
         except OSError as error:
             self._record_file_error("write", error)
-            self.unwritten += written
             self._has_torn_line = True  # a part of a line may have been written
             return
 

@@ -12,7 +12,7 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.base.formatting import format_timestamp, summarize_reasons
+from trilith.base.formatting import format_timestamp, list_names, summarize_reasons
 from trilith.ingest.sources.file_access.parts import FilePart
 from trilith.ingest.sources.ordering.passes import (
     SourcePass,
@@ -128,7 +128,7 @@ def _find_partition(name: str, known: Sequence[str]) -> str:
         return matches[0]
     raise SpecError(
         f"cannot skip records: the stream has {'several partitions' if matches else 'no partition'} "
-        f"{name!r}; choose from {_format_names(matches or known)}"
+        f"{name!r}; choose from {list_names(matches or known, _NAMES_SHOWN)}"
     )
 
 
@@ -186,9 +186,3 @@ def _describe_ranges(manifest: Manifest, partition: str, trained: Skips) -> str:
         f"{ranges} of {display_name(partition)}, where the checkpoint is at "
         f"{_max_position(manifest, partition):,}"
     )
-
-
-def _format_names(names: Sequence[str]) -> str:
-    more = len(names) - _NAMES_SHOWN
-    shown = ", ".join(names[:_NAMES_SHOWN])
-    return f"{shown} and {more} more" if more > 0 else shown

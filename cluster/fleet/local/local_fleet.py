@@ -238,10 +238,6 @@ class LocalFleet:
         return tuple(replica.address for replica in self._replicas)
 
     @property
-    def worker_loops(self) -> list[WorkerLoop]:
-        return [worker.loop for worker in self._workers]
-
-    @property
     def replica_processes(self) -> list[ReplicaProcess]:
         return list(self._replicas)
 

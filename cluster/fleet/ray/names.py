@@ -82,14 +82,6 @@ def instance_name(shard: int, instance: int) -> str:
     return f"shard-{shard}.{instance}"
 
 
-def shard_group_name(job: str, shard: int) -> str:
-    return f"{job}.shard-{shard}"
-
-
-def replica_name(job: str, number: int, run: int) -> str:
-    return actor_name(job, f"replica-{number}", run)
-
-
 def parse_replica_name(job: str, name: str) -> tuple[int, int] | None:
     """Parse a replica's number and run from an actor name, or return None for other actors."""
     parsed = parse_actor_name(job, name)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Self
 
 import numpy as np
 import xxhash
 
 from trilith.base.errors import ShapeError
-from trilith.ps.block.codec import iter_encoded_chunks
+from trilith.ps.block.codec import byte_view, iter_encoded_chunks
 from trilith.ps.block.header import block_header
 from trilith.ps.store.formats import base_format
 from trilith.ps.store.formats.base_format import BaseFileSection, BaseTable, Footer
@@ -19,8 +19,6 @@ from trilith.ps.store.names import base_name
 
 if TYPE_CHECKING:
     from types import TracebackType
-
-    import numpy.typing as npt
 
     from trilith.ps.block.block import Block, Cursor, TableDelta
     from trilith.ps.store.formats.base_reader import LoadedSection
@@ -95,7 +93,7 @@ class BaseWriter:
                     raise ShapeError(
                         f"the rows do not match table {self._table!r}, which has {shape.width} weights"
                     )
-                self._write_bytes(_byte_view(array), checksum)
+                self._write_bytes(byte_view(np.ascontiguousarray(array)), checksum)
             self._write_bytes(bytes(base_format.padded_size(size) - size), checksum)
 
         self._add_section(end_bucket, rows, begin, checksum.digest())
@@ -160,7 +158,3 @@ class BaseWriter:
             if checksum is not None:
                 checksum.update(part)
             self.written_bytes += len(part)
-
-
-def _byte_view(array: npt.NDArray[Any]) -> memoryview:
-    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data

@@ -124,7 +124,7 @@ def test_shard_with_a_missing_delta_block_is_restored_from_the_store(
     world.train_to(10)
     coordinator.checkpoints.commit()
     world.train_to(20)
-    before = coordinator.routing_table.leaders[1]
+    before = coordinator.job.leaders.routing_table.leaders[1]
 
     def fail() -> None:
         raise BlockGapError(1, 1, 2)
@@ -132,7 +132,8 @@ def test_shard_with_a_missing_delta_block_is_restored_from_the_store(
     world.before("save", world.leader(1), fail)
     coordinator.checkpoints.commit()
     world.until(
-        lambda: coordinator.routing_table.leaders[1] not in (None, before), "it is restored"
+        lambda: coordinator.job.leaders.routing_table.leaders[1] not in (None, before),
+        "it is restored",
     )
     assert any(
         "restoring shard 1 from the checkpoint store" in message for message in world.messages

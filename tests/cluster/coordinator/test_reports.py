@@ -207,7 +207,7 @@ def test_a_failover_reports_its_source_and_loses_no_update(started, standbys, so
             world.target.failover(shard)
     report = timed(world, lambda: world.target.failover(1))
     assert (report.shard, report.source, report.positions) == (1, source, {"p": 10})
-    assert report.generation == world.coordinator.routing_table.leaders[1].generation
+    assert report.generation == world.coordinator.job.leaders.routing_table.leaders[1].generation
     assert report.seconds < 0.5
     assert (world.coordinator.job.store.newest is None) == bool(standbys)
     (line,) = (message for message in world.messages if " is led by " in message)

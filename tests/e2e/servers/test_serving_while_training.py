@@ -88,7 +88,7 @@ def trainers_probabilities(run: LocalRun, plan: Plan, columns: pa.RecordBatch, n
     assert not extracted.rejections
     batch = Batch(extracted.size, extracted.columns, extracted.dense, event_ts_us)
     lookups = LookupBuilder(FEATURES.tables).build(batch)
-    leaders = run.coordinator.routing_table.leaders
+    leaders = run.coordinator.job.leaders.routing_table.leaders
     client = RoutingClient(
         [run.fleet.connect(leader, len(leaders)) for leader in leaders if leader is not None]
     )

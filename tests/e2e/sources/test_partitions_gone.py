@@ -8,10 +8,10 @@ import pytest
 
 from tests.e2e.jobs import write_job
 from tests.e2e.plans import Job, plan_of
+from tests.job.passes import iter_passes
 from trilith.cluster.coordinator.stream_state import misaligned_in_checkpoint
 from trilith.ingest.errors import SourceError
 from trilith.job import load_job
-from trilith.job.opening.stream import iter_passes
 from trilith.job.planner import resolve_plan
 from trilith.ps.block.block import Cursor
 from trilith.ps.store.description import describe_model

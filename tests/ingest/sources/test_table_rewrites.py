@@ -17,6 +17,7 @@ import pytest
 from tests.cluster.fleet.local.operated import result
 from tests.e2e.jobs import write_job
 from tests.ingest.sources.iceberg_catalog import memory_catalog
+from tests.job.passes import iter_passes
 from tests.more import extra_cases
 from tests.seeds import seed_of
 from tests.worker.streams import assert_chunk_consistent
@@ -28,7 +29,6 @@ from trilith.ingest.sources.tables.row_values import multiset_match_mask
 from trilith.ingest.sources.tables.source import TableSource
 from trilith.ingest.stream.row_hashes import row_hashes
 from trilith.job import load_job
-from trilith.job.opening.stream import iter_passes
 from trilith.job.planner import resolve_plan
 from trilith.model.assembly.event_time import EventTimeSpec
 from trilith.worker.stream.reader import StreamRequest

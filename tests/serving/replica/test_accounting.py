@@ -44,7 +44,7 @@ def test_only_new_incremental_updates_count_in_sync_and_staleness_metrics():
     size_bytes = replica.synced.size_bytes
     assert replica.apply(block(3, {4: 1.0, 5: 1.0}))
     stats = replica.stats()
-    assert (stats.blocks_applied, stats.blocks_ignored, stats.rows, len(changes)) == (3, 2, 5, 3)
+    assert (stats.blocks_applied, stats.rows, len(changes)) == (3, 5, 3)
     assert (replica.blocks_applied, replica.synced.updates, replica.synced.rows) == (3, 2, 4)
     assert replica.synced.size_bytes == 2 * size_bytes > 0
     assert (stats.staleness.blocks, replica.staleness_by_shard()) == (1, {0: 2.5})

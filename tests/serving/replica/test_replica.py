@@ -214,7 +214,7 @@ def test_staleness_is_counted_from_the_oldest_example_and_from_sealing() -> None
     assert stats.staleness_s == pytest.approx(2.0)
     assert stats.staleness.blocks == 1
     assert stats.staleness.p50_s == pytest.approx(1.5)
-    assert (stats.blocks_applied, stats.blocks_ignored) == (2, 0)
+    assert stats.blocks_applied == 2
 
 
 def test_dense_variables_of_a_read_belong_to_one_block() -> None:
@@ -267,7 +267,6 @@ def test_applying_a_block_twice_changes_nothing(
     assert not any(r.apply(update) for update in repeated)
     np.testing.assert_array_equal(_state(r), before)
     assert r.version() == version
-    assert r.stats().blocks_ignored == len(repeated)
 
 
 @pytest.mark.system

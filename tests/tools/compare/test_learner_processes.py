@@ -38,6 +38,10 @@ if TYPE_CHECKING:
     from trilith.tools.compare.trials import TrialProgress
 
 
+def pids_of(processes: LearnerProcesses) -> list[int]:
+    return [process.pid for process in processes._processes]
+
+
 @pytest.fixture(scope="module")
 def server() -> Iterator[LearnerServer]:
     with LearnerServer(2) as server:
@@ -85,7 +89,7 @@ def test_multiprocess_results_match_single_process_results(
             assert first.digest == other.digest
             assert first.metrics.to_dict() == other.metrics.to_dict()
     assert apart[-1].stopped_with is not None
-    wait_until_gone(processes.pids)
+    wait_until_gone(pids_of(processes))
 
 
 @pytest.mark.system
@@ -96,11 +100,11 @@ def test_killed_learner_process_ends_the_comparison(
 
     def kill(trials: Sequence[TrialProgress]) -> None:
         if min(trial.examples for trial in trials):
-            os.kill(processes.pids[0], signal.SIGKILL)
+            os.kill(pids_of(processes)[0], signal.SIGKILL)
 
     with pytest.raises(RunError, match="the process that was training 0 was killed"):
         run(processes, chosen, keep_all=True, on_progress=kill)
-    wait_until_gone(processes.pids)
+    wait_until_gone(pids_of(processes))
 
 
 @pytest.mark.system
@@ -116,7 +120,7 @@ def test_stopped_comparison_keeps_its_partial_results(
     chosen = settings(tmp_path, source={"format": "synthetic", "records": 500_000_000})
     found = run(processes, chosen, keep_all=True, stop=stop, on_progress=end)
     assert all(result.error is None and result.progress.examples for result in found)
-    wait_until_gone(processes.pids)
+    wait_until_gone(pids_of(processes))
 
 
 class BrokenOff(Source):

@@ -15,7 +15,6 @@ if TYPE_CHECKING:
 
     from confluent_kafka import KafkaError
 
-    from trilith.base.clock import Clock
 
 logger = logging.getLogger(__name__)
 
@@ -158,8 +157,8 @@ class ErrorLogger:
     down_s: The monotonic time at which "all brokers down" was last reported.
     """
 
-    def __init__(self, clock: Clock | None = None) -> None:
-        self._clock = SystemClock() if clock is None else clock
+    def __init__(self) -> None:
+        self._clock = SystemClock()
         self._reported_s: dict[int, float] = {}
         self.newest: str | None = None
         self.down_s: float | None = None

@@ -6,6 +6,7 @@ import json
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from trilith.base.formatting import list_names
 from trilith.job.changes.keys import (
     Effect,
     KeyEdit,
@@ -210,13 +211,6 @@ def has_same_definition(stored: ModelDescription, job: ModelDescription) -> bool
 def feature_names(model: ModelDescription) -> frozenset[str]:
     """Return the names of the features that a model reads."""
     return frozenset(feature.name for feature in model.features or () if feature.in_use)
-
-
-def list_names(names: Collection[str], most: int = 8) -> str:
-    """Join the first names for a message."""
-    listed = ", ".join([*names][:most])
-    others = len(names) - most
-    return f"{listed} and {others} more" if others > 0 else listed
 
 
 def _edited_features(stored: ModelDescription, job: ModelDescription) -> frozenset[str]:

@@ -16,11 +16,11 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import CorruptFileError, FileMissingError, IncompatibleModelError
-from trilith.base.formatting import format_timestamp
+from trilith.base.formatting import format_timestamp, list_names
 from trilith.base.units import RoutineMessage, WarningMessage
 from trilith.job.changes.coverage import confirm_suspected_edits, describe_gaps, find_gaps
 from trilith.job.changes.earlier_stores import with_stored_keys
-from trilith.job.changes.edits import feature_names, find_edits, has_same_definition, list_names
+from trilith.job.changes.edits import feature_names, find_edits, has_same_definition
 from trilith.job.changes.unnamed_items import unnamed_item_warnings
 from trilith.job.recipe.provenance import Provenance
 from trilith.ps.store.catalog import CheckpointCatalog

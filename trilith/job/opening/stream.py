@@ -117,14 +117,6 @@ def open_stream(
         yield number, batches
 
 
-def iter_passes(
-    plan: Plan, request: StreamRequest, unread: ReadFailures | None = None
-) -> Iterator[tuple[int, Iterator[MicroBatch]]]:
-    """Yield (pass number, batches) for each pass, resuming at the shards' offsets. `unread` collects read errors."""
-    for number, stream, _ in _iter_sized_passes(plan, request, unread):
-        yield number, stream
-
-
 def _iter_sized_passes(
     plan: Plan, request: StreamRequest, unread: ReadFailures | None
 ) -> Iterator[_SizedPass]:

@@ -14,14 +14,12 @@ from trilith.model.features.feature import (
     DenseFeature,
     Feature,
     FidFeature,
-    Pooling,
     ValueFeature,
 )
 from trilith.model.features.history import Histories, History
 from trilith.model.features.layout import FeatureLayout, FidField
 from trilith.model.features.numeric import Bucketised, Numeric
 from trilith.model.features.spec import (
-    Extracted,
     FeatureSpec,
     describe_features,
 )
@@ -40,7 +38,6 @@ __all__ = [
     "Cross",
     "DayOfWeek",
     "DenseFeature",
-    "Extracted",
     "Feature",
     "FeatureLayout",
     "FeatureSpec",
@@ -52,7 +49,6 @@ __all__ = [
     "IdSequence",
     "MultiValued",
     "Numeric",
-    "Pooling",
     "ValueFeature",
     "describe_features",
 ]

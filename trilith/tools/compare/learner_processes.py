@@ -55,10 +55,6 @@ class LearnerProcesses:
         self._count = server.processes or available_cpus()
         self._processes: list[_LearnerProcess] = []
 
-    @property
-    def pids(self) -> list[int]:
-        return [process.pid for process in self._processes]
-
     def compile(self, plans: Sequence[Plan]) -> None:
         """Compile the numba kernels that these jobs need. Raises the errors of LearnerServer.compile()."""
         self._server.compile(Compile([_picklable_plan(plan) for plan in plans]))

@@ -122,8 +122,8 @@ class Operated:
         The worker goes on once it is done, or once it wants something of the worker: a standstill,
         or what was counted so far, which it gets between this batch and the next.
         """
-        [worker] = self.run.fleet.worker_loops
-        before, done = worker.desired_state, threading.Event()
+        [worker] = [local.loop for local in self.run.fleet._workers]
+        before, done = worker._heartbeats.desired_state, threading.Event()
 
         def run() -> None:
             try:
@@ -135,7 +135,7 @@ class Operated:
         self._threads.append(thread)
         thread.start()
         while not done.wait(0.001):
-            if worker.desired_state != before:
+            if worker._heartbeats.desired_state != before:
                 return False
         return True
 
@@ -176,7 +176,7 @@ def nth_checkpoint(run: LocalRun, number: int) -> Checkpoint:
 
 def positions(run: LocalRun, shard: int = 0) -> Positions:
     """How far a shard has learned from each partition of the stream."""
-    leaders = run.coordinator.routing_table.leaders
+    leaders = run.coordinator.job.leaders.routing_table.leaders
     leader = leaders[shard]
     assert leader is not None
     return run.fleet.connect(leader, len(leaders)).positions()

@@ -9,6 +9,7 @@ import pytest
 
 from tests.e2e.jobs import write_job
 from trilith.cluster.fleet.ray.names import (
+    actor_name,
     belongs_to_job,
     coordinator_name,
     member_name,
@@ -16,8 +17,6 @@ from trilith.cluster.fleet.ray.names import (
     parse_replica_name,
     replacement_lock_name,
     replica_group_name,
-    replica_name,
-    shard_group_name,
 )
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
@@ -95,7 +94,7 @@ def test_changed_options_or_job_file_count_as_a_different_job(
 
 def test_actor_names_identify_their_job() -> None:
     members = (member_name("a", member) for member in ("shard-3.1", "witness-0f3a"))
-    for name in (coordinator_name("a"), shard_group_name("a", 3), *members):
+    for name in (coordinator_name("a"), member_name("a", "shard-3"), *members):
         assert belongs_to_job("a", name)
         assert not belongs_to_job("b", name)
     assert not belongs_to_job("a", coordinator_name("a.b"))
@@ -104,7 +103,7 @@ def test_actor_names_identify_their_job() -> None:
 
 @pytest.mark.parametrize("later", [0, 12])
 def test_replica_and_placement_group_names_round_trip(later: int) -> None:
-    actor, group = replica_name("a", 3, later), replica_group_name("a", later)
+    actor, group = actor_name("a", "replica-3", later), replica_group_name("a", later)
     assert (parse_replica_name("a", actor), parse_group_first_replica("a", group)) == (
         (3, later),
         later,

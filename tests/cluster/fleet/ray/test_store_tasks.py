@@ -44,12 +44,12 @@ def _cpus_are_reserved(cluster: Cluster) -> Iterator[None]:
         from ray.util.placement_group import placement_group, remove_placement_group
 
         from trilith.cluster.fleet.ray.internals import free_resources_by_node
-        from trilith.cluster.fleet.ray.names import shard_group_name
+        from trilith.cluster.fleet.ray.names import member_name
 
         # The cluster is shared, so an earlier test may still hold some of its CPUs.
         nodes = free_resources_by_node().values()
         bundles = [{"CPU": free["CPU"]} for free in nodes if free.get("CPU")]
-        group = placement_group(bundles, name=shard_group_name("job", 0))
+        group = placement_group(bundles, name=member_name("job", "shard-0"))
         try:
             assert group.wait(60)
             yield

@@ -454,3 +454,11 @@ def persistent_buffers(module: Any) -> dict[str, Any]:
     return {
         name: buffer for name, buffer in module.named_buffers() if name in saved and buffer.numel()
     }
+
+
+def memory_of(tensor: Any) -> int:
+    """Return the address of the memory that a tensor shares with its views, or 0 if it has none."""
+    try:
+        return int(tensor.untyped_storage().data_ptr())
+    except RuntimeError:  # a sparse tensor, for example
+        return 0

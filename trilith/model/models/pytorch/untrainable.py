@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
+from trilith.base.formatting import list_names
 from trilith.base.module_calls import describes_module
 from trilith.model.errors import ModelOptionsError
 from trilith.model.models.pytorch.checks import unseeded_generator_states
@@ -122,7 +123,7 @@ def describe_untrainable(spec: ModuleSpec) -> tuple[str, ...]:
             names_by_reason[reason].add(name)
 
     return tuple(
-        f"{spec.path} has weights that never train ({_list_names(names)}), because {reason}. "
+        f"{spec.path} has weights that never train ({list_names(sorted(names), _MOST_NAMES)}), because {reason}. "
         "If this is intended, freeze them with requires_grad_(False)"
         for reason, names in sorted(names_by_reason.items())
     )
@@ -257,9 +258,3 @@ def _unread_attributes(classes: frozenset[type]) -> set[str]:
     if _REFLECTION & (read | names):
         return set()
     return {node.attr for node in attributes} - read
-
-
-def _list_names(names: set[str]) -> str:
-    listed = ", ".join(sorted(names)[:_MOST_NAMES])
-    others = len(names) - _MOST_NAMES
-    return f"{listed} and {others} more" if others > 0 else listed

@@ -17,7 +17,7 @@ from xxhash import xxh3_128_digest
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.arrays import as_kernel_input
 from trilith.model.models.pytorch.device_layers import DeviceTensor
-from trilith.model.models.pytorch.module import import_torch, intercept_calls
+from trilith.model.models.pytorch.module import import_torch, intercept_calls, memory_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -143,9 +143,9 @@ class ModuleWeights:
 
             dense = self._torch.zeros(tensor.shape) if gradient is None else gradient.to_dense()
             dense = dense.contiguous().cpu()
-            if _address(dense) in used_addresses:  # the terms of a sum share one gradient
+            if memory_of(dense) in used_addresses:  # the terms of a sum share one gradient
                 dense = dense.clone()
-            used_addresses.add(_address(dense))
+            used_addresses.add(memory_of(dense))
             arrays.append(np.atleast_1d(dense.numpy(force=True)))
         return arrays[: len(leaves)], dict(zip(trained, arrays[len(leaves) :], strict=True))
 
@@ -174,7 +174,7 @@ class ModuleWeights:
             values = self._torch.from_numpy(as_kernel_input(array))
             if name in self._borrowed:
                 self._parameters[name].data = values
-                self._borrowers[_address(values)] = name
+                self._borrowers[memory_of(values)] = name
             else:
                 self._parameters[name].detach().copy_(values)
 
@@ -194,14 +194,14 @@ class ModuleWeights:
         kept += [item for value in kept if isinstance(value, list | tuple) for item in value]
 
         # A parameter itself counts once, through its layer's dict of parameters. Any other tensor there is a view.
-        tensors_at_address = Counter(map(_address, set(filter(torch.is_tensor, kept))))
+        tensors_at_address = Counter(map(memory_of, set(filter(torch.is_tensor, kept))))
         matrices = {
             name: parameter
             for name, parameter in self._parameters.items()
             if parameter.ndim > 1 and parameter.numel()
         }
         return {
-            name for name, matrix in matrices.items() if tensors_at_address[_address(matrix)] == 1
+            name for name, matrix in matrices.items() if tensors_at_address[memory_of(matrix)] == 1
         }
 
     def _call_guarded(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -219,7 +219,7 @@ class ModuleWeights:
             if isinstance(value, list | tuple):
                 self._copy_borrowed(value)
             elif self._torch.is_tensor(value):
-                name = self._borrowers.get(_address(value))
+                name = self._borrowers.get(memory_of(value))
                 if name is not None:
                     self._move_view(value, name)
 
@@ -242,11 +242,3 @@ def has_compiled_code(layer: Any) -> bool:
             if type(value) is FunctionType and "get_compiler_config" in vars(value):
                 return True
     return False
-
-
-def _address(tensor: Any) -> int:
-    """Return the address of the memory that a tensor shares with its views, or 0 if it has none."""
-    try:
-        return int(tensor.untyped_storage().data_ptr())
-    except RuntimeError:  # a sparse tensor, for example
-        return 0

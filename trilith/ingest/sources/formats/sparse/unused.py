@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.formatting import list_names
 from trilith.ingest.sources.formats.sparse.column_names import (
     FieldList,
     SelectedList,
@@ -60,13 +61,10 @@ class EntryUsage:
         self._warnings += 1
 
         singular, plural = ("field", "fields") if entries.has_fields else ("index", "indices")
-        named = ", ".join(keys[:_MOST_NAMED])
-        if len(keys) > _MOST_NAMED:
-            named += f" and {len(keys) - _MOST_NAMED:,} more"
         logger.warning(
             "the job ignores the %s %s in %s; to learn every entry, write a new job with `trilith init`",
             singular if len(keys) == 1 else plural,
-            named,
+            list_names(keys, _MOST_NAMED),
             file,
         )
 

@@ -78,11 +78,3 @@ def tensors_in(value: object) -> list[Tensor]:
     if isinstance(value, list | tuple):
         return [tensor for item in value for tensor in tensors_in(item)]
     return [value] if sys.modules["torch"].is_tensor(value) else []
-
-
-def memory_of(tensor: Tensor) -> int:
-    """Return the address of the memory that a tensor shares with its views, or 0 if it has none."""
-    try:
-        return int(tensor.untyped_storage().data_ptr())
-    except RuntimeError:  # a sparse tensor, for example
-        return 0

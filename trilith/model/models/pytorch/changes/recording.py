@@ -22,7 +22,6 @@ from trilith.model.models.pytorch.changes.checksum import Checksum
 from trilith.model.models.pytorch.changes.examples import example_inputs
 from trilith.model.models.pytorch.changes.operators import (
     intercept_operators,
-    memory_of,
     tensors_in,
 )
 from trilith.model.models.pytorch.changes.trace import (
@@ -43,6 +42,7 @@ from trilith.model.models.pytorch.loss import loss_arguments
 from trilith.model.models.pytorch.module import (
     import_torch,
     intercept_calls,
+    memory_of,
     persistent_buffers,
     seeded_rng,
     uncompiled,

@@ -21,11 +21,11 @@ from trilith.model.models.pytorch.buffers import BYTES, buffer_shape, decode_buf
 from trilith.model.models.pytorch.changes.buffer_origins import is_batch_norm_buffer
 from trilith.model.models.pytorch.changes.examples import example_inputs
 from trilith.model.models.pytorch.changes.interpreter import run_trace
-from trilith.model.models.pytorch.changes.operators import memory_of, run_vectorized
+from trilith.model.models.pytorch.changes.operators import run_vectorized
 from trilith.model.models.pytorch.changes.recording import describe_inputs
 from trilith.model.models.pytorch.changes.replay_limits import find_obstacle
 from trilith.model.models.pytorch.changes.trace import EXAMPLES, Trace, describe_error
-from trilith.model.models.pytorch.module import import_torch
+from trilith.model.models.pytorch.module import import_torch, memory_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

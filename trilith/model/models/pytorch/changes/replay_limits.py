@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.model.models.pytorch.changes.examples import LENGTHS, example_inputs
 from trilith.model.models.pytorch.changes.interpreter import run_trace
-from trilith.model.models.pytorch.changes.operators import memory_of, tensors_in
+from trilith.model.models.pytorch.changes.operators import tensors_in
 from trilith.model.models.pytorch.checks import are_close
-from trilith.model.models.pytorch.module import import_torch
+from trilith.model.models.pytorch.module import import_torch, memory_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
