@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.base.metrics import sum_records
+from trilith.base.metrics import none_to_nan, sum_records
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.serving.server.request_counts import RequestCounts
 
@@ -158,7 +158,7 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
 
     def window_metric(name: str) -> float:
         value = metrics.get(f"window_{name}")
-        return _none_to_nan(metrics.get(name) if value is None else value)
+        return none_to_nan(metrics.get(name) if value is None else value)
 
     # Find the name of the metric, such as "hr@10". The empty name matches nothing, and gives NaN.
     hit_rate = next((name for name in metrics if name.removeprefix("hr@").isdigit()), "")
@@ -170,17 +170,17 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
         rmse=window_metric("rmse"),
         calibration=window_metric("calibration"),
         requests_per_s=requests_per_s if job.replicas else float("nan"),
-        latency_p50_s=_none_to_nan(lately.percentile_s(50)),
-        latency_p99_s=_none_to_nan(lately.percentile_s(99)),
+        latency_p50_s=none_to_nan(lately.percentile_s(50)),
+        latency_p99_s=none_to_nan(lately.percentile_s(99)),
         rows=sum(shard.rows for shard in status.shards),
         hit_rate=window_metric(hit_rate),
         popular_hit_rate=window_metric(f"{hit_rate}_popular"),
-        clicks_per_request=_none_to_nan(metrics.get("loop_recent_clicks_per_request")),
-        top_item_share=_none_to_nan(metrics.get("loop_recent_top_item_share")),
-        lift=_none_to_nan(metrics.get("loop_lift")),
-        lift_low=_none_to_nan(metrics.get("loop_lift_low")),
-        lift_high=_none_to_nan(metrics.get("loop_lift_high")),
-        value_per_request=_none_to_nan(metrics.get("loop_recent_value_per_request")),
+        clicks_per_request=none_to_nan(metrics.get("loop_recent_clicks_per_request")),
+        top_item_share=none_to_nan(metrics.get("loop_recent_top_item_share")),
+        lift=none_to_nan(metrics.get("loop_lift")),
+        lift_low=none_to_nan(metrics.get("loop_lift_low")),
+        lift_high=none_to_nan(metrics.get("loop_lift_high")),
+        value_per_request=none_to_nan(metrics.get("loop_recent_value_per_request")),
     )
 
 
@@ -204,7 +204,3 @@ def _mean_sample(samples: list[Sample]) -> Sample:
     counts = known.sum(axis=0)
     means = np.divide(sums, counts, out=np.full(len(sums), np.nan), where=counts > 0)
     return Sample(*means.tolist())
-
-
-def _none_to_nan(value: float | None) -> float:
-    return float("nan") if value is None else value

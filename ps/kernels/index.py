@@ -56,7 +56,6 @@ _SECOND = np.uint64(0x9E3779B97F4A7C15)
 _TAG_MASK = np.uint64(0xFFFF)
 # The load at which the index grows, in 1/256 entries per line: about 86 % of the 10 positions.
 _SPLIT_LOAD_256 = 2202
-BYTES_PER_ROW = 64 * 256 / _SPLIT_LOAD_256
 # grow_index() grows an index to this many entries per line, but not beyond 64 MiB.
 _SPARSE_LOAD = 4
 _SPARSE_LINES = 1 << 20

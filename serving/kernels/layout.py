@@ -49,7 +49,6 @@ REMOVED = np.uint64(1 << 48)  # an entry whose fid was removed: no tag, no slot
 _SLOT_BITS = np.uint64(0xFFFF_FFFF)
 _SHIFT_32 = np.uint64(32)
 _SHIFT_48 = np.uint64(48)
-_TAG_SHIFT = np.uint64(32)
 _LEAST_TAG = np.uint64(1 << 32)
 
 # The scale of an int8 row is the upper half of a float32 (bfloat16).

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from trilith.base.clock import SystemClock
+from trilith.base.metrics import none_to_nan
 from trilith.base.rpc.listening import PortUnavailableError
 from trilith.base.rpc.tokens import TokenChecker
 from trilith.serving.errors import ServerStartError
@@ -125,7 +126,7 @@ class ServingMetrics:
 
         self._new_gauge(
             "staleness_seconds", "Age of the weights of the live model; NaN until ready."
-        ).set_function(lambda: _none_to_nan(self.live.staleness_s()))
+        ).set_function(lambda: none_to_nan(self.live.staleness_s()))
         self._new_gauge(
             "newest_event_timestamp_seconds",
             "Event time (Unix seconds) of the newest event that the live model was trained on; NaN "
@@ -238,10 +239,6 @@ def _collect_samples(*metrics: Counter | Histogram) -> list[Sample]:
 
 def _newest_event_ts_s(replica: Replica) -> float:
     return replica.version().newest_event_ts_us / 1e6 if replica.ready else float("nan")
-
-
-def _none_to_nan(value: float | None) -> float:
-    return float("nan") if value is None else value
 
 
 def serve_metrics(

@@ -91,6 +91,10 @@ def sum_records[Record: DataclassInstance](
     )
 
 
+def none_to_nan(value: float | None) -> float:
+    return float("nan") if value is None else value
+
+
 def _add_values(left: Any, right: Any) -> Any:
     if isinstance(left, Mapping):
         return {key: left.get(key, 0) + right.get(key, 0) for key in {**left, **right}}

@@ -2,5 +2,5 @@
 
 The core never imports this package. It loads the classes that base.hooks lists, and only for a job that recommends.
 
-Interface: `tasks` builds a job's parts from `training` and `serving`, which both use `model`.
+Interface: `tasks`, `training`, `serving` and `model`, each of which imports only those after it.
 """

@@ -108,7 +108,7 @@ class KernelCompiler(_core.compiler.Compiler):  # type: ignore[misc]
 def _shortcuts() -> list[tuple[Any, str, Callable[..., Any]]]:
     """Return faster equivalents of numba's functions, as (class or module, name, replacement).
 
-    Together, they save about 30% of a first `trilith train` (docs/reference/benchmarks.md#private-apis).
+    Together, they save about 30% of a first `trilith train` (docs/design/library.md#start-up).
     Each function below gets numba's `original` first, and then the arguments that the original would get.
     """
     undefined = _core.ir.UNDEFINED

@@ -39,7 +39,6 @@ _FLIP_16_LOW = _secret_word(24) ^ _secret_word(32)
 _FLIP_16_HIGH = _secret_word(40) ^ _secret_word(48)
 
 # Every constant is a uint64, since numba turns uint64 with a plain int into a float.
-_P32_MASK = np.uint64(0xFFFFFFFF)
 _P64_1 = np.uint64(0x9E3779B185EBCA87)
 _P64_2 = np.uint64(0xC2B2AE3D27D4EB4F)
 _P64_3 = np.uint64(0x165667B19E3779F9)

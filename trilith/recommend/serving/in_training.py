@@ -70,7 +70,7 @@ class TrainingRecommender:
     ) -> None:
         self._spec = spec
         self._weights = _PulledWeights()
-        self.shortlist = shortlist_size(settings, spec)
+        self.shortlist = shortlist_size(settings, spec)  # the items that the full model scores
         self._available = availability_filters(settings, spec)
         self._user_items = UserItemLog.from_spec(spec)
 

@@ -7,7 +7,7 @@ measured time, so a job samples the same examples in every run. This module neve
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from trilith.base.arrays import F64, I64, U64, Bool
-    from trilith.model.batch import Batch
     from trilith.ps.client import RoutingClient
+    from trilith.recommend.serving.in_training import TrainingRecommender
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.preparation import PreparedBatch
 
@@ -76,30 +76,6 @@ class _Recommendations(NamedTuple):
     top: U64
     excluded: Sequence[U64]
     items: U64
-
-
-class Recommends(Protocol):
-    """Computes recommendations from the shards' current weights.
-
-    item: The name of the item feature.
-    shortlist: The number of items that the model scores for a request.
-    has_towers: Whether the model provides its own query and item vectors.
-    reranks: Whether the latest requests needed the model's scores, because these differ from the vectors' products.
-    """
-
-    item: str
-    shortlist: int
-    has_towers: bool
-    reranks: bool
-
-    def recommend(
-        self, client: RoutingClient, batch: Batch, slates: I64 | None, rows: I64, items: U64, k: int
-    ) -> tuple[U64, Sequence[U64], U64]:
-        """Rank `items` for the contexts of the examples `rows`. `slates` is each example's slate number.
-
-        Returns the fields of _Recommendations.
-        """
-        ...
 
 
 class SeenItems:
@@ -195,7 +171,7 @@ class RetrievalSampler:
     Not thread-safe.
     """
 
-    def __init__(self, recommender: Recommends, k: int) -> None:
+    def __init__(self, recommender: TrainingRecommender, k: int) -> None:
         self._recommender = recommender
         self._k = k
         self._items = SeenItems(k)
