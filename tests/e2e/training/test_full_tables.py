@@ -268,7 +268,9 @@ def test_a_running_job_with_a_full_table_fails_over_reshards_and_rolls_back(
     manifest = newest(tmp_path)
     found = counts(tmp_path, job.plan, manifest)
     expected = Occurrences(job.plan).up_to(manifest.positions)
-    assert len(found) == 600
+    # `found` lacks an ID that was evicted between its pull and its push, because its new row has counted nothing.
+    shards = restore_shards(open_location("kept"), manifest, job.plan.shard_specs(3))
+    assert [len(shard.table("default")) for shard in shards] == [200, 200, 200]
     assert all(count <= expected[fid] for fid, count in found.items())
     # The most frequent IDs were never evicted, so they have counted every occurrence.
     assert all(found[fid] == count for fid, count in expected.most_common(5))
