@@ -155,9 +155,7 @@ class NewActions(NamedTuple):
     times_us: I64
 
     def filter(self, mask: Bool) -> NewActions:
-        """Return the actions selected by a mask. The result may share their arrays."""
-        if mask.all():
-            return self
+        """Return the actions selected by a mask."""
         return NewActions(
             self.keys[mask], self.labels[mask], self.values[mask], self.times_us[mask]
         )
