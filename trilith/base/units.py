@@ -24,7 +24,7 @@ class RoutineMessage(str):
 
 
 class WarningLevel(Enum):
-    """What a warning is about, which decides how it is reported. Each value is the prefix of such a warning."""
+    """The subject of a warning, which decides how the warning is reported. Each value is the prefix of its text."""
 
     # The model may not be the one that the user expects. The Python API issues this as a Python warning.
     MODEL = ""
