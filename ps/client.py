@@ -135,6 +135,8 @@ class RoutingClient(ShardHandle):
     def __init__(self, shards: Sequence[ShardHandle]) -> None:
         self.shards = tuple(shards)
         self._bundling_shards = [shard for shard in shards if isinstance(shard, BundlingShard)]
+        # Whether the shards are in other processes, so that each round trip has a cost of its own.
+        self.is_remote = bool(self._bundling_shards)
         self._shard_map = even_shard_map(len(self.shards))
         # A cache of the shard that owns each unsliced dense variable.
         self._dense_owners: dict[str, int] = {}
