@@ -20,6 +20,11 @@ class SharedAligner:
         self._aligner = Aligner()
         self._changed = threading.Condition()
 
+    @property
+    def version(self) -> int:
+        """A number that changes whenever a report that got no window would now get a response."""
+        return self._aligner.version
+
     def report(
         self, report: Report, wait_s: float, clock: Clock, trained: TrainedProgress
     ) -> Window | None:
@@ -31,13 +36,13 @@ class SharedAligner:
                 before = aligner.version
                 now_s = clock.monotonic_s()
                 window = aligner.report(report, now_s, trained)
-                # The version increases whenever a waiting worker may be able to proceed.
                 if aligner.version != before:
                     self._changed.notify_all()
                 if window is not None or now_s >= deadline_s:
                     return window
                 # Sending the membership again would register the worker again.
-                report = replace(report, membership=None)
+                if report.membership is not None:
+                    report = replace(report, membership=None)
                 if not self._changed.wait(deadline_s - now_s):
                     return None
 
