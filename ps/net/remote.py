@@ -117,7 +117,7 @@ class RemoteShard(ShardHandle):
     ) -> PendingRequest[PulledWeights]:
         """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
         request = messages.encode_pull_request(fids, dense=dense)
-        stream_name = "training" if dense else "rows"
+        stream_name = "training" if dense or self._is_buffering else "rows"
         return self._send_request(stream_name, request, messages.decode_pull_response)
 
     def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:
