@@ -37,7 +37,8 @@ from trilith.cluster.coordinator.reports import (
     ScaleReport,
     ServedModel,
 )
-from trilith.ps.net.grpc_errors import FACTS_KEY, KIND_KEY, deserialize_error
+from trilith.ps.exchange.errors import deserialize_error
+from trilith.ps.net.grpc_errors import FACTS_KEY, KIND_KEY
 from trilith.ps.status import InspectedRow, InspectedSlot, TableStatus
 
 if TYPE_CHECKING:

@@ -1,37 +1,42 @@
-"""A TCP connection that carries checksummed frames of pushes, pulls and their responses (docs/design/rpc.md#frames)."""
+"""An authenticated TCP connection that carries the frames of ps.exchange without blocking (docs/design/rpc.md#frames)."""
 
 from __future__ import annotations
 
 import hmac
 import select
 import socket
+import ssl
 import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import CorruptMessageError
 from trilith.base.rpc.tls import ssl_context
-from trilith.ps.net import wire
+from trilith.ps.exchange.frames import PRELUDE, declared_size
 from trilith.ps.net.connection import CONNECT_MS
 from trilith.ps.recycling import RecycledMemory
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
     from trilith.base.rpc.tls import Tls
+    from trilith.ps.exchange.frames import Pieces
 
 # Cloud firewalls and NAT gateways silently drop connections that are idle for as little as four minutes.
 _KEEPALIVE_S = 60
 # The C allocator reuses the memory of smaller frames by itself.
 _RECYCLED_BYTES = 8 << 20
+# A frame's first read has room for twice the previous frame, within these bounds. It usually gets the whole frame.
+_LEAST_FIRST_BYTES = 4 << 10
+_MOST_FIRST_BYTES = 1 << 20
+_WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
+_CLOSED = "the other end closed the connection"
 
 
 class Channel:
     """One end of a connection, which one thread uses at a time. Any thread may call interrupt().
 
-    Calls block without a timeout, so that one system call moves a whole frame. They raise OSError if the
-    connection is lost or interrupted.
+    The ends alternate, so at most one frame is on its way. Calls raise OSError if the connection is lost or interrupted.
     """
 
     def __init__(
@@ -42,14 +47,13 @@ class Channel:
         host: The server's host name at the client's end, and None at the server's end.
         """
         self._socket = connected
-        # MSG_WAITALL fills a whole buffer in one call, but a TLS socket accepts no flags.
-        self._flags = int(socket.MSG_WAITALL) if tls is None else 0
         self._close_lock = threading.Lock()
-        self._prelude = memoryview(bytearray(wire.FRAME.size))
         self._memory = RecycledMemory()
-        # A message's layout (its kind and the names of its arrays) is sent once, and then referred to by number.
-        self._sent: dict[wire.Description, int] = {}
-        self._received: dict[int, wire.MessageLayout] = {}
+        self._unsent: Pieces = []
+        # The buffer of the frame that has begun to arrive, and the bytes of it that have arrived.
+        self._partial: memoryview | None = None
+        self._received = 0
+        self._first_bytes = _LEAST_FIRST_BYTES
 
         is_server = host is None
         try:
@@ -66,50 +70,92 @@ class Channel:
                     connected, server_side=is_server, server_hostname=server_name
                 )
             self._authenticate(token, is_server=is_server)
-            self._socket.settimeout(None)
+            self._socket.settimeout(0)
         except BaseException:
             self.close()
             raise
 
     def _authenticate(self, token: bytes, *, is_server: bool) -> None:
         if not is_server:
-            self.write(token)
+            self._socket.sendall(token)
             return
 
-        received_token = self.read(memoryview(bytearray(len(token))))
-        if not hmac.compare_digest(received_token, token):
+        received = b""
+        while len(received) < len(token):
+            part = self._socket.recv(len(token) - len(received))
+            if not part:
+                raise ConnectionError(_CLOSED)
+            received += part
+        if not hmac.compare_digest(received, token):
             raise PermissionError("the token is wrong")
 
-    def send(self, messages: Iterable[wire.Packed]) -> None:
-        """Send messages as one frame. Raises ShapeError, and sends nothing, if the frame is too large."""
-        for piece in wire.frame_messages(messages, self._sent):
-            self.write(piece)
+    def fileno(self) -> int:
+        return self._socket.fileno()
 
-    def receive(self) -> list[wire.ArrayMessage]:
-        """Return the messages of the next frame. Their arrays are writable. Raises CorruptMessageError."""
-        size, checksum = wire.read_size_and_checksum(self.read(self._prelude))
-        body = np.empty(size, np.uint8) if size < _RECYCLED_BYTES else self._memory.allocate(size)
-        return wire.split_messages(self.read(body.data), checksum, self._received)
+    def send(self, frame: Pieces) -> bool:
+        """Start to send a frame, and return whether all of it was sent. Otherwise call send_rest()."""
+        self._unsent = frame[::-1]
+        return self.send_rest()
 
-    def is_readable(self) -> bool:
-        """Return whether a frame has begun to arrive, or the connection has ended."""
+    def send_rest(self) -> bool:
+        """Send as much of the current frame as the socket takes, and return whether the frame is complete."""
+        unsent = self._unsent
+        try:
+            while unsent:
+                piece = unsent[-1]
+                sent = self._socket.send(piece)
+                if sent == len(piece):
+                    unsent.pop()
+                else:
+                    unsent[-1] = memoryview(piece)[sent:]
+        except _WOULD_BLOCK:
+            return False
+        return True
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether receive() has read a part of a frame."""
+        return self._partial is not None
+
+    def receive(self) -> memoryview | None:
+        """Return the next frame in new memory, or None if it has not fully arrived. Raises CorruptMessageError."""
+        buffer = self._partial or np.empty(self._first_bytes, np.uint8).data
+        received = self._received
+        try:
+            while True:
+                count = self._socket.recv_into(buffer[received:])
+                if not count:
+                    raise ConnectionError(_CLOSED)
+                received += count
+                if received < PRELUDE.size:
+                    continue
+                size = declared_size(buffer)
+                if received >= size:
+                    break
+                if size > len(buffer):
+                    buffer = self._enlarge(buffer[:received], size)
+        except _WOULD_BLOCK:
+            self._partial = buffer if received else None
+            self._received = received
+            return None
+
+        if received > size:
+            raise CorruptMessageError(f"a frame of {size:,} bytes is followed by further bytes")
+        self._partial = None
+        self._received = 0
+        self._first_bytes = min(_LEAST_FIRST_BYTES + 2 * size, _MOST_FIRST_BYTES)
+        return buffer[:size]
+
+    def _enlarge(self, start: memoryview, size: int) -> memoryview:
+        array = np.empty(size, np.uint8) if size < _RECYCLED_BYTES else self._memory.allocate(size)
+        array.data[: len(start)] = start
+        return array.data
+
+    def wait(self, timeout_s: float, *, to_send: bool) -> bool:
+        """Wait until more can be sent or received, or the connection has ended. Return False on timeout."""
         poller = select.poll()
-        poller.register(self._socket, select.POLLIN)
-        return bool(poller.poll(0))
-
-    def write(self, data: bytes | bytearray) -> None:
-        self._socket.sendall(data)
-
-    def read(self, buffer: memoryview) -> memoryview:
-        """Fill a buffer, and return it."""
-        rest = buffer
-        while True:
-            count = self._socket.recv_into(rest, len(rest), self._flags)
-            if count == len(rest):
-                return buffer
-            if not count:
-                raise ConnectionError("the other end closed the connection")
-            rest = rest[count:]
+        poller.register(self._socket, select.POLLOUT if to_send else select.POLLIN)
+        return bool(poller.poll(max(timeout_s, 0.0) * 1_000))
 
     def interrupt(self) -> None:
         """Fail the current call and all later calls."""

@@ -8,7 +8,6 @@ SERVICE: Final = "trilith.ShardData"
 OPEN: Final = "Open"
 FENCE: Final = "Fence"
 POSITIONS: Final = "Positions"
-ALIGN: Final = "Align"
 MEET: Final = "Meet"
 READ: Final = "Read"
 BASE: Final = "Base"
@@ -22,7 +21,7 @@ _KEEPALIVE_TIMEOUT_MS = 3_000
 # handshake with a busy process. A dead process on a live machine rejects connections immediately.
 CONNECT_MS: Final = _KEEPALIVE_MS + _KEEPALIVE_TIMEOUT_MS
 
-# The size limit of a message or frame, enough for the rows of several million fids. Blocks are sent in pieces.
+# The size limit of a gRPC message. Blocks are sent in pieces.
 MOST_BYTES: Final = 1 << 30
 
 _BOTH_ENDS: Final[tuple[tuple[str, int], ...]] = (

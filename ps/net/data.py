@@ -56,6 +56,10 @@ class ShardData(Protocol):
         """Report a worker's progress, and return its next event-time window, or None on timeout."""
         ...
 
+    def alignment_version(self) -> int:
+        """Return a number that changes whenever a report that got no window may get one."""
+        ...
+
     def read(self, after: Cursor, wait_s: float) -> list[Block]:
         """Return a limited number of model updates newer than version `after`, waiting up to wait_s for one.
 

@@ -17,6 +17,7 @@ from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.grpc_tls import server_credentials
 from trilith.base.rpc.listening import explain_bind_failure, max_connections, raise_open_file_limit
 from trilith.ps.net.connection import SERVER_OPTIONS
+from trilith.ps.net.frame_server import FrameServer
 from trilith.ps.net.service import DataService
 from trilith.ps.net.stream_port import StreamPort
 
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
     from trilith.ps.net.data import ShardData
 
-# Each of a job's up to 1,024 workers occupies three threads: two streams and a wait for the other workers.
+# Each of a job's up to 1,024 workers occupies a sleeping thread for each of its up to three connections.
 # So does a replaced worker that still runs. The rest is for readers and short calls. Threads start on demand.
 _MOST_THREADS = 8_192
 
@@ -33,7 +34,7 @@ _GRACE_S = 0.5
 
 
 class ShardDataServer(StartStopContext):
-    """A gRPC server and a StreamPort for one shard's data. Start and stop it from a single thread."""
+    """A gRPC server, a StreamPort and a FrameServer for one shard's data. Start and stop it from a single thread."""
 
     def __init__(
         self,
@@ -67,6 +68,8 @@ class ShardDataServer(StartStopContext):
         )
         self._service = partial(DataService, data, token, tls)
         self._streams: StreamPort | None = None
+        self._data = data
+        self._frames: FrameServer | None = None
 
     @property
     def address(self) -> str:
@@ -97,7 +100,9 @@ class ShardDataServer(StartStopContext):
             ) from error
 
         self._streams = StreamPort(self._host, SystemClock())
-        self._server.add_generic_rpc_handlers((self._service(self._streams).handlers(),))
+        self._frames = FrameServer(self._data, SystemClock())
+        service = self._service(self._streams, self._frames)
+        self._server.add_generic_rpc_handlers((service.handlers(),))
         self._server.start()
 
     def stop(self, grace_s: float = _GRACE_S) -> None:
@@ -108,4 +113,6 @@ class ShardDataServer(StartStopContext):
         self._server.stop(grace_s).wait(grace_s + 1.0)
         if self._streams is not None:
             self._streams.close()
+        if self._frames is not None:
+            self._frames.close()
         self._threads.shutdown(wait=False, cancel_futures=True)

@@ -1,62 +1,28 @@
-"""Encode and decode the requests and responses of the shard data service.
+"""Encode and decode the gRPC requests and responses of the shard data service.
 
-Decoders raise CorruptMessageError for malformed input, and response decoders raise the error that the server
-sent. Decoded arrays are views of the message.
+Decoders raise CorruptMessageError for malformed input, and response decoders raise the error that the server sent.
 
-Pushes, pulls and their responses are array messages, which consist of `numbers`, `groups` of named arrays, and string
-`labels`. All other messages are lists of fields, and each such request starts with the three fields of its TargetShard.
-Every read_*() call of a decoder consumes the next field, so the calls must have the order of the encoder's list.
+A message is a list of fields, and each request starts with the three fields of its TargetShard. Every read_*() call of a
+decoder consumes the next field, so the calls must have the order of the encoder's list.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple, cast, get_args
+from typing import TYPE_CHECKING, NamedTuple
 
-from trilith.base.errors import CorruptMessageError, ShapeError
-from trilith.ps.messages import (
-    Arrival,
-    LayerUpdate,
-    Origin,
-    PulledWeights,
-    Push,
-    PushReceipt,
-    Rotation,
-    RowGradients,
-    StateUpdate,
-    Turn,
-)
-from trilith.ps.net.grpc_errors import deserialize_error, serialize_error
+from trilith.ps.exchange.errors import deserialize_error, serialize_error
+from trilith.ps.messages import Arrival, Rotation
 from trilith.ps.net.selection import Selection
-from trilith.ps.net.wire import Message, MessageKind, encode_message, pack_message
-from trilith.ps.shard.alignment import Membership, Report, State, Window
+from trilith.ps.net.wire import Message, MessageKind, encode_message
 from trilith.ps.store.formats.rows import BUCKETS, BucketRange
-from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base import arrays
     from trilith.base.errors import PsError
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.fields import FieldReader
-    from trilith.ps.messages import DensePull
-    from trilith.ps.net.wire import ArrayMessage, Packed
     from trilith.ps.stream import Positions
-
-# The largest valid number of embeddings per example (Origin.fields).
-_MOST_FIELDS = 1 << 16
-# The largest valid event time in a Report. A tick is two seconds.
-_MOST_TICK = 1 << 62
-# The most event times in a Report, which has those of a worker's 1st, 2nd, 4th, 8th, ... next example.
-_MAX_TICKS = 32
-# A push waits at most this long for its turn, even if it requests more.
-_LONGEST_TURN_WAIT_MS = 1_000
-# Array messages have a fixed count of numbers, so these values stand for absent ones.
-_NO_VERSION = (-1,)
-_NO_ORIGIN = (0, 0, 0.0)
-_NO_TURN = Turn(after=0, token=0, wait_ms=0)
-# A pull request has the index of its mode in this list. "views" arrives as True, because only copies can be sent.
-_PULL_MODES: tuple[DensePull, ...] = (False, True, "small", "no_layers", "layers", "layer_lag")
 
 
 class TargetShard(NamedTuple):
@@ -80,7 +46,7 @@ class ReadRequest(NamedTuple):
 
 
 def encode_open_request(requested: TargetShard) -> bytes:
-    """Encode a request for a connection, all of whose pushes and pulls address one shard."""
+    """Encode a request for a connection, all of whose frames address one shard."""
     return encode_message(MessageKind.OPEN, [*requested])
 
 
@@ -98,182 +64,6 @@ def decode_open_response(data: bytes) -> tuple[int, bytes]:
         port = head.read_int(least=1, most=65_535)
         ticket = head.read_bytes()
         return port, ticket
-
-
-def encode_pull_request(fids: Mapping[str, arrays.U64], *, dense: DensePull) -> Packed:
-    """Encode a pull request for uint64[n] feature IDs by table. Raises ShapeError."""
-    mode = _PULL_MODES.index(True if dense == "views" else dense)
-    return pack_message(MessageKind.PULL, (mode,), (fids,))
-
-
-def decode_pull_request(message: ArrayMessage) -> tuple[dict[str, arrays.U64], DensePull]:
-    _expect_kind(message, MessageKind.PULL)
-    [mode] = message.numbers
-    if not 0 <= mode < len(_PULL_MODES):
-        raise CorruptMessageError(f"a pull has the unknown mode {mode}")
-    return message.groups[0], _PULL_MODES[mode]
-
-
-def encode_pull_response(pulled: PulledWeights) -> Packed:
-    """Encode the weights that one shard returns to a worker. Raises ShapeError."""
-    lag = pulled.layer_lag or {}
-    numbers = (*(pulled.versions or _NO_VERSION), *lag.values())
-    groups = pulled.rows, pulled.dense, pulled.row_kinds
-    return pack_message(MessageKind.PULLED, numbers, groups, tuple(lag))
-
-
-def decode_pull_response(message: ArrayMessage) -> PulledWeights:
-    _expect_kind(message, MessageKind.PULLED)
-    rows, dense, row_kinds = message.groups
-    version, *lagging_offsets = message.numbers
-    versions = (version,) if version >= 0 else ()  # _NO_VERSION is negative
-    lag = dict(zip(message.labels, lagging_offsets, strict=True)) if lagging_offsets else None
-    return PulledWeights(rows, dense, versions, lag, row_kinds)
-
-
-def encode_push_request(push: Push) -> Packed:
-    """Encode a request that sends gradients to a shard. Raises ShapeError for inconsistent arrays."""
-    fids = {}
-    grads = {}
-    counts = {}
-    projections = {}
-    occurrences = {}
-    kinds = {}
-    state_fids = {}
-    state = {}
-    for table, part in push.rows.items():
-        if not part.fids.shape == part.grads.shape[:1] == part.counts.shape:
-            raise ShapeError(
-                f"table {table!r}: the shapes of fids {list(part.fids.shape)}, grads "
-                f"{list(part.grads.shape)} and counts {list(part.counts.shape)} do not match; pass "
-                "uint64[n], float32[n, width] and uint32[n]"
-            )
-        fids[table] = part.fids
-        grads[table] = part.grads
-        counts[table] = part.counts
-        if part.projections is not None:
-            projections[table] = part.projections
-        if part.occurrences is not None:
-            occurrences[table] = part.occurrences
-        if part.row_kinds is not None:
-            kinds[table] = part.row_kinds
-    for table, update in push.state.items():
-        update.check(table)
-        state_fids[table], state[table] = update
-
-    # decode_push_request() names these numbers in order. They end with the bounds of each span, whose partition is
-    # sent as a label.
-    origin = push.origin
-    ingest_us = push.ingest_us
-    numbers: list[float] = [
-        push.event_ts_us,
-        ingest_us is not None,
-        ingest_us or 0,
-        push.generation,
-    ]
-    numbers += (origin.versions[0], origin.fields, origin.weight) if origin else _NO_ORIGIN
-    numbers += push.examples, *(push.turn or _NO_TURN), push.covered_us, push.layers
-    for span in push.spans:
-        numbers += span.begin, span.end
-
-    groups = fids, grads, counts, projections, push.dense, state_fids, state, occurrences, kinds
-    return pack_message(
-        MessageKind.PUSH, numbers, groups, tuple(span.partition for span in push.spans)
-    )
-
-
-def decode_push_request(message: ArrayMessage) -> Push:
-    """Decode a push. The shard checks the shapes of its arrays."""
-    _expect_kind(message, MessageKind.PUSH)
-    event_ts_us, has_ingest, ingest_us, generation, version, fields, weight = message.numbers[:7]
-    examples, after, token, wait_ms, covered_us, layers, *span_bounds = message.numbers[7:]
-    fids, grads, counts, projections, dense, state_fids, state, occurrences, kinds = message.groups
-
-    is_origin_valid = version >= 0 and 0 <= fields <= _MOST_FIELDS and 0 <= weight <= 1
-    if generation < 0 or examples < 0 or covered_us < 0 or not is_origin_valid:
-        raise CorruptMessageError(
-            "a push has an invalid fencing token, origin, time span or count of examples"
-        )
-    # Each trained table needs IDs, gradients and counts. Only those tables may have the optional arrays.
-    optional = projections.keys() | occurrences.keys() | kinds.keys()
-    are_gradients_complete = fids.keys() == grads.keys() == counts.keys() >= optional
-    if not are_gradients_complete or state_fids.keys() != state.keys():
-        raise CorruptMessageError("a push lacks some arrays of a table")
-    begins = span_bounds[::2]
-    ends = span_bounds[1::2]
-    try:
-        spans = tuple(map(Span, message.labels, begins, ends, strict=False))
-        layer_update = LayerUpdate(layers)
-    except ValueError as error:
-        raise CorruptMessageError(f"invalid push message: {error}") from error
-
-    rows = {}
-    updates = {}
-    for table, ids in fids.items():
-        rows[table] = RowGradients(
-            ids,
-            grads[table],
-            counts[table],
-            projections.get(table),
-            occurrences.get(table),
-            kinds.get(table),
-        )
-    for table, ids in state_fids.items():
-        updates[table] = StateUpdate(ids, state[table])
-
-    # _NO_ORIGIN is recognized by its 0 fields, and _NO_TURN by its wait of 0.
-    origin = Origin((version,), weight, fields) if fields else None
-    ingest_us = ingest_us if has_ingest else None
-    turn = Turn(after, token, min(wait_ms, _LONGEST_TURN_WAIT_MS)) if wait_ms > 0 else None
-    return Push(
-        spans,
-        event_ts_us,
-        ingest_us,
-        generation,
-        rows,
-        dense,
-        origin,
-        updates,
-        examples,
-        turn,
-        covered_us,
-        layer_update,
-    )
-
-
-def encode_push_response(receipt: PushReceipt) -> Packed:
-    return pack_message(
-        MessageKind.RECEIPT,
-        (receipt.applied, receipt.rows_created, receipt.rows_rejected, receipt.is_early),
-    )
-
-
-def decode_push_response(message: ArrayMessage) -> PushReceipt:
-    _expect_kind(message, MessageKind.RECEIPT)
-    applied, created, rejected, is_early = message.numbers
-    return PushReceipt(bool(applied), created, rejected, bool(is_early))
-
-
-def pack_error_response(error: PsError) -> Packed:
-    """Encode the error that a shard sends instead of the response to a failed push or pull."""
-    kind, facts = serialize_error(error)
-    return pack_message(MessageKind.REJECTION, (), labels=(kind, facts.decode()))
-
-
-def _expect_kind(message: ArrayMessage, kind: MessageKind) -> None:
-    """Check a message's kind. Raise the error that a shard sent instead of a response."""
-    if message.kind == kind:
-        return
-
-    # The kinds from PULLED upward are responses.
-    expects_response = kind >= MessageKind.PULLED
-    if expects_response and message.kind == MessageKind.REJECTION and len(message.labels) == 2:
-        name, facts = message.labels
-        # The JSON in `facts` includes the error's message. If it cannot be parsed, it serves as the message itself.
-        raise deserialize_error(name, message=facts, facts=facts.encode())
-    raise CorruptMessageError(
-        f"received a message of kind {message.kind}, expected {kind.name.lower()}"
-    )
 
 
 def encode_fence_request(requested: TargetShard, owners: Mapping[str, int]) -> bytes:
@@ -312,70 +102,6 @@ def encode_positions_response(positions: Positions) -> bytes:
 def decode_positions_response(data: bytes) -> Positions:
     with _decode_response(data, MessageKind.REACHED).header_reader(length=1) as head:
         return head.read_ints_by_name("positions")
-
-
-def encode_align_request(requested: TargetShard, report: Report, wait_ms: int) -> bytes:
-    """Encode a worker's event-time progress, and how long it will wait for permission to continue."""
-    member = report.membership
-    membership = None
-    if member is not None:
-        membership = [
-            member.partitions,
-            member.partitions_in_job,
-            member.stage,
-            member.batch_size,
-            member.drift_ticks,
-            int(member.timeout_s * 1_000),
-        ]
-    state = [report.state, report.ticks, report.fits_until, report.is_live]
-    return encode_message(
-        MessageKind.ALIGN, [*requested, *report.reader, *state, membership, wait_ms]
-    )
-
-
-def decode_align_request(data: bytes) -> tuple[TargetShard, Report, int]:
-    with Message(data, MessageKind.ALIGN).header_reader(length=11) as head:
-        requested = _target_shard(head)
-        reader = (head.read_int(), head.read_str())  # the fencing token and the first partition
-
-        state = head.read_str()
-        listed = head.read_nested("ticks")
-        ticks = tuple(listed.read_int(most=_MOST_TICK) for _ in range(listed.length))
-        has_ticks = 0 < len(ticks) <= _MAX_TICKS
-        needs_ticks = state == "waiting"
-        if state not in get_args(State) or has_ticks != needs_ticks:
-            raise head.corruption_error(
-                f"has the worker state {state!r:.40} with {len(ticks)} event times, which is invalid"
-            )
-
-        fits_until = head.read_int(least=-1, most=_MOST_TICK)
-        is_live = head.read_bool()
-        member = head.read_optional_nested("membership")
-        membership = None if member is None else _decode_membership(member)
-        report = Report(reader, cast("State", state), ticks, fits_until, is_live, membership)
-        wait_ms = head.read_int()
-        return requested, report, wait_ms
-
-
-def encode_align_response(window: Window | None) -> bytes:
-    """Encode the event-time range that a worker may train on next, or None if it must ask again."""
-    fields = None
-    if window is not None:
-        fields = [window.end, window.batch_size, window.has_barrier, window.is_behind]
-    return encode_message(MessageKind.WINDOW, [fields])
-
-
-def decode_align_response(data: bytes) -> Window | None:
-    with _decode_response(data, MessageKind.WINDOW).header_reader(length=1) as head:
-        fields = head.read_optional_nested("window")
-        if fields is None:
-            return None
-        return Window(
-            end=fields.read_int(least=-1),
-            batch_size=fields.read_optional_int(),
-            has_barrier=fields.read_bool(),
-            is_behind=fields.read_bool(),
-        )
 
 
 def encode_meet_request(requested: TargetShard, arrival: Arrival, wait_ms: int) -> bytes:
@@ -514,15 +240,3 @@ def _decode_selection(head: FieldReader) -> Selection:
     first = buckets.read_int(most=BUCKETS)
     end = buckets.read_int(least=first, most=BUCKETS)
     return Selection(tuple(tables), BucketRange(first, end))
-
-
-def _decode_membership(fields: FieldReader) -> Membership:
-    names = fields.read_nested("partitions")
-    return Membership(
-        partitions=tuple(names.read_str() for _ in range(names.length)),
-        partitions_in_job=fields.read_int(),
-        stage=fields.read_int(),
-        batch_size=fields.read_optional_int(),
-        drift_ticks=fields.read_optional_int(),
-        timeout_s=fields.read_int() / 1_000,
-    )

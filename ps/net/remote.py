@@ -1,6 +1,6 @@
 """The client for a shard in another process.
 
-Most calls use gRPC. Pushes and pulls use plain TCP connections: the gRPC call Open returns a port and a single-use
+Most calls use gRPC. Pushes, pulls and window reports use plain TCP connections: the gRPC call Open returns a port and a single-use
 ticket, which the client sends first on that port. The call stays open as long as the connection, to detect a dead peer.
 """
 
@@ -27,25 +27,25 @@ from trilith.base.rpc.grpc_tls import open_channel
 from trilith.base.rpc.listening import raise_open_file_limit
 from trilith.base.rpc.metadata import bearer_metadata
 from trilith.ps.block.codec import decode_block
+from trilith.ps.exchange.frames import write_frame
+from trilith.ps.exchange.messages import decode_window, encode_report
+from trilith.ps.exchange.rounds import LinkedShard
 from trilith.ps.net import connection, messages
 from trilith.ps.net.channel import Channel
+from trilith.ps.net.link import Link
 from trilith.ps.net.messages import TargetShard
-from trilith.ps.net.pushes import RequestStream
-from trilith.ps.net.wire import detach_message
-from trilith.ps.shard.handle import ShardHandle
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
 
-    from trilith.base.arrays import U64
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Arrival, DensePull, PulledWeights, Push, PushReceipt, Rotation
-    from trilith.ps.net.pushes import PendingRequest
+    from trilith.ps.exchange.frames import Frame, Pieces
+    from trilith.ps.messages import Arrival, Rotation
     from trilith.ps.net.selection import Selection
-    from trilith.ps.net.wire import ArrayMessage, Packed
     from trilith.ps.shard.alignment import Report, Window
+    from trilith.ps.shard.handle import PendingCall
     from trilith.ps.stream import Positions
 
 # The transfer of a snapshot fails after this long without progress. That time includes the reader's work on a piece,
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 _BASE_STALL_S = 120.0
 
 
-class RemoteShard(ShardHandle):
+class RemoteShard(LinkedShard):
     """A thread-safe ShardHandle and block source for a remote shard, with its own connections.
 
     Calls raise the shard's errors, TokenRefusedError if the shard belongs to another job, and
@@ -100,68 +100,52 @@ class RemoteShard(ShardHandle):
         self._open: Any = streamed(connection.grpc_method_path(connection.OPEN))
         self._fence: Any = unary(connection.grpc_method_path(connection.FENCE))
         self._positions: Any = unary(connection.grpc_method_path(connection.POSITIONS))
-        self._align: Any = unary(connection.grpc_method_path(connection.ALIGN))
         self._meet: Any = unary(connection.grpc_method_path(connection.MEET))
         self._read: Any = streamed(connection.grpc_method_path(connection.READ))
         self._base: Any = streamed(connection.grpc_method_path(connection.BASE))
 
-        self._lock = threading.Lock()  # held to change `_streams` or `_closed`
-        # The stream "training" carries pushes, and the pulls with dense variables, which must follow them in order.
-        # Other pulls use the stream "rows", so that they do not wait for pushes.
-        self._streams: dict[str, RequestStream] = {}
+        self._lock = threading.Lock()  # held to change `_links`, `_training` or `_closed`
+        self._links: list[Link] = []
+        self._training: Link | None = None
+        # A report may wait at the shard, so it has a link to itself. These links carry none at the moment.
+        self._idle_report_links: list[Link] = []
         self._closed = False
-        self._is_buffering = False
 
-    def begin_pull(
-        self, fids: Mapping[str, U64], *, dense: DensePull
-    ) -> PendingRequest[PulledWeights]:
-        """Start fetching embeddings without waiting for them. Any number of fetches may be in flight."""
-        request = messages.encode_pull_request(fids, dense=dense)
-        stream_name = "training" if dense or self._is_buffering else "rows"
-        return self._send_request(stream_name, request, messages.decode_pull_response)
+    def send_frame(self, frame: Pieces) -> PendingCall[Frame]:
+        """Send pushes and pulls without waiting for the response. The caller must limit the frames in flight."""
+        link = self._training
+        if link is None or link.has_ended:
+            with self._lock:
+                link = self._training = self._usable_link(self._training)
+        return link.send(frame)
 
-    def begin_push(self, push: Push) -> PendingRequest[PushReceipt]:
-        """Send gradients to the shard without waiting. The caller must limit the requests in flight.
-
-        Writable arrays may be reused once this returns. Read-only arrays must never change.
-        """
-        request = messages.encode_push_request(push)
-        return self._send_request("training", request, messages.decode_push_response)
-
-    def start_buffering(self) -> None:
-        """Hold back later pushes and pulls until flush() or a wait for a result, so that they share a round trip."""
-        self._is_buffering = True
-
-    def flush(self) -> None:
-        self._is_buffering = False
-        for stream in list(self._streams.values()):
-            stream.flush()
-
-    def _send_request[T](
-        self, stream_name: str, request: Packed, decode: Callable[[ArrayMessage], T]
-    ) -> PendingRequest[T]:
-        """Queue a request on a stream, and send it unless buffering. A missing or ended stream is opened first."""
+    def align(self, report: Report, wait_s: float) -> Window | None:
+        frame = write_frame([encode_report(report, wait_s)])
         with self._lock:
-            if self._closed:
-                raise self._mark_down("the client's connection to the shard was closed")
-            stream = self._streams.get(stream_name)
-            if stream is None or stream.has_ended:
-                call = self._open(
-                    messages.encode_open_request(self._target_shard), metadata=self._metadata
-                )
-                stream = self._streams[stream_name] = RequestStream(
-                    call,
-                    connect=self._connect,
-                    error_of=self._to_ps_error,
-                    on_response=self._mark_up,
-                    clock=self._clock,
-                    deadline_s=self._deadline_s,
-                )
+            idle = self._idle_report_links
+            link = self._usable_link(idle.pop() if idle else None)
+        response = link.send(frame).result()
+        idle.append(link)
+        return decode_window(response.messages()[0])
 
-        pending = stream.add(detach_message(request), decode)
-        if not self._is_buffering:
-            stream.flush()
-        return pending
+    def _usable_link(self, link: Link | None) -> Link:
+        """Return `link`, or a new one if it is missing or has ended. The caller holds the lock."""
+        if self._closed:
+            raise self._mark_down("the client's connection to the shard was closed")
+        if link is not None and not link.has_ended:
+            return link
+
+        call = self._open(messages.encode_open_request(self._target_shard), metadata=self._metadata)
+        link = Link(
+            call,
+            connect=self._connect,
+            error_of=self._to_ps_error,
+            on_response=self._mark_up,
+            clock=self._clock,
+            deadline_s=self._deadline_s,
+        )
+        self._links = [*(other for other in self._links if not other.has_ended), link]
+        return link
 
     def _connect(self, opened: bytes) -> Channel:
         """Open the TCP connection that the shard has offered in `opened`, its response to the call Open."""
@@ -189,10 +173,6 @@ class RemoteShard(ShardHandle):
         request = messages.encode_meet_request(self._target_shard, arrival, int(wait_s * 1_000))
         return messages.decode_meet_response(self._call_unary(self._meet, request))
 
-    def align(self, report: Report, wait_s: float) -> Window | None:
-        request = messages.encode_align_request(self._target_shard, report, int(wait_s * 1_000))
-        return messages.decode_align_response(self._call_unary(self._align, request))
-
     def read(self, after: Cursor, wait_s: float, selection: Selection | None = None) -> list[Block]:
         """Return the shard's model updates after version `after`, waiting up to `wait_s` for the first.
 
@@ -212,8 +192,8 @@ class RemoteShard(ShardHandle):
         """Close the connection, which fails in-flight calls. Safe to call twice."""
         with self._lock:
             self._closed = True
-        for stream in self._streams.values():
-            stream.close(self._mark_down("the client's connection to the shard was closed"))
+        for link in self._links:
+            link.close(self._mark_down("the client's connection to the shard was closed"))
         self._channel.close()
 
     def _call_unary(self, method: Any, request: bytes) -> bytes:

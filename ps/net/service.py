@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import hmac
-import logging
 from contextlib import closing
 from typing import TYPE_CHECKING
 
 import grpc
 
-from trilith.base.errors import PsError, ShardFaultError
+from trilith.base.errors import PsError
 from trilith.base.rpc.metadata import bearer_token
 from trilith.ps.net import connection, messages
 from trilith.ps.net.channel import Channel
+from trilith.ps.net.frame_service import report_error
 from trilith.ps.net.selection import SelectionCache, apply_selection
-from trilith.ps.net.wire import is_pull
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -22,12 +21,10 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tls import Tls
     from trilith.ps.block.block import Block
     from trilith.ps.net.data import Call, ShardData
+    from trilith.ps.net.frame_server import FrameServer
     from trilith.ps.net.messages import TargetShard
     from trilith.ps.net.selection import Selection
     from trilith.ps.net.stream_port import StreamPort
-    from trilith.ps.net.wire import ArrayMessage, Packed
-
-logger = logging.getLogger(__name__)
 
 # Large enough to amortize per-message overhead, and small enough to overlap sending with encoding.
 _PIECE_BYTES = 2 << 20
@@ -41,7 +38,10 @@ _LONGEST_READ_S = 20.0
 class DataService:
     """A thread-safe gRPC service that forwards calls to a ShardData."""
 
-    def __init__(self, data: ShardData, token: str, tls: Tls | None, port: StreamPort) -> None:
+    def __init__(
+        self, data: ShardData, token: str, tls: Tls | None, port: StreamPort, frames: FrameServer
+    ) -> None:
+        self._frames = frames
         self._data = data
         self._tls = tls
         self._port = port
@@ -58,7 +58,6 @@ class DataService:
                 connection.OPEN: streamed(self.open),
                 connection.FENCE: unary("fence", self.fence),
                 connection.POSITIONS: unary("positions", self.positions),
-                connection.ALIGN: unary("align", self.align),
                 connection.MEET: unary("align", self.meet),
                 connection.READ: streamed(self.read),
                 connection.BASE: streamed(self.base),
@@ -113,49 +112,9 @@ class DataService:
         try:
             with closing(Channel(connected, self._token, self._tls)) as channel:
                 if context.add_callback(channel.interrupt):
-                    self._serve_channel(channel, requested)
-                    # A rejection was just sent. If the call ended now, the client might see that first, and report
-                    # the shard as unavailable. So this read blocks until the client closes the connection.
-                    channel.read(memoryview(bytearray(1)))
+                    self._frames.serve(channel, requested)
         except OSError as error:
             context.abort(grpc.StatusCode.UNAVAILABLE, f"the training connection failed ({error})")
-
-    def _serve_channel(self, channel: Channel, requested: TargetShard) -> None:
-        """Handle bundles of pushes and pulls until a request is rejected. Raises OSError."""
-        is_accepted = True
-        try:
-            while is_accepted:
-                responses, is_accepted = self._handle_requests(channel.receive(), requested)
-                channel.send(responses)
-        except PsError as error:  # the frame is corrupt or too large
-            channel.send([messages.pack_error_response(_report_error("push", error))])
-
-    def _handle_requests(
-        self, requests: list[ArrayMessage], requested: TargetShard
-    ) -> tuple[list[Packed], bool]:
-        """Return the responses in order, and whether all requests were accepted.
-
-        If a request fails, its rejection is the last response, and the later requests are not run.
-        """
-        data = self._data
-        responses: list[Packed] = []
-        for request in requests:
-            call: Call = "pull" if is_pull(request) else "push"
-            try:
-                # A pull changes nothing, so the check of an earlier request in the same frame suffices.
-                is_first_request = not responses
-                if call == "push" or is_first_request:
-                    self._check_target_shard(requested, call)
-                if call == "pull":
-                    fids, dense = messages.decode_pull_request(request)
-                    responses.append(messages.encode_pull_response(data.pull(fids, dense=dense)))
-                else:
-                    receipt = data.push(messages.decode_push_request(request))
-                    responses.append(messages.encode_push_response(receipt))
-            except Exception as error:  # noqa: BLE001  # each is logged, and raised at the other end
-                rejection = messages.pack_error_response(_report_error(call, error))
-                return [*responses, rejection], False
-        return responses, True
 
     def fence(self, request: bytes) -> bytes:
         """Reject future gradient pushes from workers that no longer own the given stream partitions."""
@@ -167,13 +126,6 @@ class DataService:
     def positions(self, request: bytes) -> bytes:
         self._check_target_shard(messages.decode_positions_request(request), "positions")
         return messages.encode_positions_response(self._data.positions())
-
-    def align(self, request: bytes) -> bytes:
-        """Return the event-time window that a worker may train on, waiting up to the request's timeout."""
-        requested, report, wait_ms = messages.decode_align_request(request)
-        self._check_target_shard(requested, "align")
-        wait_s = min(wait_ms / 1_000, _LONGEST_WAIT_S)
-        return messages.encode_align_response(self._data.align(report, wait_s))
 
     def meet(self, request: bytes) -> bytes:
         requested, arrival, wait_ms = messages.decode_meet_request(request)
@@ -252,13 +204,4 @@ def _rechunk_bytes(parts: list[bytes | memoryview]) -> Iterator[bytes]:
 
 
 def _error_response(call: Call, error: Exception) -> bytes:
-    return messages.encode_error_response(_report_error(call, error))
-
-
-def _report_error(call: Call, error: Exception) -> PsError:
-    """Log a failed call, and return the error for its client."""
-    if isinstance(error, PsError):
-        logger.info("%s rejected: %s", call, error)
-        return error
-    logger.error("%s failed", call, exc_info=error)
-    return ShardFaultError(call, f"{type(error).__name__}: {error}")
+    return messages.encode_error_response(report_error(call, error))

@@ -1,4 +1,4 @@
-"""The port on which a shard accepts connections for pushes and pulls (docs/design/rpc.md#frames)."""
+"""The port on which a shard accepts connections for frames (docs/design/rpc.md#frames)."""
 
 from __future__ import annotations
 

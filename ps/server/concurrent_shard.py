@@ -279,6 +279,11 @@ class ConcurrentShard:
         """Record a worker's progress, and return the event-time window that it may train on next, or None."""
         return self._aligner.report(report, wait_s, clock, self._shard.trained)
 
+    @property
+    def alignment_version(self) -> int:
+        """A number that changes whenever a report that got no window may get one."""
+        return self._aligner.version
+
     def fence(self, owners: Mapping[str, int]) -> None:
         """Reject future pushes from replaced workers. Raises NotLeadingError unless this copy is the leader."""
         with self._lock:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -35,8 +36,9 @@ def dense_name_bucket(name: str) -> int:
     return int(fid_buckets(fids)[0])
 
 
+@cache
 def even_shard_map(shards: int) -> U16:
-    """Return each bucket's shard as uint16[1024], in contiguous ranges of nearly equal size.
+    """Return each bucket's shard as uint16[1024], in contiguous ranges of nearly equal size. Do not modify it.
 
     Raises SpecError if the number of shards is out of range.
     """

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.client import route_fids
+from trilith.ps.routing import route_fids
 from trilith.ps.shard.buckets import even_shard_map
 from trilith.serving.errors import (
     BusyError,

@@ -16,6 +16,7 @@ from tests.ps.shards import make_push
 from trilith.cluster.admin import admin_pb2 as admin
 from trilith.ingest import events_pb2 as events
 from trilith.ps.block.block import Cursor
+from trilith.ps.exchange.messages import encode_pull, encode_push
 from trilith.ps.net import connection, messages
 from trilith.serving import predict_pb2 as predict
 from trilith.serving.requests import packed_request, row_wise_request
@@ -87,8 +88,8 @@ _FIDS = {"linear": np.arange(5, dtype=np.uint64), "factors": np.arange(3, dtype=
 # The path of a request that travels as a frame, on a connection of its own.
 FRAME = "frame"
 _FRAMED = (
-    messages.encode_pull_request(_FIDS, dense=True),
-    messages.encode_push_request(make_push(1, 0, 10)),
+    encode_pull(_FIDS, dense=True),
+    encode_push(make_push(1, 0, 10)),
 )
 _SHARD_CALLS = {
     connection.FENCE: messages.encode_fence_request(_ASKED, {"p": 0, "q": 0}),
@@ -116,7 +117,7 @@ def make_fuzzed_request(seed: int, number: int) -> Fuzzed:
     port = rng.choice((*PORTS, "predict"))
     is_gzipped = rng.random() < 0.1
     if port == "data" and rng.random() < 0.4:
-        return Fuzzed(port, FRAME, mutate_frame(rng.choice(_FRAMED), rng), None, is_gzipped=False)
+        return Fuzzed(port, FRAME, mutate_frame([rng.choice(_FRAMED)], rng), None, is_gzipped=False)
     if port == "data":
         method = rng.choice(list(_SHARD_CALLS))
         body = _SHARD_CALLS[method]

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 import msgpack
 from google.protobuf.descriptor import FieldDescriptor
 
-from tests.ps.net.frames import described, with_checksum
-from trilith.ps.net.wire import MessageKind, Packed, encode_message
+from tests.ps.net.frames import described, received, with_checksum
+from trilith.ps.exchange.frames import PRELUDE, Frame, write_frame
+from trilith.ps.net.wire import MessageKind, encode_message
 
 if TYPE_CHECKING:
     import random
@@ -132,10 +133,12 @@ def mutate_header(data: bytes, rng: random.Random) -> bytes:
     return encode_message(MessageKind(kind), head)
 
 
-def mutate_frame(message: Packed, rng: random.Random) -> bytes:
-    """Return a frame with a valid checksum, whose message has another layout, other numbers or other bytes."""
-    description = msgpack.unpackb(msgpack.packb(message[0]))
-    numbers, *arrays = message[1]
+def mutate_frame(messages: list[Any], rng: random.Random) -> bytes:
+    """Return a frame with a valid checksum, whose messages have another layout, other numbers or other bytes."""
+    whole = received(write_frame(messages))
+    layout = Frame(whole).layout
+    description = msgpack.unpackb(whole[PRELUDE.size :][: PRELUDE.unpack_from(whole)[2]])
+    numbers = bytes(whole[len(layout.prefix) : layout.rows_at])
     match rng.randrange(4):
         case 0:
             _change_fields(description, rng)
@@ -143,15 +146,14 @@ def mutate_frame(message: Packed, rng: random.Random) -> bytes:
             at = 8 * rng.randrange(len(numbers) // 8)
             odd = rng.choice((*_WHOLE, rng.randrange(64))) * rng.choice((1, 1, -1))
             numbers = numbers[:at] + struct.pack("<Q", odd % (1 << 64)) + numbers[at + 8 :]
-        case 2:  # swapping two dimensions keeps the size of an array
+        case 2 if len(numbers) > 8:  # swap two numbers
             at = 8 * rng.randrange(len(numbers) // 8 - 1)
             numbers = (
                 numbers[:at] + numbers[at + 8 : at + 16] + numbers[at : at + 8] + numbers[at + 16 :]
             )
         case _:
-            whole = described(description, b"".join(message[1]))
-            return with_checksum(mutate_bytes(whole, rng))
-    return with_checksum(described(description, b"".join((numbers, *arrays))))
+            return with_checksum(mutate_bytes(bytes(whole), rng))
+    return described(description, numbers + whole[layout.rows_at :])
 
 
 def _change_fields(head: list[Any], rng: random.Random) -> None:

@@ -19,12 +19,13 @@ import pytest
 from tests.faults import fuzzed_ports
 from tests.faults.fuzzed_requests import FRAME, PORTS, Fuzzed, make_fuzzed_request
 from tests.processes import Forked, is_running
-from tests.ps.net.served import TOKEN, ticketed_connection
+from tests.ps.net.served import TOKEN, exchange, ticketed_connection
 from tests.seeds import seed_of
 from trilith.base.errors import CorruptMessageError, ShardFaultError
 from trilith.base.rpc.metadata import bearer_metadata
+from trilith.ps.exchange.errors import deserialize_error
+from trilith.ps.exchange.frames import Frame
 from trilith.ps.net.channel import Channel
-from trilith.ps.net.grpc_errors import deserialize_error
 from trilith.ps.net.wire import Message, MessageKind
 
 if TYPE_CHECKING:
@@ -74,8 +75,7 @@ class Caller:
             ticketed_connection(self._data) as connected,
             closing(Channel(connected, TOKEN.encode(), None, "127.0.0.1")) as channel,
         ):
-            channel.write(frame)
-            rejection = channel.receive()[-1].labels
+            rejection = Frame(exchange(channel, frame)).layout.messages[-1].labels
         assert ShardFaultError.__name__ not in rejection, rejection
         self.outcomes[f"data frame{' refused' * bool(rejection)}"] += 1
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from trilith.ps.net import messages
+from tests.ps.net.frames import round_trip
+from trilith.ps.exchange import messages
 from trilith.ps.shard.alignment import Aligner, Membership, Report, TrainedProgress, Window
 
 TIMEOUT_S = 15.0
@@ -221,11 +222,9 @@ def test_no_batch_reads_updates_from_a_later_event_time_under_any_schedule(seed)
     ],
 )
 def test_reports_and_windows_round_trip_through_serialization(report):
-    requested = messages.TargetShard(0, 2, 5)
-    assert messages.decode_align_request(messages.encode_align_request(requested, report, 9)) == (
-        requested,
+    assert messages.decode_report(round_trip(messages.encode_report(report, 0.25))) == (
         report,
-        9,
+        0.25,
     )
     for window in (None, Window(-1), Window(8, 16, has_barrier=True, is_behind=True)):
-        assert messages.decode_align_response(messages.encode_align_response(window)) == window
+        assert messages.decode_window(round_trip(messages.encode_window(window))) == window

@@ -11,8 +11,8 @@ from tests.ps.net.frames import round_trip
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
 from trilith.ps.dense.store import DenseStore
+from trilith.ps.exchange import messages
 from trilith.ps.messages import Origin, Push, RowGradients
-from trilith.ps.net import messages
 from trilith.ps.optimizers import AdaGrad, Adam, FtrlProximal, Kalman, RunningMean, Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.delay import correct_stale_gradients, row_dot_products
@@ -130,6 +130,6 @@ def test_delayed_push_round_trips_through_serialization():
         np.arange(3, dtype=np.uint64), grads, np.ones(3, np.uint32), np.float32([1, 2, 3])
     )
     push = Push((Span("p", 0, 1),), 0, rows={"t": rows}, origin=Origin((7,), 0.25, FIELDS))
-    found = messages.decode_push_request(round_trip(messages.encode_push_request(push)))
+    found = messages.decode_push(round_trip(messages.encode_push(push)))
     assert found.origin == push.origin
     assert found.rows["t"].projections.tolist() == [1, 2, 3]

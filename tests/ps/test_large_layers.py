@@ -5,10 +5,12 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from tests.ps.net.frames import decoded, round_trip
+from tests.ps.net.loopback import LoopbackShard
 from trilith.ps.client import RoutingClient
 from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.exchange import messages
 from trilith.ps.messages import STEP_SCALES, Push
-from trilith.ps.net import messages, wire
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.shard.shard import Shard, ShardSpec
@@ -25,14 +27,6 @@ SPEC = ShardSpec("m", (), DENSE)
 
 def push_of(**dense):
     return Push((Span("p", 0, 1),), 0, dense=dense)
-
-
-def decoded(pieces):
-    frame = memoryview(b"".join(pieces))
-    size, checksum = wire.read_size_and_checksum(frame[: wire.FRAME.size])
-    assert size == len(frame) - wire.FRAME.size
-    [message] = wire.split_messages(frame[wire.FRAME.size :], checksum, {})
-    return message
 
 
 @pytest.mark.parametrize(("mode", "shared"), [(True, []), ("views", ["large"])])
@@ -57,8 +51,7 @@ def test_a_pull_can_omit_large_layers_whose_every_weight_then_trains(shards):
     ("mode", "expected"), [(False, False), ("views", True), ("small", "small")]
 )
 def test_a_remote_shard_is_never_asked_for_views(mode, expected):
-    pieces = wire.frame_messages([messages.encode_pull_request({}, dense=mode)], {})
-    assert messages.decode_pull_request(decoded(pieces)) == ({}, expected)
+    assert messages.decode_pull(round_trip(messages.encode_pull({}, dense=mode))) == ({}, expected)
 
 
 @pytest.mark.parametrize("is_writable", [False, True])
@@ -66,10 +59,11 @@ def test_a_large_gradient_is_copied_only_if_its_owner_may_reuse_it(is_writable):
     large = np.random.default_rng(0).random(SHAPE, np.float32)
     large.flags.writeable = is_writable
     small = np.ones(3, np.float32)
-    request = wire.detach_message(messages.encode_push_request(push_of(large=large, small=small)))
+    shard = LoopbackShard(Shard(SPEC))
+    shard.begin_push(push_of(large=large, small=small))
     small[:] = 0
-    pieces = wire.frame_messages([request], {})
+    [pieces] = shard.frames
     assert any(np.shares_memory(large, piece) for piece in pieces) != is_writable
-    received = messages.decode_push_request(decoded(pieces)).dense
+    received = messages.decode_push(*decoded(pieces)).dense
     np.testing.assert_array_equal(received["large"], large)
     assert received["small"].tolist() == [1, 1, 1]

@@ -5,11 +5,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from tests.ps.test_large_layers import decoded
+from tests.ps.net.frames import round_trip
 from trilith.base.errors import PositionGapError, ShapeError, StaleGenerationError
 from trilith.ps.dense.spec import DenseSpec
+from trilith.ps.exchange import messages
 from trilith.ps.messages import LayerUpdate, Push
-from trilith.ps.net import messages, wire
 from trilith.ps.optimizers import Sgd
 from trilith.ps.shard.layer_sync import Layers
 from trilith.ps.shard.shard import Shard, ShardSpec
@@ -118,14 +118,14 @@ def test_no_reader_gets_layers_that_lag(shard):
     [("no_layers", ["statistic"], None), ("layers", ["layer"], None), ("layer_lag", [], {"p": 1})],
 )
 def test_the_pulls_of_a_keeping_worker_cross_the_network(shard, mode, keys, lag):
-    request = decoded(wire.frame_messages([messages.encode_pull_request({}, dense=mode)], {}))
-    fids, dense = messages.decode_pull_request(request)
-    response = messages.encode_pull_response(shard.begin_pull(fids, dense=dense).result())
-    pulled = messages.decode_pull_response(decoded(wire.frame_messages([response], {})))
+    request = round_trip(messages.encode_pull({}, dense=mode))
+    fids, dense = messages.decode_pull(request)
+    response = messages.encode_pulled(shard.begin_pull(fids, dense=dense).result())
+    pulled = messages.decode_pulled(round_trip(response))
     assert (list(pulled.dense), pulled.layer_lag, pulled.versions) == (keys, lag, (3,))
 
 
 @pytest.mark.parametrize("push", [batch(0), withheld(0), publication(0, 1)])
 def test_the_kind_of_a_push_crosses_the_network(push):
-    message = decoded(wire.frame_messages([messages.encode_push_request(push)], {}))
-    assert messages.decode_push_request(message).layers is push.layers
+    message = round_trip(messages.encode_push(push))
+    assert messages.decode_push(message).layers is push.layers

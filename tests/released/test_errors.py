@@ -10,6 +10,7 @@ from tests.base.test_errors import every_class
 from trilith import TrilithError
 from trilith.cli.admin.exit_codes import exit_code_for as admin_exit_code
 from trilith.cli.exit_codes import exit_on_error
+from trilith.ps.exchange.errors import deserialize_error, serialize_error
 from trilith.ps.net import grpc_errors
 
 TABLE = Path(__file__).with_name("errors.csv").read_text().splitlines()
@@ -45,6 +46,6 @@ def test_server_errors_keep_their_statuses_and_names(classes):
             error = classes[name].__new__(classes[name], "message")
             assert admin_exit_code(error) == int(row["admin_exit_code"]), name
             assert grpc_errors.grpc_status_code(error).name == row["grpc_status"], name
-            assert grpc_errors.serialize_error(error)[0] == row["sent_as"]
-            without_details = grpc_errors.deserialize_error(row["sent_as"], "message", None)
+            assert serialize_error(error)[0] == row["sent_as"]
+            without_details = deserialize_error(row["sent_as"], "message", None)
             assert type(without_details).__name__ in released_bases(name)

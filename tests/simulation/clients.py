@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from tests.ps.net.frames import received
+from tests.simulation import threads
 from trilith.base.errors import JobBusyError, ShardUnavailableError
+from trilith.ps.exchange.frames import Frame, Kind, write_frame
+from trilith.ps.exchange.messages import decode_window, encode_report, open_response
+from trilith.ps.exchange.rounds import LinkedShard
+from trilith.ps.net.frame_service import FrameService
+from trilith.ps.net.messages import TargetShard
 from trilith.ps.net.selection import Selection, apply_selection
 
 if TYPE_CHECKING:
@@ -12,9 +20,9 @@ if TYPE_CHECKING:
 
     from tests.simulation.cluster import Cluster, Instance
     from tests.simulation.network import Call
-    from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
-    from trilith.ps.messages import Arrival, Push, PushReceipt, Rotation
+    from trilith.ps.exchange.frames import Pieces
+    from trilith.ps.messages import Arrival, Rotation
     from trilith.ps.net.data import Call as DataCall
     from trilith.ps.server.shard_server import ShardServer
     from trilith.ps.shard.alignment import Report, Window
@@ -26,6 +34,8 @@ _COMMAND_S = {"hello": 3.0, "step_down": 15.0, "save": 120.0}
 _OTHER_COMMANDS_S = 60.0
 _DATA_S = 10.0
 _HEARTBEAT_S = 2.5
+# The simulated clock must advance, whatever the rounding.
+_SHORTEST_WAIT_S = 0.001
 
 
 class ShardPortClient:
@@ -49,7 +59,26 @@ class ShardPortClient:
         return call
 
 
-class ShardClient:
+class FramePort:
+    """A shard server's FrameService. A lock stands in for the one thread of a FrameServer."""
+
+    def __init__(self, server: ShardServer, cluster: Cluster) -> None:
+        self._service = FrameService(server, cluster.scheduler)
+        self._lock = threads.Lock()
+
+    def exchange(self, target: TargetShard, frame: memoryview) -> Frame:
+        response = threads.Future()
+        with self._lock:
+            self._service.serve(SimpleNamespace(target=target, respond=response.finish), frame)
+        while not response.done():
+            with self._lock:
+                left_s = self._service.end_overdue_waits()
+            if left_s is not None:
+                response.wait(max(left_s, _SHORTEST_WAIT_S))
+        return open_response(received(response.result()))
+
+
+class ShardClient(LinkedShard):
     """A ShardHandle and a BlockSource for one address. It mirrors ps.net.remote.RemoteShard."""
 
     def __init__(
@@ -57,30 +86,24 @@ class ShardClient:
     ) -> None:
         self._cluster = cluster
         self._address = address
-        self._shard, self._shards, self._generation = shard, shards, generation
+        self._target = TargetShard(shard, shards, generation)
         self._in_flight: list[Call] = []
-        self._last_push: Call | None = None
+        self._last_frame: Call | None = None
         self._is_closed = False
 
-    def pull(self, fids: Mapping[str, U64]) -> dict[str, F32]:
-        return dict(self.begin_pull(fids, dense=False).result().rows)
-
-    def pull_dense(self) -> dict[str, F32]:
-        return dict(self.begin_pull({}, dense=True).result().dense)
-
-    def push(self, push: Push) -> PushReceipt:
-        return self.begin_push(push).result()
-
-    def begin_pull(self, fids: Mapping[str, U64], *, dense: bool) -> Call:
-        before = self._last_push
-        after = before if dense and before is not None and not before.done() else None
-        return self._send("pull", lambda server: server.pull(fids, dense=dense), after=after)
-
-    def begin_push(self, push: Push) -> Call:
-        before = self._last_push
+    def send_frame(self, frame: Pieces) -> Call:
+        data = received(frame)
+        has_push = any(message.kind == Kind.PUSH for message in Frame(data).layout.messages)
+        before = self._last_frame
         after = None if before is None or before.done() else before
-        self._last_push = self._send("push", lambda server: server.push(push), after=after)
-        return self._last_push
+        self._last_frame = self._send_frame("push" if has_push else "pull", data, after=after)
+        return self._last_frame
+
+    def _send_frame(
+        self, name: DataCall, data: memoryview, wait_s: float = 0.0, after: Call | None = None
+    ) -> Call:
+        port = self._cluster.frame_ports[self._address]
+        return self._send(name, lambda _: port.exchange(self._target, data), wait_s, after)
 
     def fence(self, owners: Mapping[str, int]) -> None:
         self._send("fence", lambda server: server.fence(owners)).result()
@@ -89,7 +112,8 @@ class ShardClient:
         return self._send("align", lambda server: server.meet(arrival, wait_s), wait_s).result()
 
     def align(self, report: Report, wait_s: float) -> Window | None:
-        return self._send("align", lambda server: server.align(report, wait_s), wait_s).result()
+        data = received(write_frame([encode_report(report, wait_s)]))
+        return decode_window(self._send_frame("align", data, wait_s).result().messages()[0])
 
     def positions(self) -> Positions:
         return self._send("positions", lambda server: server.positions()).result()
@@ -115,13 +139,14 @@ class ShardClient:
         wait_s: float = 0.0,
         after: Call | None = None,
     ) -> Call:
-        where = f"shard {self._shard} at {self._address}"
+        where = f"shard {self._target.shard} at {self._address}"
         if self._is_closed:
             raise ShardUnavailableError(where, "this handle was closed")
         process, server = self._cluster.servers[self._address]
 
         def handle() -> Any:
-            server.check_can_serve(self._shard, self._shards, name, self._generation)
+            shard, shards, generation = self._target
+            server.check_can_serve(shard, shards, name, generation)
             return do(server)
 
         call = self._cluster.network.send(where, process, name, handle, _DATA_S + wait_s, after)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 from tests.simulation.challenger import Challenger
-from tests.simulation.clients import CoordinatorClient, ShardClient, ShardPortClient
+from tests.simulation.clients import CoordinatorClient, FramePort, ShardClient, ShardPortClient
 from tests.simulation.environment import simulation
 from tests.simulation.fleet import Fleet
 from tests.simulation.guard import ScriptedGuard, settings_of
@@ -134,6 +134,7 @@ class Cluster:
         self.messages: list[str] = []
         self.processes: list[Process] = []
         self.servers: dict[str, tuple[Process, ShardServer]] = {}
+        self.frame_ports: dict[str, FramePort] = {}
         self.drains: Drains | None = None
         self.has_room = True
         self.has_bad_data = False
@@ -308,6 +309,7 @@ class Cluster:
         )
         server.address = process.name
         self.servers[server.address] = process, server
+        self.frame_ports[server.address] = FramePort(server, self)
         if not self.setup.is_local:
             UnattendedEpochs(server, self.setup.sync_interval_s)
         instance.fill(server, server.process)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from tests.ps.net.frames import decoded
 from tests.simulation.clients import CoordinatorClient, ShardClient
 from tests.simulation.layers import LayerChecker
 from tests.simulation.removals import Removals
@@ -29,6 +30,8 @@ from trilith.cluster.coordinator.checkpointing import barrier
 from trilith.cluster.coordinator.heartbeats import HeartbeatHandler
 from trilith.cluster.coordinator.operations import rollback
 from trilith.cluster.coordinator.state.leaders import LeaderRegistry
+from trilith.ps.exchange.frames import Kind, Pieces
+from trilith.ps.exchange.messages import decode_push
 from trilith.ps.server import concurrent_shard
 from trilith.ps.server.concurrent_shard import ConcurrentShard
 from trilith.ps.shard.shard import Shard
@@ -257,7 +260,7 @@ class Checker:
         ]
         self._barrier = job, number, workers
 
-    def on_send(self, _: ShardClient, push: Push) -> None:
+    def on_send(self, _: ShardClient, frame: Pieces) -> None:
         """Behind a barrier, a worker may only send what some shard has already."""
         coordinator, scheduler = self._cluster.coordinator, self._scheduler
         if self._barrier is None or coordinator is None:
@@ -267,7 +270,8 @@ class Checker:
             job is coordinator.job and job.barrier._request_count and job.barrier._number == number
         )
         if is_raised and scheduler.current.process in workers:
-            for span in push.spans:
+            pushes = [decode_push(sent) for sent in decoded(frame) if sent.kind == Kind.PUSH]
+            for span in (span for push in pushes for span in push.spans):
                 if span.end > self._furthest[span.partition]:
                     scheduler.fail(BARRIER, f"a worker trains on {span} behind barrier {number}")
 
@@ -335,7 +339,7 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, ConcurrentShard, "fence", checker.on_fence)
         _observe(patch, LeaderRegistry, "_set_leaders", checker.on_routing)
         _observe(patch, barrier, "_wait_until_paused", checker.on_barrier)
-        _observe(patch, ShardClient, "begin_push", checker.on_send)
+        _observe(patch, ShardClient, "send_frame", checker.on_send)
         _observe(patch, Shard, "begin_seal", checker.layers.on_seal)
         _observe(patch, Shard, "snapshot_header", checker.layers.on_seal)
         _observe(patch, Shard, "push", checker.layers.on_push)

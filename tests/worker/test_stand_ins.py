@@ -16,9 +16,9 @@ from trilith.base.clock import ManualClock
 from trilith.model.batch import Lookup
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.client import RoutingClient
+from trilith.ps.exchange import messages
 from trilith.ps.kernels.pull import INITIAL_ROW, STORED_ROW, ZERO_ROW
 from trilith.ps.messages import Origin, Push, RowGradients, StateUpdate
-from trilith.ps.net import messages
 from trilith.ps.optimizers import Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.shard.buckets import specs_by_shard
@@ -61,7 +61,7 @@ class Job:
     def send(self, at_s, origin=None, **parts):
         push = Push((Span("p", self.offset, self.offset + 1),), at_s * 10**6, **parts)
         self.offset += 1
-        received = messages.decode_push_request(round_trip(messages.encode_push_request(push)))
+        received = messages.decode_push(round_trip(messages.encode_push(push)))
         self.client.push(replace(received, origin=origin))
 
     def delete(self):

@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.client import collect_results
 from trilith.ps.dense.slices import parse_slice_key, variable_name
 from trilith.ps.messages import BATCH_SHARE, STEP_SCALES, LayerUpdate, Push
+from trilith.ps.shard.handle import collect_results
 from trilith.ps.stream import Span, is_next_batch
 
 if TYPE_CHECKING:

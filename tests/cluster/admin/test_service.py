@@ -54,7 +54,7 @@ from trilith.cluster.admin.errors import (
 from trilith.cluster.admin.server import SERVICE, AdminServer
 from trilith.cluster.admin.service import MOST_OPERATIONS
 from trilith.job.schema.operator_sections import AdminSection
-from trilith.ps.net.grpc_errors import KINDS
+from trilith.ps.exchange.errors import KINDS
 from trilith.ps.store.records.serving_record import ModelSource
 
 pytestmark = pytest.mark.system

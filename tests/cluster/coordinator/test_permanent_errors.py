@@ -25,7 +25,7 @@ from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
 from trilith.cluster.coordinator.shards.leadership import LeaderElector
 from trilith.cluster.coordinator.shards.standbys import Standbys
 from trilith.cluster.coordinator.status import standby_faults
-from trilith.ps.net.grpc_errors import deserialize_error, serialize_error
+from trilith.ps.exchange.errors import deserialize_error, serialize_error
 from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.store.names import block_name
 

@@ -1,42 +1,43 @@
-"""Pass array messages through their bytes, and forge frames with a valid checksum."""
-
-from __future__ import annotations
+"""Pass messages through the bytes of a frame, and forge frames with a valid checksum."""
 
 import struct
 
 import msgpack
-import xxhash
 
-from trilith.base.errors import CorruptMessageError
-from trilith.ps.net import wire
+from trilith.ps.exchange.frames import PRELUDE, Frame, seal, write_frame
 
 
-def frame_of(*messages: wire.Packed) -> bytes:
-    """Return the first frame of a connection."""
-    return b"".join(wire.frame_messages(messages, {}))
+def received(pieces):
+    """Return a frame's bytes as a channel delivers them."""
+    return memoryview(bytearray().join(pieces))
 
 
-def decoded(
-    frame: bytes, layouts: dict[int, wire.MessageLayout] | None = None
-) -> list[wire.ArrayMessage]:
-    """Decode a frame as a channel does. A channel would wait for missing bytes instead."""
-    head, body = frame[: wire.FRAME.size], memoryview(bytearray(frame[wire.FRAME.size :]))
-    size, checksum = wire.read_size_and_checksum(memoryview(head))
-    if len(body) < size:
-        raise CorruptMessageError("the frame is incomplete")
-    return wire.split_messages(body[:size], checksum, {} if layouts is None else layouts)
+def decoded(pieces):
+    return Frame(received(pieces)).messages()
 
 
-def round_trip(message: wire.Packed) -> wire.ArrayMessage:
-    [found] = decoded(frame_of(message))
+def round_trip(message):
+    [found] = decoded(write_frame([message]))
     return found
 
 
-def with_checksum(body: bytes) -> bytes:
-    return wire.FRAME.pack(len(body), xxhash.xxh3_64_intdigest(body)) + body
+def with_checksum(frame):
+    """Return a frame of any content whose size and checksum are right."""
+    [sealed] = seal([bytearray(frame).ljust(PRELUDE.size + 1, b"\0")])
+    return bytes(sealed)
 
 
-def described(description: object, rest: bytes, number: int = 0) -> bytes:
-    """Return the bytes of a message with any description."""
+def described(description, rest):
+    """Return a frame with any description, followed by `rest`."""
     packed = msgpack.packb(description)
-    return struct.pack("<II", number, len(packed)) + packed + bytes(-len(packed) % 8) + rest
+    return with_checksum(PRELUDE.pack(0, 0, len(packed)) + padded(packed) + rest)
+
+
+def dense_part(entries, values):
+    """Return the last part of a frame, with any head."""
+    packed = msgpack.packb(entries)
+    return struct.pack("<Q", len(packed)) + padded(packed) + values
+
+
+def padded(data):
+    return data + bytes(-len(data) % 8)

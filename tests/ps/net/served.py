@@ -136,6 +136,17 @@ def ticketed_connection(address: str, tls: Tls | None = None) -> Iterator[socket
             yield connected
 
 
+def exchange(channel, data):
+    """Send any bytes, and return the frame that the shard responds with."""
+    is_sent = channel.send([data])
+    while not is_sent:
+        assert channel.wait(DEADLINE_S, to_send=True)
+        is_sent = channel.send_rest()
+    while (response := channel.receive()) is None:
+        assert channel.wait(DEADLINE_S, to_send=False)
+    return response
+
+
 EVERYTHING = {
     name: np.arange(120, dtype=np.uint64)
     | (np.arange(120, dtype=np.uint64) % np.uint64(2) << np.uint64(48))

@@ -20,6 +20,7 @@ from tests.ps.net.served import (
     DEADLINE_S,
     TOKEN,
     ConcurrentShard,
+    exchange,
     remote,
     serve,
     ticketed_connection,
@@ -27,7 +28,9 @@ from tests.ps.net.served import (
 from tests.ps.shards import make_push, make_shard
 from trilith.base.clock import SystemClock
 from trilith.base.errors import CorruptMessageError, ShapeError
-from trilith.ps.net import connection, messages, stream_port, wire
+from trilith.ps.exchange import frames
+from trilith.ps.exchange.messages import encode_push, open_response
+from trilith.ps.net import connection, stream_port
 from trilith.ps.net.access import DataAccess
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.data_server import ShardDataServer
@@ -98,7 +101,7 @@ def test_unauthenticated_decompression_bomb_uses_no_memory() -> None:
 def test_oversized_message_is_rejected_without_crashing_the_shard(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(wire, "MOST_BYTES", 100_000)
+    monkeypatch.setattr(frames, "MOST_BYTES", 100_000)
     with serve(ConcurrentShard(make_shard())) as server, closing(remote(server)) as handle:
         for count in (100_000, 10_000):  # the request is too large, and then only the response
             with pytest.raises(ShapeError, match="use smaller batches"):
@@ -159,17 +162,16 @@ def test_connection_with_a_ticket_still_needs_the_token_and_certificate(held, la
         suppress(OSError),
         closing(Channel(connected, token.encode(), own, "127.0.0.1")) as channel,
     ):
-        channel.send([messages.encode_push_request(make_push(1, 0, 10))])
-        channel.read(memoryview(bytearray(wire.FRAME.size)))
+        exchange(channel, *frames.write_frame([encode_push(make_push(1, 0, 10))]))
     assert len(held.pushed) == (lacks == "nothing")
 
 
-@pytest.mark.parametrize("size", [0, connection.MOST_BYTES + 1])
+@pytest.mark.parametrize("size", [0, frames.MOST_BYTES + 1])
 def test_the_size_of_a_frame_is_checked_before_its_body_is_read(server, size) -> None:
     with (
         ticketed_connection(server.address) as connected,
         closing(Channel(connected, TOKEN.encode(), None, "127.0.0.1")) as channel,
     ):
-        channel.write(wire.FRAME.pack(size, 0))
-        with pytest.raises(CorruptMessageError, match=f"declares {size:,} bytes"):
-            messages.decode_push_response(*channel.receive())
+        response = exchange(channel, frames.PRELUDE.pack(size, 0, 0))
+    with pytest.raises(CorruptMessageError, match=f"declares {size:,} bytes"):
+        open_response(response)

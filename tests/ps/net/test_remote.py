@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.ps.net.frames import decoded
 from tests.ps.net.served import (
     DEADLINE_S,
     EVERYTHING,
@@ -34,10 +35,8 @@ from trilith.base.errors import (
 )
 from trilith.ps.client import RoutingClient
 from trilith.ps.messages import Push, RowGradients
-from trilith.ps.net import wire
 from trilith.ps.net.access import DataAccess
 from trilith.ps.net.data_server import ShardDataServer
-from trilith.ps.net.wire import split_messages
 from trilith.ps.shard.buckets import specs_by_shard
 from trilith.ps.shard.shard import Shard
 from trilith.ps.stream import Span
@@ -150,27 +149,11 @@ def test_a_push_of_several_partitions_arrives_whole(
     assert handle.positions() == {"p": 10, "q/ä": 3}
 
 
-def test_pulls_are_served_while_pushes_are_blocked(
-    held: ConcurrentShard, handle: RemoteShard
-) -> None:
-    held.gate.clear()
-    push = handle.begin_push(make_push(1, 0, 10))
-    assert handle.pull(EVERYTHING)["linear"].shape == (120, 1)
-    held.gate.set()
-    assert push.result().applied
-
-
 def test_a_bundled_pull_shares_the_round_trip_of_a_push_and_sees_its_result(
     handle, monkeypatch
 ) -> None:
-    bundles = []
-
-    def recorded(*frame):
-        bundles.append(split_messages(*frame))
-        return bundles[-1]
-
-    handle.pull_dense()  # a new connection sends whatever is queued
-    monkeypatch.setattr(wire, "split_messages", recorded)
+    frames, send = [], handle.send_frame
+    monkeypatch.setattr(handle, "send_frame", lambda frame: frames.append(frame) or send(frame))
     client, expected = RoutingClient([handle]), make_shard()
     with client.coalesce_requests():
         push = client.begin_push(make_push(1, 0, 10))
@@ -180,16 +163,18 @@ def test_a_bundled_pull_shares_the_round_trip_of_a_push_and_sees_its_result(
     with client.coalesce_requests():
         alone = client.begin_push(make_push(1, 10, 20))
     assert alone.result().applied
-    assert [len(bundle) for bundle in bundles] == [2, 2, 1, 1]  # requests, then responses
+    assert [len(decoded(frame)) for frame in frames] == [2, 1]
 
 
-def test_a_push_is_acknowledged_even_if_the_pull_in_its_bundle_is_rejected(handle) -> None:
-    handle.start_buffering()
-    push = handle.begin_push(make_push(1, 0, 10))
-    with pytest.raises(UnknownTableError):
-        handle.begin_pull({"nobody": EVERYTHING["linear"]}, dense=True).result()
-    assert push.result().applied
+def test_a_rejection_fails_its_whole_frame_but_leaves_the_shard_available(handle) -> None:
+    with RoutingClient([handle]).coalesce_requests():
+        push = handle.begin_push(make_push(1, 0, 10))
+        pull = handle.begin_pull({"nobody": EVERYTHING["linear"]}, dense=True)
+    for call in (push, pull):
+        with pytest.raises(UnknownTableError):
+            call.result()
     assert not handle.is_unavailable
+    assert not handle.push(make_push(1, 0, 10)).applied
 
 
 @pytest.mark.parametrize("encrypt", [False, True])

@@ -97,7 +97,7 @@ def test_a_response_that_arrived_in_time_can_be_collected_after_the_deadline(ser
     with closing(RemoteShard(server.address, 0, 1, token=TOKEN, clock=late)) as handle:
         handle.pull_dense()
         push = handle.begin_push(make_push(1, 0, 10))
-        until(push.stream._channel.is_readable, "the response arrives")
+        until(lambda: handle._training._channel.wait(0, to_send=False), "the response arrives")
         late.monotonic_s = lambda: clock.monotonic_s() + 3_600
         assert push.result().applied
 
@@ -117,7 +117,7 @@ def test_a_silent_shard_gets_no_more_time_after_the_deadline(held, monkeypatch, 
         )
         with closing(handle):
             push = handle.begin_push(make_push(1, 0, 10))
-            until(lambda: hangs_in == "open" or (held.requested and not push.stream._is_busy))
+            until(lambda: hangs_in == "open" or held.requested)
             late.monotonic_s = lambda: clock.monotonic_s() + DEADLINE_S
             begin_s = clock.monotonic_s()
             with pytest.raises(ShardUnavailableError, match="no response within"):
@@ -128,19 +128,17 @@ def test_a_silent_shard_gets_no_more_time_after_the_deadline(held, monkeypatch, 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="needs TCP_KEEPIDLE")
 def test_an_idle_connection_sends_keepalives_before_a_firewall_drops_it(handle) -> None:
-    pull = handle.begin_pull({}, dense=True)
-    pull.result()
-    connected = pull.stream._channel._socket
+    handle.pull_dense()
+    connected = handle._training._channel._socket
     assert connected.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
     assert connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) < 4 * 60
 
 
 def test_a_connection_that_the_shard_lost_is_reported_with_the_reason(handle) -> None:
-    pull = handle.begin_pull({}, dense=True)
-    pull.result()
-    pull.stream._channel.interrupt()
-    until(lambda: pull.stream.has_ended, "the shard ends the call")
-    assert "the other end closed the connection" in str(pull.stream._error)
+    handle.pull_dense()
+    handle._training._channel.interrupt()
+    until(lambda: handle._training.has_ended, "the shard ends the call")
+    assert "the other end closed the connection" in str(handle._training._error)
     assert handle.push(make_push(1, 0, 10)).applied
 
 
@@ -260,7 +258,7 @@ def test_a_worker_stops_connecting_once_the_leader_is_replaced() -> None:
         with connections.cancelable_handles([leader]) as (handle,):
             pull = handle.begin_pull(EVERYTHING, dense=True)
             connections.close_replaced_leaders(RoutingTable((1, 1), (leader,)))
-            assert pull.outcome is None
+            assert not handle._training.has_ended
             connections.close_replaced_leaders(RoutingTable((1, 2), (None,)))
             with pytest.raises(ShardUnavailableError, match="closed"):
                 pull.result()

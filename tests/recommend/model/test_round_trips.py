@@ -5,7 +5,6 @@ import pytest
 
 import trilith
 from trilith.ps.client import RoutingClient
-from trilith.recommend.training import recommender_learner
 
 pytestmark = pytest.mark.system
 
@@ -41,7 +40,9 @@ def test_prefetching_saves_round_trips_and_changes_no_weight(monkeypatch, keys, 
         monkeypatch.setattr(RoutingClient, method.__name__, call)
 
     wanted, calls = train(), []
-    monkeypatch.setattr(recommender_learner, "BundlingShard", object)  # any shard is now remote
+    monkeypatch.setattr(
+        RoutingClient, "is_remote", property(lambda _: True, lambda *_: None), False
+    )
     record(RoutingClient.begin_pull)
     record(RoutingClient.begin_push)
     assert train() == wanted

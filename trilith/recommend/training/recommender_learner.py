@@ -22,7 +22,6 @@ from trilith.model.labeling.sample_weights import scale_sample_weights
 from trilith.model.loss import LOGISTIC
 from trilith.model.record_kinds import Effect, Kind
 from trilith.ps.messages import Origin, RowGradients, StateUpdate
-from trilith.ps.shard.handle import BundlingShard
 from trilith.ps.state.names import untruncated_name_mask
 from trilith.recommend.model.clicks import CLICKS
 from trilith.recommend.model.contexts import context_fids
@@ -97,7 +96,7 @@ class PushPlanner:
 
         self._client = client
         self._k = context.top_k
-        self._is_remote = any(isinstance(shard, BundlingShard) for shard in client.shards)
+        self._is_remote = client.is_remote
         # The top-k hits of the popularity baseline so far, for each half-life.
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         # The names of the items that check_catalog() has warned about.
