@@ -30,6 +30,7 @@ NAMES = (
     "table",
     "table_growth",
     "eviction",
+    "peers.shard",
     "train",
     "quality",
     "sources",
