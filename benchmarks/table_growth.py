@@ -86,7 +86,7 @@ def main() -> None:
     )
     for size in millions:
         calls_s += grow(table, size * 1_000_000)
-        own = table._rows  # noqa: SLF001  # a copy of the rows would not fit beside them
+        own = table.rows  # a copy of the rows would not fit beside them
         plain = own.arrays.words[: len(table) * own.layout.stride].reshape(len(table), -1)
         found = (*costs(table, plain, rng, _CALLS), median(calls_s[-_CALLS:]) / CALL_KEYS)
         for kind, cost_s in zip(_KINDS, found, strict=True):

@@ -184,7 +184,7 @@ class AdmissionFilter:
     def advance_clock(self, now_s: int) -> None:
         """Advance the filter's event time. Called once per push; earlier times are ignored."""
         clock = self._clock
-        if now_s <= clock[sketch.NOW_S]:
+        if now_s <= clock.item(sketch.NOW_S):
             return
         is_first_time = clock[sketch.NOW_S] == 0
         clock[sketch.NOW_S] = now_s

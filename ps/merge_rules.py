@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 import numpy as np
 
@@ -19,6 +19,22 @@ if TYPE_CHECKING:
 
 # Stores record AppendLatest and KeepLatest under this name.
 LATEST = "latest by event order"
+
+
+class SummedFloats(NamedTuple):
+    """The floats that a rule adds to its rows: the words [first::step] of a flattened update.
+
+    largest_bits: The bit pattern of the largest finite value of such a word.
+    """
+
+    first: int
+    step: int
+    largest_bits: int
+
+
+ALL_FLOAT32 = SummedFloats(first=0, step=1, largest_bits=0x7F7F_FFFF)
+# The second word of a float64 has its exponent.
+ALL_FLOAT64 = SummedFloats(first=1, step=2, largest_bits=0x7FEF_FFFF)
 
 
 class MergeRule(ABC):
@@ -32,6 +48,8 @@ class MergeRule(ABC):
     is_idempotent: ClassVar[bool] = True
     # Whether the first word of a row is its number of examples, which eviction then takes as its evidence.
     counts_examples: ClassVar[bool] = False
+    # A shard rejects an update in which one of these floats is not finite.
+    summed_floats: ClassVar[SummedFloats | None] = None
 
     @property
     def row_limit(self) -> int | None:
@@ -49,7 +67,10 @@ class MergeRule(ABC):
 
     def last_seen_s(self, rows: F32, now_s: int) -> U32:
         """Return the event time from which the TTL of each merged row runs."""
-        return np.full(len(rows), now_s, np.uint32)
+        # np.full() takes several times as long for a few rows.
+        seen_s = np.empty(len(rows), np.uint32)
+        seen_s.fill(now_s)
+        return seen_s
 
 
 class EntryRule(MergeRule):

@@ -118,23 +118,23 @@ def is_next_batch(spans: Spans, positions: Mapping[str, int]) -> bool:
 
     Raises PositionGapError in any other case.
     """
-    is_next = [_is_next_span(span, positions) for span in spans]
+    is_new = False
+    repeated = None
+    for span in spans:
+        reached = positions.get(span.partition)
+        # A partition's first span may begin at any offset.
+        if reached is None or span.begin == reached < span.end:
+            is_new = True
+        elif span.end > reached:
+            raise PositionGapError(span.partition, reached, span.begin, span.end)
+        elif repeated is None:
+            repeated = span
+
     # A batch is applied as a whole, so it cannot be new in one partition and repeated in another.
-    if any(is_next) and not all(is_next):
-        repeated = spans[is_next.index(False)]
-        reached = positions.get(repeated.partition, 0)
+    if is_new and repeated is not None:
+        reached = positions[repeated.partition]
         raise PositionGapError(repeated.partition, reached, repeated.begin, repeated.end)
-    return any(is_next)
-
-
-def _is_next_span(span: Span, positions: Mapping[str, int]) -> bool:
-    reached = positions.get(span.partition)
-    # A partition's first span may begin at any offset.
-    if reached is None or (span.begin == reached and span.end > reached):
-        return True
-    if span.end <= reached:
-        return False
-    raise PositionGapError(span.partition, reached, span.begin, span.end)
+    return is_new
 
 
 def min_positions(positions: Iterable[Mapping[str, int]]) -> Positions:

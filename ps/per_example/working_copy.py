@@ -8,22 +8,23 @@ retention is the share of other workers' changes that would have survived traini
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import ShapeError
+from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.kernels.layout import RowLayout
 from trilith.ps.kernels.losses import POISSON, SQUARED, WEIGHTED_LOGISTIC
-from trilith.ps.kernels.pull import INITIAL_ROW, STORED_ROW
+from trilith.ps.kernels.pull import STORED_ROW
 from trilith.ps.messages import WITH_STATE, Push, RowGradients
-from trilith.ps.optimizers import GAINS
+from trilith.ps.optimizers import GAINS, Sgd
 from trilith.ps.shard.example_push import check_inputs, train_on_examples
 from trilith.ps.shard.replaced_rows import without_updates
-from trilith.ps.state.kernels.placed import copy_rows, step_rows
-from trilith.ps.table import Table
+from trilith.ps.state.kernels import placed
+from trilith.ps.table import Table, TableSpec
 from trilith.ps.table.arrays import as_fids
 from trilith.ps.table.examples import PlacedRows, train_kalman
 from trilith.ps.table.table import KEY_WORDS
@@ -31,19 +32,22 @@ from trilith.ps.table.table import KEY_WORDS
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32, F64, I64, U8, U32, U64
+    from trilith.base.arrays import F32, I64, U8, U32, U64
     from trilith.ps.messages import ExamplePush, PulledWeights
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.examples import DenseKernelArgs, KalmanState
 
-# A key's slot is in the bits above these.
-_SLOT_SHIFT = np.uint64(48)
 # Retentions assume this multiple of the estimated curvature. Eight workers diverge at a tenth of it.
 _MARGIN = 2.0
 # A gain is a factor of one field's step size. The flat variable GAINS has two values that belong to no field, and then
 # two for each field. These elements hold the first of those, which is the gain minus one.
 _FIELD_GAINS = slice(2, None, 2)
 _US_PER_S = 1_000_000
+_NO_ROWS: F32 = np.empty(0, np.float32)
+
+copy_rows = bypass_dispatch(placed.copy_rows)
+step_rows = bypass_dispatch(placed.step_rows)
+subtract_retained = bypass_dispatch(placed.subtract_retained)
 
 
 class WorkingCopy:
@@ -87,29 +91,28 @@ class WorkingCopy:
 
         The shards decide on admission and eviction when they get the trained rows.
         """
-        empty = self._empty
         rows = np.empty((len(fids), self._layout.stride), np.float32)
-        if pulled.shape != (len(fids), self._pulled_layout.stride):
+        self._unpack(fids, pulled, rows)
+        return rows
+
+    def row_kinds(self, fids: U64, pulled: F32) -> U8:
+        """Return the kind (ps.kernels.pull) of each row that unpack_pulled() returns for these arguments."""
+        return self._unpack(fids, pulled, _NO_ROWS)
+
+    def _unpack(self, fids: U64, pulled: F32, rows: F32) -> U8:
+        """Write the unpacked rows to `rows`, unless that is empty, and return their kinds."""
+        if pulled.shape != (len(fids), self._pulled_layout.stride) or pulled.dtype != np.float32:
             raise ShapeError(
                 f"table {self.spec.name!r}: the shard and the worker run different jobs"
             )
 
         # The kernel reads the pulled rows as if they were the storage of a table.
-        words = as_kernel_input(pulled).reshape(-1)
+        empty = self._empty
+        words = as_kernel_input(pulled).ravel()
         arrays = empty.arrays._replace(words=words, meta=words.view(np.uint32))
-        copy_rows(arrays, self._pulled_layout, empty.policies, as_fids(fids), rows.reshape(-1))
-        return rows
-
-    def row_kinds(self, fids: U64, pulled: F32) -> U8:
-        """Return the kind (ps.kernels.pull) of each row that unpack_pulled() returns for these arguments."""
-        layout = self._pulled_layout
-        policies = self._empty.policies
-        is_stored = pulled[:, layout.state_at] != 0  # a variance is never 0
-        if self.spec.has_ttl:
-            ttl_s = policies.ttl_s[policies.slot_policy[(fids >> _SLOT_SHIFT).view(np.int64)]]
-            seen_s = pulled[:, layout.last_seen_at].view(np.uint32)
-            is_stored &= seen_s + ttl_s >= self._empty.clock_s
-        return np.where(is_stored, np.uint8(STORED_ROW), np.uint8(INITIAL_ROW))
+        kinds = np.empty(len(fids), np.uint8)
+        copy_rows(arrays, self._pulled_layout, empty.policies, as_fids(fids), rows.ravel(), kinds)
+        return kinds
 
     def train(
         self,
@@ -139,8 +142,8 @@ class WorkingCopy:
             now_s -= examples.covered_us // _US_PER_S
         self._empty.advance_clock(now_s)
         pulled = weights.rows[examples.table + WITH_STATE]
-        rows = self.unpack_pulled(fids, pulled)
-        row_kinds = self.row_kinds(fids, pulled)
+        rows = np.empty((len(fids), self._layout.stride), np.float32)
+        row_kinds = self._unpack(fids, pulled, rows)
         self._rows = rows
         self._row_indexes = places
 
@@ -156,7 +159,6 @@ class WorkingCopy:
         for name, words in pulled_dense.items():
             self._dense.storage_view(name)[:] = words
 
-        pulled_rows = rows.copy() if examples.origin else None
         # This object acts as the table, so train_on_examples() calls train_examples() and update() below, which change
         # `rows` in place. The other dense updates go into the push instead.
         bare_examples = replace(examples, vectors=vectors, statistics={}, observed=None)
@@ -168,22 +170,27 @@ class WorkingCopy:
         retentions = np.zeros(len(fids), np.float32)
         trained_dense = {name: self._dense.storage_view(name) for name in names}
         dense_retentions = {name: np.zeros_like(words) for name, words in trained_dense.items()}
-        if pulled_rows is not None and len(predictions):
+        if examples.origin and len(predictions):
             gains = 1 + trained_dense[GAINS][_FIELD_GAINS]
             # All fields correct the same error, so it shrinks as if each row had the sum of their gains.
             mean_curvature = _mean_curvature(examples, predictions, trained_dense)
             curvature_per_occurrence = _MARGIN * gains.sum() * mean_curvature
-            # NumPy's stubs do not know that a float times uint32 is float64.
-            curvatures = cast("F64", curvature_per_occurrence * counts)
-            retentions[:] = _row_retentions(pulled_rows, rows, width, curvatures)
+            subtract_retained(
+                as_kernel_input(pulled).ravel(),
+                self._pulled_layout,
+                self._empty.policies,
+                as_fids(fids),
+                row_kinds,
+                as_kernel_input(np.asarray(counts, np.uint32)),
+                np.float64(curvature_per_occurrence),
+                rows.ravel(),
+                retentions,
+                np.empty(self._layout.stride, np.float32),
+            )
 
             # A retention of at most trained / pulled keeps the gains positive. All other dense retentions stay 0.
             pulled_gains = 1 + pulled_dense[GAINS][_FIELD_GAINS]
             dense_retentions[GAINS][_FIELD_GAINS] = np.minimum(gains / pulled_gains, 1)
-
-            # The rows become their offsets: trained - retention * pulled.
-            pulled_rows *= retentions[:, None]
-            rows -= pulled_rows
 
         updates = dict(examples.statistics)
         if examples.observed:
@@ -206,9 +213,9 @@ class WorkingCopy:
         salt: int,
     ) -> F32:
         """Train the copied rows in place. train_on_examples() calls this as it would call a table."""
-        placed = PlacedRows(self._rows.reshape(-1), self._layout, self._row_indexes)
+        rows = PlacedRows(self._rows.reshape(-1), self._layout, self._row_indexes)
         return train_kalman(
-            self._empty, examples, variable, kalman_state, now_s=now_s, salt=salt, placed=placed
+            self._empty, examples, variable, kalman_state, now_s=now_s, salt=salt, placed=rows
         )
 
     def update(self, gradients: RowGradients, *, now_s: int) -> None:
@@ -220,20 +227,12 @@ class WorkingCopy:
         step_rows(self._rows.reshape(-1), self._layout, self._empty.policies, fids, grads, counts)
 
 
-def _row_retentions(pulled: F32, trained: F32, width: int, curvatures: F64) -> F64:
-    """Return 1 / (1 + curvature * variance) for each row: the share of an error that survives the batch.
-
-    pulled, trained: The rows before and after training. After `width` weights, a row has the first weight's variance
-        and trace, and then one variance for all further weights, if there are any. The formula uses the first variance.
-    curvatures: The total curvature of each row's examples.
-    """
-    variances = pulled[:, width::2].T  # float32[1 or 2, n], without the trace
-    surviving = 1 / (1 + curvatures * variances[0])
-
-    # A retention of at most trained / pulled keeps the variances positive.
-    variance_ratios = np.divide(trained[:, width::2].T, variances, order="C")
-    retentions: F64 = np.fmin(surviving, variance_ratios.min(axis=0))
-    return retentions
+def warm_up_retentions() -> None:
+    """Compile or load the kernel that only a job with several workers calls."""
+    empty = Table(TableSpec("warm-up", 1, Sgd(), capacity_rows=1)).rows
+    ids = np.empty(0, np.uint64), np.empty(0, np.uint8), np.empty(0, np.uint32)
+    outputs = _NO_ROWS, _NO_ROWS, _NO_ROWS
+    subtract_retained(_NO_ROWS, empty.layout, empty.policies, *ids, np.float64(0), *outputs)
 
 
 def _mean_curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str, F32]) -> float:
@@ -245,8 +244,9 @@ def _mean_curvature(examples: ExamplePush, predictions: F32, dense: Mapping[str,
     is_binary = examples.loss < WEIGHTED_LOGISTIC  # the losses of numeric labels have higher codes
     if is_binary:
         # The squared error stays large if the model is confidently wrong.
-        errors = np.square(predictions - examples.labels)
-        return weight * float(max(errors.mean(), (predictions * (1 - predictions)).mean()))
+        errors = predictions - examples.labels
+        total = max(errors.dot(errors), predictions.dot(1 - predictions))
+        return weight * float(total) / len(predictions)
 
     means = predictions if examples.loss == POISSON else predictions / (1 + predictions)
     spread = float(dense[examples.known][2])  # a label's statistics are its count, mean and spread

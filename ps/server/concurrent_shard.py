@@ -122,6 +122,7 @@ class ConcurrentShard:
     ) -> None:
         self._on_gathered = on_gathered
         self.spec = shard.spec
+        self.number = shard.spec.shard
         self.shards = shards
 
         # Large layers must not displace the blocks before them, even if a sync and a checkpoint are close together.
@@ -142,7 +143,8 @@ class ConcurrentShard:
         self._earlier_output_weights: dict[str, F32] = {}
         self._seal_lock = threading.Lock()
 
-        self._is_leading = False
+        # Whether this process is the shard's leader, which serves pulls and pushes.
+        self.is_leader = False
         self._aligner = SharedAligner()
         self._turns = TurnOrder()
         self.meeting = Meeting()
@@ -169,21 +171,12 @@ class ConcurrentShard:
     @property
     def generation(self) -> int:
         """The fencing token of the shard's leader. On a follower, it comes from the last update applied."""
-        return self._shard.cursor.generation
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this process is the shard's leader, which serves pulls and pushes."""
-        return self._is_leading
+        return self._shard.generation
 
     @property
     def was_leader(self) -> bool:
         """Whether this copy has ever been the leader, in which case it may hold unpublished updates."""
         return self._has_led
-
-    @property
-    def number(self) -> int:
-        return self.spec.shard
 
     def poll(self) -> RecentShardStatus:
         """Return the current status, or the previous one if the shard is busy. `examples` is always current."""
@@ -209,7 +202,7 @@ class ConcurrentShard:
         with self._lock.first:
             self._require_leader("a pull")
             outputs = self._earlier_output_weights
-            pulled = self._shard.begin_pull(fids, dense=dense).result()
+            pulled = self._shard.pull_weights(fids, dense)
         # A push may be changing the output stages right now, so return their weights from before that push.
         if not dense or not outputs:
             return pulled
@@ -442,7 +435,7 @@ class ConcurrentShard:
             with self._lock:
                 cursor = self._shard.cursor
                 self._requested_epoch = epoch
-                if self._is_leading and cursor.generation == generation:
+                if self.is_leader and cursor.generation == generation:
                     return
                 self._require_newer_generation(generation)
 
@@ -457,11 +450,11 @@ class ConcurrentShard:
     def step_down(self) -> None:
         """Wait for the current call, then stop accepting pulls and pushes."""
         with self._lock:
-            self._is_leading = False
+            self.is_leader = False
 
     def close(self) -> None:
         """Stop accepting pulls and pushes and wake all readers, without waiting for the current call."""
-        self._is_leading = False
+        self.is_leader = False
         self.log.close()
 
     def change_token_at(self, positions: Positions) -> object:
@@ -490,7 +483,7 @@ class ConcurrentShard:
                 self._require_newer_generation(generation)
 
                 # After an error below, this copy neither publishes nor can be elected.
-                self._is_leading = False
+                self.is_leader = False
                 self._has_led = True
                 shard.fence({_ROLLBACK: generation})
                 shard.rewind_non_row_state(earlier)
@@ -506,7 +499,7 @@ class ConcurrentShard:
         self._aligner = SharedAligner()
         self._turns = TurnOrder()
         self.meeting = Meeting()
-        self._is_leading = True
+        self.is_leader = True
         self._has_led = True
 
     def replace_positions(
@@ -604,7 +597,7 @@ class ConcurrentShard:
             )
 
     def _require_leader(self, requested: str) -> None:
-        if not self._is_leading:
+        if not self.is_leader:
             raise NotLeadingError(
                 self._where,
                 requested,

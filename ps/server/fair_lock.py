@@ -41,7 +41,7 @@ class FairLock:
                 return False
             return True  # the lock was granted just as the wait timed out
 
-    def release(self) -> None:
+    def release(self, *_exception: object) -> None:
         """Release the lock to the longest-waiting thread."""
         with self._lock:
             if self._waiters:
@@ -50,11 +50,9 @@ class FairLock:
             else:
                 self._is_held = False
 
-    def __enter__(self) -> None:
-        self.acquire()
-
-    def __exit__(self, *_: object) -> None:
-        self.release()
+    # These aliases save two calls, which would take as long as locking does.
+    __enter__ = acquire
+    __exit__ = release
 
 
 class TwoStageLock:

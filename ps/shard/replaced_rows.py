@@ -84,7 +84,7 @@ def renew_rows_in_use(
 
     covered_us: See Push.
     """
-    if gradients.row_kinds is None or not table.spec.has_ttl or now_s <= table.clock_s:
+    if gradients.row_kinds is None or not table.rows.policies.expires or now_s <= table.clock_s:
         return
     occurrences = gradients.counts if gradients.occurrences is None else gradients.occurrences
     is_expiring = ~table.rows.contains(gradients.fids, now_s)

@@ -17,18 +17,19 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
 from trilith.ps.merge_rules import MergeRule, as_uint32
 from trilith.ps.state.event_order import ORDER_WORDS, TICK_S
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from trilith.base.arrays import F32, F64, I64, U32
     from trilith.ps.features import FeatureDescription, Features
@@ -52,6 +53,14 @@ LARGEST_NUMBER = 1e14
 # In the name of a statistic, one of these words follows the outcome.
 _MEASURES = frozenset({"count", "rate", "age", "since", "mean"})
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
+
+
+@cache
+def _load_add_counters() -> Callable[..., None]:
+    from trilith.base.jit.direct import bypass_dispatch
+    from trilith.ps.kernels.counters import add_counters
+
+    return bypass_dispatch(add_counters)
 
 
 @dataclass(frozen=True)
@@ -127,14 +136,8 @@ class WindowedCounters(MergeRule):
         return (*columns, *range(layout.order_at, layout.width))
 
     def merge(self, rows: F32, updates: F32) -> F32:
-        from trilith.ps.kernels.counters import add_counters
-
-        add_counters(
-            as_uint32(rows),
-            as_uint32(np.ascontiguousarray(updates)),
-            self.layout,
-            self.window_ticks,
-        )
+        added = as_uint32(as_kernel_input(updates))
+        _load_add_counters()(as_uint32(rows), added, self.layout, self.window_ticks)
         return rows
 
     def last_seen_s(self, rows: F32, now_s: int) -> U32:

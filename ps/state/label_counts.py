@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.merge_rules import MergeRule
+from trilith.ps.merge_rules import ALL_FLOAT32, MergeRule
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -27,6 +27,7 @@ class LabelCounts(MergeRule):
     name = "label counts"
     is_idempotent = False
     counts_examples = True
+    summed_floats = ALL_FLOAT32
 
     @property
     def row_limit(self) -> int:

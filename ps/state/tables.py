@@ -7,25 +7,31 @@ embedding is gone is an *orphan*. The top 16 bits of a feature ID are its slot, 
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from trilith.base.arrays import as_kernel_input
+from trilith.base.errors import ShapeError
 from trilith.base.jit.direct import bypass_dispatch
 from trilith.ps.merge_rules import AttachToEmbedding, EntryRule, MergeRule, Overwrite
+from trilith.ps.state.kernels.pushed import group_ids
 from trilith.ps.state.label_counts import LabelCounts
-from trilith.ps.table.arrays import as_fids, scratch
+from trilith.ps.table.arrays import UINT64, as_fids, scratch
+from trilith.ps.table.bulk import write_rows
 from trilith.ps.table.spec import SlotPolicy, TableSpec
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import F32, U64, Bool
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.messages import StateUpdate
     from trilith.ps.table.table import Table
+
+    # Applies a checked update to one table, given the keys of its rows, its values and the event time in seconds.
+    Writer = Callable[[U64, F32, int], None]
 
 _SLOT_BITS = np.uint64(48)
 # Ages are rounded down to this many steps of a TTL, so that a batch usually has only one age.
@@ -60,24 +66,30 @@ def add_label_counts(table: Table, fids: U64, updates: F32, now_s: int) -> None:
     """Apply a checked update to a table with the rule LabelCounts."""
     rows = table.rows
     rows.advance_clock(now_s)
-    writable = rows.filter_writable(fids)
-    writable_fids = as_fids(fids[writable])
-    flat_updates = as_kernel_input(updates[writable]).reshape(-1)
+    if rows.is_closed:
+        fids, updates = _writable_part(table, fids, updates)
+    fids = as_fids(fids)
 
-    rows.free_capacity_for(writable_fids)
-    removed = rows.reserve_removals(rows.max_removals(fids.size))
-    add_counts = _load_add_counts()
-    add_counts(
+    rows.free_capacity_for(fids)
+    mixed, found = scratch()
+    _load_add_counts()(
         rows.arrays,
         rows.layout,
         rows.policies,
         rows.epoch,
-        writable_fids,
-        flat_updates,
+        fids,
+        as_kernel_input(updates).ravel(),
         rows.clock_s,
-        removed,
-        *scratch(),
+        rows.reserve_replacements(fids.size),
+        mixed,
+        found,
     )
+
+
+def _writable_part(table: Table, fids: U64, updates: F32) -> tuple[U64, F32]:
+    """Return the part of an update that a closed table accepts."""
+    writable = table.rows.filter_writable(fids)
+    return fids[writable], updates[writable]
 
 
 def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> None:
@@ -111,26 +123,35 @@ def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> Non
         table.upsert(fids[must_write], rows[must_write, :width], no_state, seen_s[must_write])
 
 
-def _merge_updates(table: Table, rule: MergeRule, fids: U64, updates: F32, now_s: int) -> None:
+def _merge_rows(table: Table, rule: MergeRule, fids: U64, updates: F32, now_s: int) -> None:
     """Read the rows of these IDs, merge the updates into them, and write them back."""
-    writable = table.rows.filter_writable(fids)
-    fids = fids[writable]
-    if not fids.size:
-        return
-    updates = updates[writable]
+    if table.rows.is_closed:
+        fids, updates = _writable_part(table, fids, updates)
+    if fids.size:
+        rows = updates if isinstance(rule, Overwrite) else rule.merge(table.pull(fids), updates)
+        # The kernel checks no shapes, and a rule may come from a user.
+        if rows.shape != updates.shape or rows.dtype != updates.dtype:
+            raise ShapeError(f"table {table.spec.name!r}: its merge rule must keep the rows' shape")
+        write_rows(table.rows, as_fids(fids), rows, rule.last_seen_s(rows, now_s))
 
-    if isinstance(rule, EntryRule):
-        # Such updates are entries to add to a row, and may repeat an ID.
-        fids, places = np.unique(fids, return_inverse=True)
-        rows = table.pull(fids)
-        rule.add(rows, places, np.array(updates))
-    elif isinstance(rule, Overwrite):
-        rows = updates
-    else:
-        rows = rule.merge(table.pull(fids), updates)
 
-    no_state = np.empty((fids.size, 0), np.float32)
-    table.upsert(fids, rows, no_state, rule.last_seen_s(rows, now_s))
+def _add_entries(table: Table, rule: EntryRule, fids: U64, entries: F32, now_s: int) -> None:
+    """Read the rows of these IDs, which may repeat, add the entries to them, and write them back."""
+    if table.rows.is_closed:
+        fids, entries = _writable_part(table, fids, entries)
+    if fids.size:
+        distinct, places = _group_ids(as_fids(fids))
+        rows = table.pull(distinct)
+        rule.add(rows, places, entries.copy())
+        write_rows(table.rows, distinct, rows, rule.last_seen_s(rows, now_s))
+
+
+def _group_ids(fids: U64) -> tuple[U64, I64]:
+    """Return np.unique(fids, return_inverse=True), which takes several times as long for a few IDs."""
+    order = fids.argsort()
+    distinct = np.empty(fids.size, UINT64)
+    places = np.empty(fids.size, order.dtype)
+    return distinct[: group_ids(fids, order, distinct, places)], places
 
 
 class StateTables:
@@ -150,6 +171,26 @@ class StateTables:
             for name, table in sorted(tables.items())
             if not table.spec.is_state_table
         }
+        self._with_attachments = [tables[name] for name, slots in self._embeddings.items() if slots]
+
+        rules = {name: table.spec.rule for name, table in tables.items()}
+        self._writers = {
+            name: self._choose_writer(tables[name], rule)
+            for name, rule in rules.items()
+            if isinstance(rule, MergeRule)
+        }
+        self._entry_rules = {
+            name: rule for name, rule in rules.items() if isinstance(rule, EntryRule)
+        }
+
+    def _choose_writer(self, table: Table, rule: MergeRule) -> Writer:
+        if isinstance(rule, AttachToEmbedding):
+            return partial(self._attach, table)
+        if isinstance(rule, LabelCounts):
+            return partial(add_label_counts, table)
+        if isinstance(rule, EntryRule):
+            return partial(_add_entries, table, rule)
+        return partial(_merge_rows, table, rule)
 
     def apply(self, updates: Mapping[str, StateUpdate], now_s: int) -> None:
         """Merge checked updates into their tables. Call this after applying the push's gradients."""
@@ -159,36 +200,32 @@ class StateTables:
             if name in updates:
                 ensure_embeddings(self._tables[name], updates[name].fids, now_s)
 
-        # Find all destinations first, because a rule must read the state from before this push.
-        keys = {name: self._destinations(name, update.fids) for name, update in updates.items()}
-        for name, fids in keys.items():
-            if name in self._embeddings:
-                continue
-            table = self._tables[name]
-            rows = updates[name].rows
-            rule = table.spec.rule
-            assert isinstance(rule, MergeRule)  # noqa: S101  # check_update() has passed
-            if name in self._attached:
-                has_embedding = self._has_embedding(fids)
-                _write_new_or_renewed(table, fids[has_embedding], rows[has_embedding], now_s)
-            elif isinstance(rule, LabelCounts):
-                add_label_counts(table, fids, rows, now_s)
-            else:
-                _merge_updates(table, rule, fids, rows, now_s)
+        # An entry goes to the row of its own ID, unless its rule redirects it. Find all destinations first, because a rule
+        # must read the state from before this push.
+        destinations = {}
+        for name, rule in self._entry_rules.items():
+            if name in updates and updates[name].fids.size:
+                destinations[name] = rule.destinations(updates[name].fids, self._read_rows)
 
-    def _destinations(self, name: str, fids: U64) -> U64:
-        """Return the key of the row that each update goes to: its own ID, unless an EntryRule redirects it."""
-        rule = self._tables[name].spec.rule
-        if isinstance(rule, EntryRule) and len(fids):
-            return rule.destinations(fids, lambda table, keys: self._tables[table].pull(keys))
-        return fids
+        for name, (fids, rows) in updates.items():
+            if name in self._writers:
+                self._writers[name](destinations.get(name, fids), rows, now_s)
+
+    def _read_rows(self, table: str, fids: U64) -> F32:
+        return self._tables[table].pull(fids)
+
+    def _attach(self, table: Table, fids: U64, rows: F32, now_s: int) -> None:
+        """Write the rows of an attached table whose IDs have an embedding."""
+        # Without a TTL, a stored row never changes, and most updates have nothing else.
+        if not table.rows.policies.expires and table.contains(fids).all():
+            return
+        has_embedding = self._has_embedding(fids)
+        _write_new_or_renewed(table, fids[has_embedding], rows[has_embedding], now_s)
 
     def remove_orphans(self) -> None:
         """Remove the per-ID state, such as ID names, of embeddings that were removed since the last call."""
-        for name, slots in self._embeddings.items():
-            if not slots:
-                continue
-            removed = self._tables[name].rows.take_new_removals()
+        for embeddings in self._with_attachments:
+            removed = embeddings.rows.take_new_removals()
             if removed.size:
                 # An ID may have got a new embedding since. Duplicates stay, because np.unique() would hold the GIL.
                 orphans = np.sort(removed[~self._has_embedding(removed)])

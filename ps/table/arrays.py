@@ -7,6 +7,7 @@ that changed in this epoch, `cut` tracks those that a seal is copying, and the `
 
 from __future__ import annotations
 
+import threading
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,7 @@ _WORD_BYTES = 4
 # NumPy would convert a scalar type to a dtype at every use.
 UINT64 = np.dtype(np.uint64)
 UINT32 = np.dtype(np.uint32)
+UINT8 = np.dtype(np.uint8)
 FLOAT32 = np.dtype(np.float32)
 
 
@@ -114,13 +116,23 @@ def output_as_delta(arrays: TableArrays, layout: RowLayout, removed: U64) -> Tab
     return change
 
 
+class _ThreadScratch(threading.local):
+    """The scratch arrays of the pipelined lookup (ps.kernels.lookup). Each thread has its own, so pulls can run concurrently."""
+
+    def __init__(self) -> None:
+        self.arrays = np.empty(lookup.RING, dtype=np.uint64), np.empty(lookup.FOUND, dtype=np.int64)
+
+
+_THREAD_SCRATCH = _ThreadScratch()
+
+
 def scratch() -> tuple[U64, I64]:
-    """Allocate scratch space for one kernel call, so that pulls can run concurrently."""
-    return np.empty(lookup.RING, dtype=np.uint64), np.empty(lookup.FOUND, dtype=np.int64)
+    """Return scratch space for one kernel call by the calling thread."""
+    return _THREAD_SCRATCH.arrays
 
 
 def as_fids(fids: U64) -> U64:
     """Return feature IDs as a contiguous array for kernels to read. Raises ShapeError unless uint64[n]."""
     if fids.dtype != UINT64 or fids.ndim != 1:
         raise ShapeError(f"fids must be uint64[n], not {fids.dtype}{list(fids.shape)}")
-    return as_kernel_input(fids)
+    return fids if fids.flags.carray else as_kernel_input(fids)

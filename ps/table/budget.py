@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from trilith.ps.kernels.index import NEXT_ROW
 from trilith.ps.merge_rules import AttachToEmbedding, MergeRule
 from trilith.ps.table.eviction import Evictor
 from trilith.ps.table.memory import row_bytes
@@ -33,6 +34,12 @@ class MemoryBudget:
     def __init__(self, tables: Iterable[Table], limit_bytes: int | None, *, evicts: bool) -> None:
         self.evicts = evicts
         self._row_bytes = {table: row_bytes(table.spec) for table in tables}
+        # The rows that each table without a strict capacity may use of its address space.
+        self._addressable_rows = {
+            table: _USABLE_ADDRESS_SHARE * table.rows.capacity_rows
+            for table in self._row_bytes
+            if table.spec.strict_capacity_rows is None
+        }
         self._is_full = False
         # The row limits of the tables that refuse new IDs. It is empty until the shard is full.
         self._closing_rows: dict[Table, int] = {}
@@ -65,15 +72,13 @@ class MemoryBudget:
             return 0.0
 
         used_bytes = 0
-        address_share = 0.0
         for table, bytes_per_row in self._row_bytes.items():
-            used_rows = table.rows.used_rows
-            used_bytes += used_rows * bytes_per_row
-            if table.spec.strict_capacity_rows is None:
-                address_share = max(
-                    address_share, used_rows / (_USABLE_ADDRESS_SHARE * table.rows.capacity_rows)
-                )
-        return max(used_bytes / self.limit_bytes, address_share)
+            used_bytes += table.rows.counters[NEXT_ROW] * bytes_per_row
+
+        fraction = used_bytes / self.limit_bytes
+        for table, addressable_rows in self._addressable_rows.items():
+            fraction = max(fraction, table.rows.counters[NEXT_ROW] / addressable_rows)
+        return fraction
 
     def before_push(self) -> None:
         """Decide which tables refuse the new IDs of the next push."""

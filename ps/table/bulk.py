@@ -77,8 +77,19 @@ def upsert(
     if state.size == 0 and rows.layout.state_width == 0:
         state = state.reshape(fids.size, 0)
     check_rows(rows.spec.name, rows.layout, fids, weights, state, last_seen_s)
+    write_rows(rows, as_fids(fids), weights, last_seen_s, state, mark=mark)
 
-    fids = as_fids(fids)
+
+def write_rows(
+    rows: TableRows,
+    fids: U64,
+    weights: F32,
+    last_seen_s: U32,
+    state: F32 = _NO_STATE,
+    *,
+    mark: bool = True,
+) -> None:
+    """Run upsert() on arrays whose shapes and dtypes are known to fit. `fids` is a result of as_fids()."""
     rows.free_capacity_for(fids)
     mixed, found = scratch()
     _upsert_rows(
@@ -86,8 +97,8 @@ def upsert(
         rows.layout,
         fids,
         as_kernel_input(last_seen_s),
-        as_kernel_input(weights).reshape(-1),
-        as_kernel_input(state).reshape(-1),
+        as_kernel_input(weights).ravel(),
+        as_kernel_input(state).ravel(),
         rows.epoch,
         mark,
         mixed,

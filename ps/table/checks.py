@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from trilith.base.errors import ShapeError
 from trilith.ps.merge_rules import AttachToEmbedding
-from trilith.ps.table.arrays import FLOAT32, UINT32, UINT64, as_fids
+from trilith.ps.table.arrays import FLOAT32, UINT8, UINT32, UINT64, as_fids
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U32, U64
@@ -17,57 +17,80 @@ if TYPE_CHECKING:
     from trilith.ps.table.spec import TableSpec
 
 
-def check_gradients(spec: TableSpec, gradients: RowGradients, *, with_state: bool = False) -> None:
+class PushedWidths(NamedTuple):
+    """The widths of the arrays that a push may have for a table. They are derived from its spec once.
+
+    gradients, with_state: The width of a gradient, without and with optimizer state. Both are None for a state table.
+    updates: The possible widths of a state update.
+    """
+
+    table: str
+    gradients: int | None
+    with_state: int | None
+    updates: tuple[int, ...]
+
+    @classmethod
+    def of(cls, spec: TableSpec) -> PushedWidths:
+        if not spec.is_state_table:
+            # An embedding table takes only an update without values, which marks its IDs as seen.
+            return cls(spec.name, spec.width, spec.width + spec.state_width, updates=(0,))
+        if isinstance(spec.rule, AttachToEmbedding):
+            # The extra word is an event time.
+            return cls(spec.name, None, None, updates=(spec.width, spec.width + 1))
+        return cls(spec.name, None, None, updates=(spec.update_width,))
+
+
+def check_gradients(
+    widths: PushedWidths, gradients: RowGradients, *, with_state: bool = False
+) -> None:
     """Raise ShapeError if gradients have the wrong shape or dtype for the table.
 
     with_state: Whether each gradient also covers the optimizer state. `projections` then holds its retention (Table.push).
     """
+    name = widths.table
     n = gradients.fids.size
-    width = spec.width + (spec.state_width if with_state else 0)
-    if spec.is_state_table:
-        raise ShapeError(f"table {spec.name!r} is a state table and takes no gradients")
+    width = widths.with_state if with_state else widths.gradients
+    if width is None:
+        raise ShapeError(f"table {name!r} is a state table and takes no gradients")
     if gradients.fids.dtype != UINT64 or gradients.fids.ndim != 1:
-        raise ShapeError(f"table {spec.name!r}: feature IDs must be uint64[n]")
+        raise ShapeError(f"table {name!r}: feature IDs must be uint64[n]")
     if gradients.grads.shape != (n, width) or gradients.grads.dtype != FLOAT32:
         raise ShapeError(
-            f"table {spec.name!r}: gradients for {n} feature IDs must be float32[{n}, {width}], "
+            f"table {name!r}: gradients for {n} feature IDs must be float32[{n}, {width}], "
             f"not {gradients.grads.dtype}{list(gradients.grads.shape)}"
         )
     if gradients.counts.shape != (n,) or gradients.counts.dtype != UINT32:
-        raise ShapeError(f"table {spec.name!r}: feature ID counts must be uint32[{n}]")
+        raise ShapeError(f"table {name!r}: feature ID counts must be uint32[{n}]")
 
     occurrences = gradients.occurrences
     if occurrences is not None and (occurrences.shape != (n,) or occurrences.dtype != UINT32):
-        raise ShapeError(f"table {spec.name!r}: occurrences must be uint32[{n}]")
+        raise ShapeError(f"table {name!r}: occurrences must be uint32[{n}]")
 
     row_kinds = gradients.row_kinds
-    if row_kinds is not None and (row_kinds.shape != (n,) or row_kinds.dtype != np.uint8):
-        raise ShapeError(f"table {spec.name!r}: the kinds of the pulled rows must be uint8[{n}]")
+    if row_kinds is not None and (row_kinds.shape != (n,) or row_kinds.dtype != UINT8):
+        raise ShapeError(f"table {name!r}: the kinds of the pulled rows must be uint8[{n}]")
 
     projections = gradients.projections
     if with_state and projections is None:
-        raise ShapeError(f"table {spec.name!r}: rows with optimizer state need retentions")
+        raise ShapeError(f"table {name!r}: rows with optimizer state need retentions")
     if projections is not None and (projections.shape != (n,) or projections.dtype != FLOAT32):
-        raise ShapeError(f"table {spec.name!r}: projections must be float32[{n}]")
+        raise ShapeError(f"table {name!r}: projections must be float32[{n}]")
 
 
-def check_update(spec: TableSpec, update: StateUpdate) -> None:
+def check_update(widths: PushedWidths, update: StateUpdate) -> None:
     """Raise ShapeError if a state update does not fit the table."""
     n = as_fids(update.fids).size
-    if not spec.is_state_table:
-        # An embedding table takes only an update without values, which marks its IDs as seen.
-        is_ttl_renewal = update.rows.shape == (n, 0)
-        if not is_ttl_renewal:
+    shape = update.rows.shape
+    fits = shape[:-1] == (n,) and shape[-1] in widths.updates
+    if widths.gradients is not None:
+        if not fits:
             raise ShapeError(
-                f"table {spec.name!r} is an embedding table and takes no state updates"
+                f"table {widths.table!r} is an embedding table and takes no state updates"
             )
-        return
-
-    shape = (n, spec.update_width)
-    if isinstance(spec.rule, AttachToEmbedding) and update.rows.shape[1:] == (spec.width + 1,):
-        shape = (n, spec.width + 1)  # the extra word is an event time
-    if update.rows.shape != shape or update.rows.dtype != FLOAT32:
-        raise ShapeError(f"table {spec.name!r}: the state update must be float32{list(shape)}")
+    elif not fits or update.rows.dtype != FLOAT32:
+        raise ShapeError(
+            f"table {widths.table!r}: the state update must be float32[{n}, {widths.updates[0]}]"
+        )
 
 
 def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
@@ -98,7 +121,7 @@ def check_examples(spec: TableSpec, examples: ExamplePush) -> None:
     if is_new is not None and (is_new.shape != labels.shape or is_new.dtype != np.bool_):
         raise ShapeError(f"table {name!r}: the mask of new examples must be bool[{labels.size}]")
     if examples.vectors is not None:
-        check_gradients(spec, examples.vectors)
+        check_gradients(PushedWidths.of(spec), examples.vectors)
     if not _is_absent_or_float32(examples.values, fids.shape):
         raise ShapeError(f"table {name!r}: ID multipliers (values) must be float32[{fids.size}]")
     if examples.inputs.shape[:1] != labels.shape or examples.inputs.dtype != np.float32:

@@ -71,12 +71,12 @@ class Evictor:
         self._next_row: Int = 0
 
     def before_push(self) -> None:
-        self._rows_before_push = len(self._table.rows)
+        self._rows_before_push = self._table.rows.counters[index.LIVE]
 
     def after_push(self) -> None:
         """Age the rows, and evict those beyond the limit."""
         rows = self._table.rows
-        row_count = len(rows)
+        row_count = rows.counters[index.LIVE]
         # Each new row is a tick. Unlike event time, this clock runs in every log, and ignores gaps in the stream.
         rows.advance_ticks(1 + max(row_count - self._rows_before_push, 0))
         if row_count > self.max_rows:

@@ -47,6 +47,8 @@ _HIGHEST_STAMP = int(layout.FREE_EPOCH) - 1
 # parameter of the policies 0 and 1, of which the latter admits with the probability 0.
 _ALL_SLOTS = np.ones(1 << 16, np.uint8)
 _NEVER = np.array([0, 0, admit.ADMIT_WITH_PROBABILITY, 0.0])
+_NO_FIDS: U64 = np.empty(0, np.uint64)
+_contains = bypass_dispatch(delta.contains)
 _expire = bypass_dispatch(expire.sweep_expired_rows)
 _ensure_and_touch_rows = bypass_dispatch(ensure_and_touch_rows)
 
@@ -74,6 +76,7 @@ class TableRows:
     """The row storage and hash index behind a Table.
 
     arrays: The table's memory. The tuple is replaced at every model version, so do not cache it.
+    counters: A view of `arrays.counters` whose elements are Python integers, which are several times faster to read.
     reading: A stable view of the arrays for lookups.
     epoch: The stamp of changed rows (advance_change_stamp()).
     removed: The feature IDs removed since the last model version, followed by spare capacity.
@@ -86,6 +89,7 @@ class TableRows:
         "_reported",
         "arrays",
         "capacity_rows",
+        "counters",
         "epoch",
         "is_closed",
         "layout",
@@ -107,6 +111,7 @@ class TableRows:
             spec.width, spec.state_width if with_state else 0, expires=spec.has_ttl
         )
         self.arrays = reserve_arrays(self.layout.stride, self.capacity_rows)
+        self.counters = self.arrays.counters.data
         self.reading = arrays_for_readers(self.arrays)
         self.removed: U64 = np.empty(_FIRST_REMOVALS, dtype=np.uint64)
         self.epoch = np.uint32(2)  # the first stamp of tick 1
@@ -117,7 +122,7 @@ class TableRows:
         self._reported = 0
 
     def __len__(self) -> int:
-        return self.arrays.counters.item(index.LIVE)
+        return self.counters[index.LIVE]
 
     def memory_views(self) -> RowsImage:
         """Return views of the memory in use. No model update may be in progress."""
@@ -163,14 +168,14 @@ class TableRows:
     @property
     def used_rows(self) -> int:
         """The number of row positions that have ever been used, which form a prefix of the memory."""
-        return self.arrays.counters.item(index.NEXT_ROW)
+        return self.counters[index.NEXT_ROW]
 
     @property
     def clock_s(self) -> int:
-        return self.arrays.counters.item(index.CLOCK_S)
+        return self.counters[index.CLOCK_S]
 
     def advance_clock(self, now_s: int) -> None:
-        if now_s > self.clock_s:
+        if now_s > self.counters[index.CLOCK_S]:
             self.set_clock(now_s)
 
     def set_clock(self, now_s: int) -> None:
@@ -186,7 +191,7 @@ class TableRows:
 
         Each tick has two stamps. A model version between two pushes takes the second one, and so changes no row's age.
         """
-        self._raise_stamp(2 * (self.ticks + ticks))
+        self._raise_stamp(2 * (int(self.epoch) // 2 + ticks))
 
     def advance_change_stamp(self) -> None:
         """Give later changes another stamp than all earlier ones, so that the next model version has them."""
@@ -207,7 +212,7 @@ class TableRows:
         """Return a mask of the feature IDs that have an unexpired row at clock_s."""
         fids = as_fids(fids)
         present = np.empty(fids.size, dtype=np.bool_)
-        delta.contains(self.reading, self.layout, self.policies, fids, clock_s, present)
+        _contains(self.reading, self.layout, self.policies, fids, int(clock_s), present)
         return present
 
     def count_expired(self, clock_s: int) -> int:
@@ -234,12 +239,12 @@ class TableRows:
         """Scan up to budget_rows rows, free the expired ones, and return their number."""
         if not self.policies.expires:
             return 0
-        expired_before = int(self.arrays.counters[index.EXPIRED])
-        reserved = self.reserve_removals(min(budget_rows, self.used_rows))
+        expired_before = self.counters[index.EXPIRED]
+        reserved = self.reserve_removals(min(budget_rows, self.counters[index.NEXT_ROW]))
         _expire(self.arrays, self.layout, self.policies, int(budget_rows), reserved)
         if not self.with_state:
             self.arrays.counters[index.REMOVED] = 0
-        return int(self.arrays.counters[index.EXPIRED]) - expired_before
+        return self.counters[index.EXPIRED] - expired_before
 
     def excess_rows(self, fids: U64, clock_s: int) -> int:
         """Return the number of expired rows that must be freed before all feature IDs can have a row.
@@ -256,13 +261,14 @@ class TableRows:
 
     def free_capacity_for(self, fids: U64) -> None:
         """Free expired rows if the feature IDs would not fit otherwise. Raises TableFullError."""
-        if self.excess_rows(fids, self.clock_s) > 0:
+        may_not_fit = self.counters[index.LIVE] + fids.size > self.capacity_rows
+        if may_not_fit and self.excess_rows(fids, self.clock_s) > 0:
             self.expire(self.used_rows)
 
     def touch(self, fids: U64, seen_s: int) -> None:
         """Mark rows as seen at this time. An ID without a row gets one, for which the table must have capacity."""
         fids = as_fids(fids)
-        removed = self.reserve_removals(self.max_removals(fids.size))
+        removed = self.reserve_replacements(fids.size)
         table = self.arrays, self.layout, self.policies
         _ensure_and_touch_rows(*table, fids, seen_s, self.epoch, removed, *scratch())
 
@@ -301,22 +307,26 @@ class TableRows:
         # Each ID may replace its own expired row. `expires` is 0 or 1.
         return int(missing * self.policies.expires)
 
+    def reserve_replacements(self, count: int) -> U64:
+        """Return reserve_removals() for a kernel that writes the rows of `count` IDs, and frees their expired ones."""
+        return self.reserve_removals(count) if self.policies.expires else self.removed
+
     def reserve_removals(self, more: Int) -> U64:
         """Return the array of removed feature IDs, grown to hold `more` further entries."""
-        needed = int(self.arrays.counters[index.REMOVED]) + int(more)
+        needed = self.counters[index.REMOVED] + int(more)
         if needed > self.removed.size:
             self.removed = np.resize(self.removed, max(needed, 2 * self.removed.size))
         return self.removed
 
     def removed_fids(self) -> U64:
         """Return a copy of the feature IDs removed since the last model version."""
-        return self.removed[: int(self.arrays.counters[index.REMOVED])].copy()
+        return self.removed[: self.counters[index.REMOVED]].copy()
 
     def take_new_removals(self) -> U64:
         """Return the part of removed_fids() that no earlier call has returned."""
         begin = self._reported
-        self._reported = self.arrays.counters.item(index.REMOVED)
-        return self.removed[begin : self._reported].copy()
+        self._reported = self.counters[index.REMOVED]
+        return _NO_FIDS if begin == self._reported else self.removed[begin : self._reported].copy()
 
     def drain_removals(self) -> U64:
         """Return the feature IDs removed since the last model version, and clear that list."""
@@ -337,7 +347,7 @@ class TableRows:
 
     def commit_memory(self, count: int) -> None:
         """Allocate physical memory for this many rows in advance. Loading may run concurrently."""
-        lines = int(self.arrays.counters[index.N_LINES])
+        lines = self.counters[index.N_LINES]
         populate_pages(self.arrays.tags, lines * _LINE_BYTES)
         count = min(count, self.capacity_rows)
         populate_pages(self.arrays.words, count * self.layout.stride * _WORD_BYTES)
@@ -345,7 +355,7 @@ class TableRows:
     @property
     def allocated_bytes(self) -> int:
         """The bytes used by all rows ever allocated, the index and the change bitmaps."""
-        lines = int(self.arrays.counters[index.N_LINES])
+        lines = self.counters[index.N_LINES]
         rows_bytes = self.used_rows * self.layout.stride * _WORD_BYTES
         # `touched` has one bit per row, and `cut` has three.
         bitmap_bytes = self.used_rows // 2

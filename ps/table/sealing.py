@@ -148,7 +148,8 @@ def export_pieces(rows: TableRows) -> Iterator[TableDelta]:
             keys=arrays.keys[first_word // 2 :],  # a key is two words wide
             counters=arrays.counters.copy(),
         )
-        part.arrays.counters[index.NEXT_ROW] = min(piece_rows, rows.used_rows - first)
+        part.counters = part.arrays.counters.data
+        part.counters[index.NEXT_ROW] = min(piece_rows, rows.used_rows - first)
 
         removed = rows.removed_fids()
         is_recreated = rows.contains(removed, clock_s=0)

@@ -23,8 +23,8 @@ from trilith.ps.kernels.optimize import HYPER_WIDTH, KALMAN
 from trilith.ps.optimizers import FtrlProximal
 from trilith.ps.status import TableCounter, TableStats
 from trilith.ps.table import bulk
-from trilith.ps.table.arrays import FLOAT32, UINT32, as_fids, scratch
-from trilith.ps.table.checks import check_examples, check_gradients
+from trilith.ps.table.arrays import FLOAT32, UINT8, UINT32, as_fids, scratch
+from trilith.ps.table.checks import PushedWidths, check_examples, check_gradients
 from trilith.ps.table.examples import NO_KALMAN_STATE, train_kalman, train_single_weight_rows
 from trilith.ps.table.kernels.keep import merge_rows
 from trilith.ps.table.policies import slot_policies
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U8, U32, U64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.dense.spec import DenseSpec
+    from trilith.ps.kernels.layout import RowLayout
+    from trilith.ps.kernels.policy import SlotPolicies
     from trilith.ps.messages import ExamplePush, RowGradients
     from trilith.ps.optimizers import Optimizer
     from trilith.ps.table.examples import KalmanState
@@ -90,12 +92,15 @@ class Table:
     seed: Seeds the initial values and the random admission of new IDs.
     with_state: Keep optimizer state.
     one_feature: Treat all 64 bits of a fid as the ID, and apply the policy of slot 0 to every ID.
+
+    The attribute `rows` is the row storage, for callers that run their own kernels on it.
     """
 
     def __init__(
         self, spec: TableSpec, *, seed: int = 0, with_state: bool = True, one_feature: bool = False
     ) -> None:
         self.spec = spec
+        self.pushed_widths = PushedWidths.of(spec)
         self._options = {"seed": seed, "with_state": with_state, "one_feature": one_feature}
         self.admission = AdmissionFilter(
             {policy.slot: policy.admission for policy in spec.slots},
@@ -110,14 +115,12 @@ class Table:
                 by_slot[:] = by_slot[0]
         # The fast path updates all rows of an example side by side, with vector instructions.
         self._can_step_side_by_side = _can_use_fast_path(spec, policies.hyper)
-        self._rows = TableRows(spec, policies, with_state=with_state)
-        self._sealing = Sealing(self._rows)
-        # Only one thread writes, so pushes can share their scratch space.
-        self._scratch = scratch()
+        self.rows = TableRows(spec, policies, with_state=with_state)
+        self._sealing = Sealing(self.rows)
 
         # With this layout, the kernels treat all words from the key to the end of the state as weights. With these
         # policies, the weights of a new or missing row are zeros.
-        layout = self._rows.layout
+        layout = self.rows.layout
         words = layout.state_at + layout.state_width - KEY_WORDS
         self._whole_layout = layout._replace(weights_at=KEY_WORDS, width=words)
         self._zero_policies = policies._replace(init_kind=ZEROS)
@@ -125,11 +128,11 @@ class Table:
     def __getstate__(self) -> dict[str, Any]:
         """Return the memory in use, for pickle and copy. Raises SealInProgressError during a model update."""
         self._sealing.check_not_sealing()
-        return {"spec": self.spec, "options": self._options, "rows": self._rows.memory_views()}
+        return {"spec": self.spec, "options": self._options, "rows": self.rows.memory_views()}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         Table.__init__(self, state["spec"], **state["options"])
-        self._rows.restore(state["rows"])
+        self.rows.restore(state["rows"])
 
     def set_optimizer(self, optimizer: Optimizer) -> None:
         """Change the hyperparameters of later steps. Raises SpecError for another kind of optimizer."""
@@ -141,58 +144,55 @@ class Table:
         spec = replace(self.spec, rule=optimizer)
         # The hyperparameters do not depend on the seed.
         hyper = slot_policies(spec, seed=0, admission=self.admission).hyper
-        self._rows.policies.hyper[:] = hyper
-        self.spec = self._rows.spec = spec
+        self.rows.policies.hyper[:] = hyper
+        self.spec = self.rows.spec = spec
         self._can_step_side_by_side = _can_use_fast_path(spec, hyper)
 
     def __len__(self) -> int:
         """Return the number of rows in memory, including expired rows that are not yet freed."""
-        return len(self._rows)
+        return len(self.rows)
 
     def pull(self, fids: U64) -> F32:
         """Return the weights of uint64[n] feature IDs as a new float32[n, width] array, without side effects.
 
         An ID without a row gets its initial value, or zeros if its feature limits which IDs get a row.
         """
-        return self.pull_with_miss_count(fids)[0]
+        return self._pull(fids, self.rows.layout, self.rows.policies, NO_KINDS)[0]
 
     def pull_with_miss_count(self, fids: U64) -> tuple[F32, int]:
         """Return the weights like pull(), and the number of feature IDs that have no row."""
-        return self._pull_weights(as_fids(fids), NO_KINDS)
+        return self._pull(fids, self.rows.layout, self.rows.policies, NO_KINDS)
 
     def pull_with_kinds(self, fids: U64) -> tuple[F32, U8]:
         """Return the weights like pull(), and the kind of each row (ps.kernels.pull), uint8[n]."""
-        fids = as_fids(fids)
-        kinds = np.zeros(fids.size, np.uint8)  # STORED_ROW
-        return self._pull_weights(fids, kinds)[0], kinds
-
-    def _pull_weights(self, fids: U64, kinds: U8) -> tuple[F32, int]:
-        rows = self._rows
-        out = np.empty((fids.size, rows.layout.width), FLOAT32)
-        table = rows.reading, rows.layout, rows.policies
-        return out, int(_pull(*table, fids, out.ravel(), kinds, *scratch()))
+        kinds = np.zeros(fids.size, UINT8)  # STORED_ROW
+        return self._pull(fids, self.rows.layout, self.rows.policies, kinds)[0], kinds
 
     def pull_with_state(self, fids: U64) -> F32:
         """Return each row from after its key to the end of its state (ps.kernels.layout). Missing rows are zeros."""
-        rows = self._rows
-        layout = self._whole_layout
-        policies = self._zero_policies
-        out = np.empty((fids.size, layout.width), np.float32)
-        _pull(rows.reading, layout, policies, as_fids(fids), out.reshape(-1), NO_KINDS, *scratch())
-        return out
+        return self._pull(fids, self._whole_layout, self._zero_policies, NO_KINDS)[0]
+
+    def _pull(
+        self, fids: U64, layout: RowLayout, policies: SlotPolicies, kinds: U8
+    ) -> tuple[F32, int]:
+        """Return the words that are the weights in `layout`, and the number of IDs that have no row."""
+        fids = as_fids(fids)
+        out = np.empty((fids.size, layout.width), FLOAT32)
+        mixed, found = scratch()
+        misses = _pull(self.rows.reading, layout, policies, fids, out.ravel(), kinds, mixed, found)
+        return out, int(misses)
 
     def evidence(self, fids: U64) -> F32:
         """Return Optimizer.evidence() for uint64[n] feature IDs as float32[n], with 0 for a missing row."""
-        rows = self._rows
+        rows = self.rows
         optimizer = self.spec.optimizer
         present = self.contains(fids)
         # Pull one column of the optimizer state as if it were the weights.
         column = rows.layout.state_at + optimizer.evidence_column(self.spec.state_width)
         layout = rows.layout._replace(weights_at=column, width=1)
-        state = np.empty(present.sum(), np.float32)
+        state, _ = self._pull(fids[present], layout, rows.policies, NO_KINDS)
         evidence = np.zeros(len(fids), np.float32)
-        _pull(rows.reading, layout, rows.policies, fids[present], state, NO_KINDS, *scratch())
-        evidence[present] = optimizer.evidence(state[:, None])
+        evidence[present] = optimizer.evidence(state)
         return evidence
 
     def check(self, gradients: RowGradients, *, now_s: int = 0, with_state: bool = False) -> None:
@@ -201,13 +201,13 @@ class Table:
         `with_state` means that each gradient also covers its row's optimizer state (see push()).
         If the table is nearly full, the check assumes that every new feature ID would get a row.
         """
-        check_gradients(self.spec, gradients, with_state=with_state)
+        check_gradients(self.pushed_widths, gradients, with_state=with_state)
         self.check_capacity(gradients.fids, now_s=now_s)
 
     def check_capacity(self, fids: U64, *, now_s: int = 0) -> None:
         """Raise TableFullError if the IDs may not fit. Expired rows count as free."""
-        rows = self._rows
-        if len(rows) + fids.size > rows.capacity_rows:
+        rows = self.rows
+        if rows.counters[index.LIVE] + fids.size > rows.capacity_rows:
             # This raises TableFullError if too few rows have expired.
             rows.excess_rows(fids, max(now_s, rows.clock_s))
 
@@ -231,41 +231,76 @@ class Table:
         now_s: The event time in seconds.
         salt: Varies the random admission decisions between calls.
         """
-        rows = self._rows
+        rows = self.rows
         fids = as_fids(gradients.fids)
         now_s = self._advance_clock(now_s)
-        counters = rows.arrays.counters
-        if counters.item(index.LIVE) + fids.size > rows.capacity_rows:
-            rows.free_capacity_for(fids)
-        admitted_before = counters.item(index.ADMITTED)
-        rejected_before = counters.item(index.REJECTED)
+        rows.free_capacity_for(fids)
+        counters = rows.counters
+        admitted_before = counters[index.ADMITTED]
+        rejected_before = counters[index.REJECTED]
 
-        grads, counts, occurrences = _flatten_gradients(gradients)
-        policies = rows.admission_policies()
-        has_state = grads.size > fids.size * self.spec.width
-        retentions = gradients.projections if has_state else None
-        # If all retentions are 0, a new row's initial values are discarded, so it can start as zeros. A closed table, which
-        # has reached its memory limit, must keep its policies, because they refuse new IDs.
-        if retentions is not None and not (rows.is_closed or retentions.any()):
-            policies = self._zero_policies
-
-        target = rows.arrays, rows.layout, policies, fids
-        arguments = occurrences, now_s, np.uint64(salt), rows.epoch
-        # The kernels list here the IDs whose expired rows they free.
-        removed = rows.reserve_removals(rows.max_removals(fids.size))
-        if retentions is not None:
-            retentions = as_kernel_input(retentions)
-            _merge_rows(*target, grads, *arguments, retentions, removed, *self._scratch)
+        has_state = gradients.grads.size > fids.size * self.spec.width
+        if has_state and gradients.projections is not None:
+            self._merge_trained_rows(fids, gradients, gradients.projections, now_s, salt)
         else:
-            missing = self._update_existing_rows(fids, grads, counts, occurrences, now_s)
-            if missing.size:
-                if gradients.row_kinds is None:
-                    grads = self._without_gradients_of_zeros(fids, grads, missing)
-                _push_missing(*target, grads, counts, *arguments, missing, missing.size, removed)
+            self._step_rows(fids, gradients, now_s, salt)
 
-        admitted = counters.item(index.ADMITTED) - admitted_before
-        rejected = counters.item(index.REJECTED) - rejected_before
+        admitted = counters[index.ADMITTED] - admitted_before
+        rejected = counters[index.REJECTED] - rejected_before
         return admitted, rejected
+
+    def _merge_trained_rows(
+        self, fids: U64, trained: RowGradients, retentions: F32, now_s: int, salt: int
+    ) -> None:
+        """Set each admitted row to its offset plus its retention times its current value."""
+        rows = self.rows
+        # If all retentions are 0, a new row's initial values are discarded, so it can start as zeros. A closed table, which
+        # has reached its memory limit, must keep its policies, because they refuse new IDs. With several workers, the first
+        # retention nearly always decides.
+        needs_policies = rows.is_closed or retentions.item(0) or retentions.any()
+        occurrences = trained.counts if trained.occurrences is None else trained.occurrences
+        mixed, found = scratch()
+        _merge_rows(
+            rows.arrays,
+            rows.layout,
+            rows.admission_policies() if needs_policies else self._zero_policies,
+            fids,
+            as_kernel_input(trained.grads).ravel(),
+            as_kernel_input(occurrences),
+            now_s,
+            np.uint64(salt),
+            rows.epoch,
+            as_kernel_input(retentions),
+            rows.reserve_replacements(fids.size),
+            mixed,
+            found,
+        )
+
+    def _step_rows(self, fids: U64, gradients: RowGradients, now_s: int, salt: int) -> None:
+        """Apply gradients to the rows that exist, and then create and train those of the admitted IDs."""
+        grads, counts, occurrences = _flatten_gradients(gradients)
+        missing = self._update_existing_rows(fids, grads, counts, occurrences, now_s)
+        if not missing.size:
+            return
+
+        if gradients.row_kinds is None:
+            grads = self._without_gradients_of_zeros(fids, grads, missing)
+        rows = self.rows
+        _push_missing(
+            rows.arrays,
+            rows.layout,
+            rows.admission_policies(),
+            fids,
+            grads,
+            counts,
+            occurrences,
+            now_s,
+            np.uint64(salt),
+            rows.epoch,
+            missing,
+            missing.size,
+            rows.reserve_replacements(missing.size),
+        )
 
     def _without_gradients_of_zeros(self, fids: U64, grads: F32, missing: I64) -> F32:
         """Return flat gradients that are 0 wherever a missing row reads as 0 but would start with another value."""
@@ -273,7 +308,7 @@ class Table:
         if initializer.kind == "zeros" or not self.admission.has_policies:
             return grads
         slots = (fids[missing] >> _SLOT_SHIFT).view(np.int64)
-        is_filtered = self._rows.policies.admit_slot_policy[slots] != ADMIT_ALL
+        is_filtered = self.rows.policies.admit_slot_policy[slots] != ADMIT_ALL
         cleared = grads.reshape(fids.size, -1).copy()
         cleared[missing[is_filtered], initializer.leading_zeros :] = 0
         return cleared.ravel()
@@ -291,10 +326,10 @@ class Table:
         self, fids: U64, grads: F32, counts: U32, occurrences: U32, now_s: int
     ) -> I64:
         """Apply gradients to the rows that exist, and return the indices of the other feature IDs."""
-        rows = self._rows
+        rows = self.rows
         arguments = rows.arrays, rows.layout, rows.policies, fids, grads, counts, occurrences, now_s
         missing = np.empty(fids.size, dtype=np.int64)
-        missing_count = _push_existing(*arguments, rows.epoch, *self._scratch, missing)
+        missing_count = _push_existing(*arguments, rows.epoch, *scratch(), missing)
         return missing[:missing_count]
 
     def train_examples(
@@ -314,74 +349,67 @@ class Table:
         kalman_state: The Kalman optimizer's state.
         """
         now_s = self._advance_clock(now_s)
-        self._rows.free_capacity_for(as_fids(examples.fids))
+        self.rows.free_capacity_for(as_fids(examples.fids))
         if self.spec.optimizer.kind == KALMAN:
-            return train_kalman(
-                self._rows, examples, variable, kalman_state, now_s=now_s, salt=salt
-            )
+            return train_kalman(self.rows, examples, variable, kalman_state, now_s=now_s, salt=salt)
         side_by_side = self._can_step_side_by_side and examples.distinct and examples.values is None
         return train_single_weight_rows(
-            self._rows, examples, variable, side_by_side=side_by_side, now_s=now_s, salt=salt
+            self.rows, examples, variable, side_by_side=side_by_side, now_s=now_s, salt=salt
         )
-
-    @property
-    def rows(self) -> TableRows:
-        """The row storage, for callers that run their own kernels on it."""
-        return self._rows
 
     @property
     def clock_s(self) -> int:
         """The table's event time, in seconds."""
-        return self._rows.clock_s
+        return self.rows.clock_s
 
     def advance_clock(self, now_s: int) -> None:
         """Advance the table's event time to now_s. Earlier times are ignored."""
-        self._rows.advance_clock(now_s)
+        self.rows.advance_clock(now_s)
 
     def set_clock(self, now_s: int) -> None:
         """Set the table's event time. It may move backward, for example after a rollback.
 
         Expired rows that were not yet freed may become visible again.
         """
-        self._rows.set_clock(now_s)
+        self.rows.set_clock(now_s)
 
     def _advance_clock(self, now_s: int) -> int:
         """Advance the table and its admission filter to a push's time, and return the resulting clock."""
-        clock_s = self._rows.clock_s
-        if now_s > clock_s:
-            self._rows.set_clock(now_s)
-            clock_s = self._rows.clock_s
+        rows = self.rows
+        if now_s > rows.counters[index.CLOCK_S]:
+            rows.set_clock(now_s)
+        clock_s = rows.counters[index.CLOCK_S]
         self.admission.advance_clock(clock_s)
-        self.grow_filter()
+        self.admission.grow(rows.counters[index.REJECTED])
         return clock_s
 
     def grow_filter(self) -> None:
         """Let the admission filter grow with the occurrences that it has rejected. Call this before a push."""
-        self.admission.grow(self._rows.arrays.counters.item(index.REJECTED))
+        self.admission.grow(self.rows.counters[index.REJECTED])
 
     def expire(self, *, now_s: int, budget_rows: int) -> int:
         """Scan up to budget_rows rows, free those that have expired by now_s, and return their number.
 
         This only reclaims memory, because expired rows are already treated as missing.
         """
-        self._rows.advance_clock(now_s)
-        return self._rows.expire(budget_rows)
+        self.rows.advance_clock(now_s)
+        return self.rows.expire(budget_rows)
 
     def count_expired(self, *, now_s: int) -> int:
         """Count the rows that have expired by now_s but are not yet freed."""
-        return self._rows.count_expired(max(now_s, self._rows.clock_s))
+        return self.rows.count_expired(max(now_s, self.rows.clock_s))
 
     def contains(self, fids: U64) -> Bool:
         """Return a mask of the feature IDs that have an unexpired row."""
-        return self._rows.contains(fids, self._rows.clock_s)
+        return self.rows.contains(fids, self.rows.clock_s)
 
     def drain_removals(self) -> U64:
         """Return the IDs that were removed since the last call. Use this only if the table publishes no model updates."""
-        return self._rows.drain_removals()
+        return self.rows.drain_removals()
 
     def inspect(self, fid: int) -> Row | None:
         """Return a copy of a feature ID's row, or None if it is missing or expired."""
-        return self._rows.inspect(fid)
+        return self.rows.inspect(fid)
 
     def begin_seal(self) -> None:
         """Start a model update by freezing the rows changed since the last one. Raises SealInProgressError.
@@ -425,25 +453,25 @@ class Table:
 
         with_overdue: Also include expired rows that are not yet freed, because a rollback can revive them.
         """
-        return export(self._rows, with_overdue=with_overdue)
+        return export(self.rows, with_overdue=with_overdue)
 
     def export_pieces(self) -> Iterator[TableDelta]:
         """Yield copies of all rows in pieces. A row that changes between two pieces may be missed.
 
         Each piece lists the unpublished removals, so that a reader never has more rows than this table.
         """
-        return export_pieces(self._rows)
+        return export_pieces(self.rows)
 
     def apply(self, change: TableDelta) -> None:
         """Apply changes that were copied from another table: first removals, then full rows.
 
         Raises ShapeError, and changes nothing, if the row shapes differ.
         """
-        bulk.apply_delta(self._rows, change)
+        bulk.apply_delta(self.rows, change)
 
     def check_delta_shape(self, change: TableDelta) -> None:
         """Raise ShapeError if a delta does not match this table's row shape."""
-        bulk.check_delta(self._rows, change)
+        bulk.check_delta(self.rows, change)
 
     def load(self, change: TableDelta, *, fresh: bool = False) -> None:
         """Load rows without marking them as changed, so that the next model update does not resend them.
@@ -452,11 +480,11 @@ class Table:
         Raises SealInProgressError or ShapeError before any change, and TableFullError before writing any row.
         """
         self._sealing.check_not_sealing()
-        bulk.load_delta(self._rows, change, fresh=fresh)
+        bulk.load_delta(self.rows, change, fresh=fresh)
 
     def reserve_rows(self, rows: int) -> None:
         """Size an empty table's index for this many rows. This has no effect on a non-empty table."""
-        self._rows.reserve_rows(rows)
+        self.rows.reserve_rows(rows)
 
     def clear_changes(self) -> None:
         """Clear the record of which rows changed since the last model update. Raises SealInProgressError."""
@@ -465,35 +493,35 @@ class Table:
     def counter(self) -> TableCounter:
         """Return the table's counters of admitted, expired and evicted rows, and of rejected occurrences."""
         return TableCounter(
-            **{name: int(self._rows.arrays.counters[at]) for name, at in _COUNTERS.items()}
+            **{name: int(self.rows.arrays.counters[at]) for name, at in _COUNTERS.items()}
         )
 
     def restore_counters(self, counter: TableCounter) -> None:
         """Overwrite the table's counters of admitted, expired and evicted rows with saved values."""
         for name, at in _COUNTERS.items():
-            self._rows.arrays.counters[at] = getattr(counter, name)
+            self.rows.arrays.counters[at] = getattr(counter, name)
 
     def upsert(self, fids: U64, weights: F32, state: F32, last_seen_s: U32) -> None:
         """Insert or overwrite full rows: weights float32[n, width] and state float32[n, state_width].
 
         Raises ShapeError or TableFullError, and then changes nothing.
         """
-        bulk.upsert(self._rows, fids, weights, state, last_seen_s)
+        bulk.upsert(self.rows, fids, weights, state, last_seen_s)
 
     def remove(self, fids: U64) -> int:
         """Free the rows of these feature IDs, expired or not, and return the number freed.
 
         The next model update includes the removals, unless this table belongs to a serving replica.
         """
-        return self._rows.remove(fids)
+        return self.rows.remove(fids)
 
     def stats(self) -> TableStats:
         """Return the table's counters and memory use."""
         return TableStats(
-            rows=len(self._rows), allocated_bytes=self.allocated_bytes, **asdict(self.counter())
+            rows=len(self.rows), allocated_bytes=self.allocated_bytes, **asdict(self.counter())
         )
 
     @property
     def allocated_bytes(self) -> int:
         """The bytes used by all rows ever allocated, the index, the change bitmaps and the admission filter."""
-        return self._rows.allocated_bytes + self.admission.allocated_bytes
+        return self.rows.allocated_bytes + self.admission.allocated_bytes

@@ -27,7 +27,7 @@ def make_table(capacity_rows: int = 60_000) -> Table:
 
 
 def counter(table: Table, which: int) -> int:
-    return int(table._rows.arrays.counters[which])
+    return int(table.rows.arrays.counters[which])
 
 
 def check_contents(table: Table, fids: np.ndarray, absent: np.ndarray) -> None:
@@ -128,4 +128,4 @@ def test_index_growth_from_hash_collisions_stays_within_reserved_memory() -> Non
     table.push(gradients(fids_of(same_line_and_tag(capacity_rows))), now_s=0)
     _, stash_at = index.index_bytes(capacity_rows)
     assert counter(table, index.N_LINES) * index.ROWS_PER_LINE <= stash_at
-    assert table._rows.arrays.rows.size >= stash_at + capacity_rows
+    assert table.rows.arrays.rows.size >= stash_at + capacity_rows

@@ -75,12 +75,12 @@ def test_colliding_keys_are_loaded(fids: list[int]) -> None:
 def test_index_does_not_grow_within_its_reserved_capacity() -> None:
     table = Table(SPEC)
     table.reserve_rows(50_000)
-    lines = int(table._rows.arrays.counters[index.N_LINES])
+    lines = int(table.rows.arrays.counters[index.N_LINES])
     table.load(make_trained_table(fids_of(range(50_000))).export(), fresh=True)
-    assert int(table._rows.arrays.counters[index.N_LINES]) == lines
+    assert int(table.rows.arrays.counters[index.N_LINES]) == lines
     assert 50_000 / (lines * index.PLACES) > 0.85
     table.reserve_rows(60_000)
-    assert int(table._rows.arrays.counters[index.N_LINES]) == lines
+    assert int(table.rows.arrays.counters[index.N_LINES]) == lines
     table.push(gradients(fids_of(range(60_000)), 1.0, 5), now_s=9)
     assert table.contains(fids_of(range(60_000))).all()
 

@@ -37,7 +37,8 @@ from trilith.model.fids import IDENTITY_BITS, MISSING_IDENTITY, column_fids, mak
 from trilith.model.model import ModuleCore
 from trilith.model.pipeline import Pipeline
 from trilith.ps.optimizers.initial_state import initial_state
-from trilith.ps.shard.shard import NOT_SEEN_S, Shard
+from trilith.ps.shard.shard import Shard
+from trilith.ps.shard.table_updates import NOT_SEEN_S
 from trilith.ps.state.names import encode_names
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.formats.base_format import section_ends

@@ -1,4 +1,4 @@
 """Numba kernels for state updates and stale pushes. They take plain arrays, and never allocate.
 
-Interface: the kernels of `placed`, `delay.write_dot_products` and `delay.compensate`.
+Interface: the kernels of `placed`, `pushed.group_ids`, `delay.write_dot_products` and `delay.compensate`.
 """

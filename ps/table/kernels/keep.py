@@ -13,14 +13,14 @@ from trilith.base.arrays import F32, I64, U32, U64, Int
 from trilith.base.jit.decorators import kernel
 from trilith.ps.kernels.expire import find_or_expire_row
 from trilith.ps.kernels.hashing import mix64
-from trilith.ps.kernels.index import ADMITTED, grow_index
+from trilith.ps.kernels.index import ADMITTED, CLOCK_S, grow_index
 from trilith.ps.kernels.intrinsics import load, store
 from trilith.ps.kernels.lanes import LANES, broadcast, load_lanes, store_lanes
 from trilith.ps.kernels.layout import RowLayout, TableArrays
-from trilith.ps.kernels.lookup import prefetch_ahead
-from trilith.ps.kernels.policy import SlotPolicies, policy_index
+from trilith.ps.kernels.lookup import prefetch_ahead, verified_row
+from trilith.ps.kernels.policy import SlotPolicies, is_row_expired, policy_index
 from trilith.ps.kernels.push import create_row, create_row_if_admitted
-from trilith.ps.kernels.rows import mark_seen, seen_time_s
+from trilith.ps.kernels.rows import is_live, mark_seen, seen_time_s
 
 
 @kernel
@@ -81,7 +81,14 @@ def merge_rows(
         fid = load(fids, i)
         count = np.int64(load(occurrences, i))
         seen_s = seen_time_s(now_s, count)
-        row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
+        row = verified_row(t, layout.stride // 2, fids, i, mixed, found)
+        # The row may have been created or freed since that lookup began.
+        if (
+            row < 0
+            or not is_live(t, layout, row)
+            or is_row_expired(t, layout, policies, row, fid, t.counters[CLOCK_S])
+        ):
+            row = find_or_expire_row(t, layout, policies, fid, mix64(fid), removed)
         if row < 0:
             row = create_row_if_admitted(t, layout, policies, fid, mix64(fid), count, now_s, salt)
         elif policy_index(policies, fid) == policies.frozen:

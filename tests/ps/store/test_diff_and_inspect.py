@@ -233,8 +233,8 @@ def test_a_checkpoint_has_as_many_expired_rows_as_its_shards(
     memory_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Pushes free none of them.
-    monkeypatch.setattr("trilith.ps.shard.shard._EXPIRY_FLOOR_ROWS", 0)
-    monkeypatch.setattr("trilith.ps.shard.shard._EXPIRY_ROWS_PER_FID", 0)
+    monkeypatch.setattr("trilith.ps.shard.table_updates._EXPIRY_FLOOR_ROWS", 0)
+    monkeypatch.setattr("trilith.ps.shard.table_updates._EXPIRY_ROWS_PER_FID", 0)
     _, location = folder()
     job = Job(location, 2)
     job.learn(15)

@@ -24,7 +24,7 @@ from xxhash import xxh3_64_intdigest
 from trilith.model.deleted_ids import VIEWS
 from trilith.model.features.entries import fids_to_values
 from trilith.model.fids import IDENTITY_BITS, is_anonymous
-from trilith.ps.merge_rules import EntryRule, Overwrite
+from trilith.ps.merge_rules import ALL_FLOAT64, EntryRule, Overwrite
 from trilith.ps.messages import StateUpdate
 from trilith.ps.state.tables import state_table_spec
 from trilith.recommend.model.kernels.merges import COUNTS, ENTRY, FIRST, HISTORY_HEAD
@@ -96,6 +96,7 @@ class AddOutcomes(EntryRule):
 
     name = "add views and clicks"
     entry_width = 6  # in float32 words
+    summed_floats = ALL_FLOAT64
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         fields = as_float64(entries)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.ps.merge_rules import EntryRule
+from trilith.ps.merge_rules import ALL_FLOAT32, ALL_FLOAT64, EntryRule
 from trilith.ps.messages import StateUpdate
 from trilith.ps.state.tables import state_table_spec
 from trilith.recommend.model.tables import as_float64
@@ -57,6 +57,7 @@ class AddLabels(EntryRule):
 
     name = "add labels"
     entry_width = 8  # the four float64 columns, in float32 words
+    summed_floats = ALL_FLOAT64
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         sums = as_float64(rows)
@@ -70,6 +71,7 @@ class AddUserLabels(EntryRule):
 
     name = "add labels of a user"
     entry_width = 3
+    summed_floats = ALL_FLOAT32
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         cells = rows.reshape(-1, 3)

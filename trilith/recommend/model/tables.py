@@ -35,7 +35,7 @@ from xxhash import xxh3_64_intdigest
 
 from trilith.model.deleted_ids import USERS
 from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, is_anonymous
-from trilith.ps.merge_rules import EntryRule, Overwrite, as_uint32
+from trilith.ps.merge_rules import ALL_FLOAT32, ALL_FLOAT64, EntryRule, Overwrite, as_uint32
 from trilith.ps.state.tables import state_table_spec
 from trilith.recommend.model.kernels import merges
 from trilith.recommend.model.kernels.attributes import MULTIPLIERS
@@ -86,6 +86,7 @@ class AddNeighbors(EntryRule):
 
     name = "add neighbors"
     entry_width = 3  # the two words of an identity, and a weight
+    summed_floats = ALL_FLOAT32._replace(first=2, step=3)
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         flat = entries.reshape(-1)
@@ -167,6 +168,7 @@ class AddDecayed(EntryRule):
 
     name = "add decayed counts"
     entry_width = 4  # a time in seconds and a weight, as float64
+    summed_floats = ALL_FLOAT64
 
     def add(self, rows: F32, places: I64, entries: F32) -> None:
         merges.add_counts(
