@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from trilith.ps.stream import Positions
     from trilith.worker.assigned_stream import AssignedStream
     from trilith.worker.layers.keeper import LayerKeeper
-    from trilith.worker.learning.learners import Learner, Ready
+    from trilith.worker.learning.learners import Ready
     from trilith.worker.learning.step_runner import StepRunner
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.pacing import StartPacing
@@ -126,28 +126,11 @@ class BatchLoop:
         return stopping.run(train, scan, partial(self.learners.compute_loss, client), interruption)
 
     def _step(self, stream: AssignedStream, learner: StepRunner, next_batch: NextBatch) -> bool:
-        """Take a batch, train on the oldest queued one, and record the results. Return False at the end of the pass."""
-        if learner.has_next:
-            wait_s = 0.0
-        elif learner.in_flight:
-            wait_s = _QUIET_S
-        else:
-            wait_s = _IDLE_S
-        try:
-            ready = None if learner.is_full else next_batch(wait_s)
-        except StopIteration:
+        """Take a batch, train on a queued one, and record the results. Return False at the end of the pass."""
+        train = _train_and_take_batch if learner.holds_pushes else _take_batch_and_train
+        if not train(stream, learner, next_batch):
             return False
 
-        # Fill the learner's queue first. Train only once it is full, or no further batch is ready.
-        if ready is not None:
-            # Fail before training on the batch if a group-by column is missing.
-            stream.ledger.group_keys(ready.prepared.records)
-            learner.enqueue(ready)  # runs the task's steps, such as filling in statistics
-            if not learner.is_full:
-                return True
-
-        if learner.has_next:
-            learner.train_next()  # pulls the weights, predicts, computes the gradients and pushes them
         outcomes = learner.collect()  # the batches that the shards have acknowledged
         stream.record_outcomes(outcomes)
 
@@ -278,10 +261,13 @@ class BatchLoop:
         stop_reading: threading.Event,
     ) -> Iterator[tuple[StepRunner, NextBatch]]:
         """Start a pass's learner and reader thread. On exit, set `stop_reading`, which stops that thread."""
-        learner = self.learners.make_learner(client, stream.assignment.generation, request.pacing)
+        generation = stream.assignment.generation
+        learner = self.learners.make_learner(
+            client, generation, request.pacing, may_hold_pushes=True
+        )
         try:
             ready = self.learners.prepare_batches(batches, learner)
-            ready = map_stream(partial(_hide_future_state, request.pacing), ready)
+            ready = map_stream(partial(_hand_over, request.pacing), ready)
             with Prefetcher(
                 ready,
                 depth=self._depth,
@@ -292,8 +278,9 @@ class BatchLoop:
                 read: NextBatch = partial(self._read_next_batch, stream, learner, prefetcher)
                 try:
                     if stream.ledger.validating and needs_check(self._settings.metrics, request):
+                        send = partial(_send_held_push, learner)
                         read = Lookahead(
-                            read, prefetcher, self.learners, client, stream, request.pacing
+                            read, prefetcher, self.learners, client, stream, request.pacing, send
                         )
                     yield learner, read
                 finally:
@@ -303,7 +290,11 @@ class BatchLoop:
             stream.close_learner(learner)
 
     def _read_next_batch(
-        self, stream: AssignedStream, learner: Learner, prefetcher: Prefetcher[Ready], wait_s: float
+        self,
+        stream: AssignedStream,
+        learner: StepRunner,
+        prefetcher: Prefetcher[Ready],
+        wait_s: float,
     ) -> Ready | None:
         """Return the next batch, or None after `wait_s`. Before raising StopIteration or a read error, drain the learner."""
         clock = self._stages.clock
@@ -330,18 +321,79 @@ class BatchLoop:
         return ready
 
 
-def _hide_future_state(pacing: Pacing, ready: Ready) -> Ready:
-    """If this worker lags behind the others, mark the batch so that it uses no stored state.
+def _take_batch_and_train(
+    stream: AssignedStream, learner: StepRunner, next_batch: NextBatch
+) -> bool:
+    """Fill the learner's queue, and train once it is full or no batch is ready. Return False at the end of the pass."""
+    if learner.has_next:
+        wait_s = 0.0
+    elif learner.in_flight:
+        wait_s = _QUIET_S
+    else:
+        wait_s = _IDLE_S
+    try:
+        ready = None if learner.is_full else next_batch(wait_s)
+    except StopIteration:
+        return False
+
+    if ready is not None:
+        _enqueue(stream, learner, ready)
+    if ready is None or learner.is_full:
+        learner.train_next()  # pulls the weights, predicts, computes the gradients and pushes them
+    return True
+
+
+def _train_and_take_batch(
+    stream: AssignedStream, learner: StepRunner, next_batch: NextBatch
+) -> bool:
+    """Train on the queued batch, and send its push with the next batch's reads. Return False at the end of the pass.
+
+    If there is no next batch, the push leaves alone. So an interruption, which may pause the worker or read the weights,
+    never delays a push, unless that push must wait for the other workers anyway.
+    """
+    learner.train_next()
+    if not learner.may_send():
+        return True
+
+    must_send_now = learner.is_holding and not learner.expects_batch
+    try:
+        ready = next_batch(0.0 if must_send_now else _IDLE_S)
+    except StopIteration:
+        return False
+
+    if ready is None:
+        learner.flush()
+    else:
+        _enqueue(stream, learner, ready)
+    return True
+
+
+def _enqueue(stream: AssignedStream, learner: StepRunner, ready: Ready) -> None:
+    # Fail before training on the batch if a group-by column is missing.
+    stream.ledger.group_keys(ready.prepared.records)
+    learner.enqueue(ready)  # runs the task's steps, such as filling in statistics
+
+
+def _hand_over(pacing: Pacing, ready: Ready) -> Ready:
+    """Count a prepared batch. If this worker lags behind the others, mark the batch so that it uses no stored state.
 
     The other workers may already have pushed later events, which would leak into the batch's stateful features.
     """
+    pacing.advance("prepared")
     return ready._replace(prepared=ready.prepared.mark_late()) if pacing.is_behind else ready
 
 
-def _drain_learner(stream: AssignedStream, learner: Learner) -> None:
+def _send_held_push(learner: StepRunner) -> None:
+    """Send the learner's held push, if it has one, once the other workers allow it."""
+    while learner.is_holding:
+        learner.flush()
+
+
+def _drain_learner(stream: AssignedStream, learner: StepRunner) -> None:
     """Train on all queued batches, and wait until the shards have applied their gradients."""
     while learner.has_next:
         learner.train_next()
         stream.record_outcomes(learner.collect())
+    _send_held_push(learner)
     learner.flush()
     stream.record_outcomes(learner.collect())

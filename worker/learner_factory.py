@@ -22,7 +22,12 @@ from trilith.worker.learning.enrichment import EnrichmentStep, drop_examples, su
 from trilith.worker.learning.example_learners import create_example_learner, has_local_shard
 from trilith.worker.learning.grain import trains_per_example
 from trilith.worker.learning.id_rules import IdRules
-from trilith.worker.learning.learners import BatchLearner, Ready, batches_with_lookups
+from trilith.worker.learning.learners import (
+    BatchLearner,
+    Ready,
+    SynchronousLearner,
+    batches_with_lookups,
+)
 from trilith.worker.learning.pipeline import PipelinedLearner
 from trilith.worker.learning.step import (
     Compensation,
@@ -44,7 +49,7 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.messages import DensePull
     from trilith.ps.shard.spec import ShardSpec
-    from trilith.worker.learning.learners import Learner
+    from trilith.worker.learning.learners import ExchangingLearner, Learner
     from trilith.worker.learning.step_runner import BatchStep, MakeSteps, TopKSampler
     from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.settings import TrainingSettings
@@ -71,7 +76,7 @@ class ModelParts:
     shards: Sequence[ShardSpec] = ()
     enrichers: Sequence[Enricher] = ()
     make_steps: MakeSteps = supervised_steps
-    make_learner: Callable[[RoutingClient, int, StageTimer], Learner] | None = None
+    make_learner: Callable[[RoutingClient, int, StageTimer], ExchangingLearner] | None = None
     make_sampler: Callable[[int], TopKSampler] | None = None
     stride: int = 1
     id_rules: IdRules | None = None
@@ -117,10 +122,21 @@ class LearnerFactory:
             self._sampler = parts.make_sampler(settings.metrics.ndcg_at)
 
     def make_learner(
-        self, client: RoutingClient, generation: int = 0, pacing: Pacing = ALONE
+        self,
+        client: RoutingClient,
+        generation: int = 0,
+        pacing: Pacing = ALONE,
+        *,
+        may_hold_pushes: bool = False,
     ) -> StepRunner:
-        """Return the steps and the learner of an assignment. Only one runner may be used at a time."""
+        """Return the steps and the learner of an assignment. Only one runner may be used at a time.
+
+        may_hold_pushes: Whether the caller sends a held push (StepRunner.is_holding) with enqueue() or flush().
+        """
         learner = self._choose_learner(client, generation, pacing)
+        # The push of a worker that takes turns waits in the shards, and may have to be sent again.
+        if isinstance(learner, SynchronousLearner) and not pacing.shares_partitions:
+            learner.holds_pushes = may_hold_pushes and client.is_remote
         return self._with_steps(self._parts.make_steps, learner, client, pacing)
 
     def prepare_batches(
@@ -249,7 +265,7 @@ class LearnerFactory:
         if predict(scratch) != predict(client):
             return {}  # the model has imported weights, so empty shards cannot stand in for it
 
-        learner: Learner = create_example_learner(
+        trainer = create_example_learner(
             self._model,
             self._layout,
             scratch,
@@ -257,7 +273,7 @@ class LearnerFactory:
             stages=self.stages,
             specs=self._parts.shards,
         )
-        learner = self._with_steps(lambda context: [EnrichmentStep(context)], learner, scratch)
+        learner = self._with_steps(lambda context: [EnrichmentStep(context)], trainer, scratch)
         later_places = counted.places[np.isin(counted.groups, slates)]
         earlier_part = drop_examples(prepared, later_places, Outcome.SKIPPED)
         learner.enqueue(next(self.prepare_batches([earlier_part], learner)))
@@ -267,10 +283,11 @@ class LearnerFactory:
     def _with_steps(
         self,
         make_steps: MakeSteps,
-        learner: Learner,
+        learner: ExchangingLearner,
         client: RoutingClient,
         pacing: Pacing = ALONE,
     ) -> StepRunner:
+        holds_pushes = isinstance(learner, SynchronousLearner) and learner.holds_pushes
         in_flight: deque[Ready] = deque()
         context = StepContext(
             model=self._model,
@@ -282,7 +299,8 @@ class LearnerFactory:
             stages=self.stages,
             client=client,
             needs_lookups=learner.needs_lookups,
-            in_flight=in_flight,
+            # A held push reaches each shard before the next batch's reads.
+            in_flight=() if holds_pushes else in_flight,
             sampler=self._sampler,
             id_rules=self._id_rules,
             evicts=any(shard.evicts for shard in self._parts.shards),
@@ -295,9 +313,18 @@ class LearnerFactory:
             self._item_sampling = steps[-1]
         if self._id_rules.tables:
             steps = [*steps, self._id_rules.mark_occurrences]
-        return StepRunner(steps, learner, in_flight, pacing)
+        return StepRunner(
+            steps,
+            learner,
+            in_flight,
+            pacing,
+            remote_client=client if client.is_remote else None,
+            holds_pushes=holds_pushes,
+        )
 
-    def _choose_learner(self, client: RoutingClient, generation: int, pacing: Pacing) -> Learner:
+    def _choose_learner(
+        self, client: RoutingClient, generation: int, pacing: Pacing
+    ) -> ExchangingLearner:
         settings = self._settings
         stages = self.stages
         model = self._model

@@ -71,8 +71,11 @@ class Lookahead:
         client: RoutingClient,
         stream: AssignedStream,
         pacing: Pacing,
+        send_held_push: Callable[[], None],
     ) -> None:
+        """Wrap `read`. A check calls `send_held_push` first, so that it predicts with the results of all earlier batches."""
         self._read = read
+        self._send_held_push = send_held_push
         self._ahead = ahead
         self._learners = learners
         self._age = stream.ledger.examples  # the examples trained on, as far as the worker knows
@@ -132,6 +135,7 @@ class Lookahead:
         if needed is None or is_outweighed:
             return ready
 
+        self._send_held_push()
         if age:
             frozen = self._predict_sample(prepared, upcoming, age)
         else:

@@ -5,25 +5,28 @@ all have finished the current window, the next one opens at the earliest reporte
 ticks of two seconds. The state is not saved, so workers report again after a failover.
 
 A worker (also called a reader) repeats each report until the response is a Window:
-- "waiting" requests a window for its next batch. The worker counts as "working" once it has one.
-- "read" reports that it has read the batch's statistics. If the window has a barrier, the response comes only after all
-  workers have read theirs, so that one worker's labels cannot leak into another's features.
+- "waiting" requests a window for its next batch, and implies that its earlier batches have read their statistics. The
+  worker counts as "working" once it has a window.
+- "read" reports that it has read its batch's statistics, if it cannot request the next window yet.
 - "idle" reports that it has no records, so the others do not wait for it.
+
+If a window has a *barrier*, neither "waiting" nor "read" gets a response until all workers have read their statistics.
+A worker pushes only after that response, so that its labels cannot leak into another worker's features. If the barrier
+opens and there is no window for a waiting worker, the response is BARRIER_PASSED.
 
 The *horizon* is the latest tick whose events the shards may hold. A worker whose next record is earlier is *behind*. A
 worker that times out is *skipped*: it trains up to the horizon on its own, and then rejoins the others.
 
 For example, let the next records of the workers A and B have the ticks 10 and 12, and let their batches fill up after
 the ticks 15 and 20. Once both are waiting, the window from 10 to 15 opens, unless a budget ends it earlier. The horizon
-moves to 15 at once or, if the window has a barrier, after both workers have reported "read".
+moves to 15 at once or, if the window has a barrier, after both workers have reported again.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+import math
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
-
-import numpy as np
 
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
 
@@ -44,6 +47,7 @@ _UNREPORTED = 1.4
 _SPREAD_RATE = 1 / 64
 
 State = Literal["waiting", "read", "idle"]
+_Activity = Literal["waiting", "working", "idle"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +103,12 @@ class Window:
     is_behind: bool = False
 
 
+# These responses to "waiting" grant no window, so the worker must repeat its report. With the first, it may push its last
+# batch. With the second, it was skipped while it was working, so the statistics that it read may include later events.
+BARRIER_PASSED = Window(-1)
+LEFT_BEHIND = Window(-1, is_behind=True)
+
+
 class TrainedProgress(NamedTuple):
     """The number of records that the shard has applied, and the latest event time among them."""
 
@@ -107,9 +117,9 @@ class TrainedProgress(NamedTuple):
     examples: int = 0
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _WorkerState:
-    """The aligner's record of one worker.
+    """The aligner's record of one worker. Only _Roster changes `state` and `is_skipped` of a registered worker.
 
     state: A worker that has just registered counts as "working", so that the others wait for its first request.
     report: Its last "waiting" report, if any.
@@ -118,12 +128,12 @@ class _WorkerState:
 
     partitions: set[str]
     last_report_s: float
-    state: Literal["waiting", "working", "idle"] = "working"
+    state: _Activity = "working"
     report: Report | None = None
     # Granted, and not yet fetched by the worker.
     window: Window | None = None
-    # Whether the worker has yet to read its statistics, before which no worker may push.
-    must_read: bool = False
+    # BARRIER_PASSED or LEFT_BEHIND, until some response has given the worker this information.
+    notice: Window | None = None
     is_skipped: bool = False
     waiting_since_s: float = 0.0
 
@@ -137,12 +147,64 @@ class _WorkerState:
         return self.report is not None and self.report.is_live
 
 
+class _Roster:
+    """The registered workers, indexed by their states so that a report need not visit them all."""
+
+    def __init__(self) -> None:
+        self.by_key: dict[tuple[int, str], _WorkerState] = {}
+        # The workers that are not skipped, by state. `early` has the waiting ones with a record from before the window.
+        self.working = set[_WorkerState]()
+        self.waiting = set[_WorkerState]()
+        self.early = set[_WorkerState]()
+        self.working_with_skipped = set[_WorkerState]()
+        # The workers of a window whose barrier is closed, and those of them that have yet to read their statistics.
+        self.at_barrier = set[_WorkerState]()
+        self.reading = set[_WorkerState]()
+        # The last reported tick of each worker that is not idle, and their cached minimum.
+        self._ticks: dict[_WorkerState, int] = {}
+        self._slowest_tick: int | None = None
+
+    @property
+    def slowest_tick(self) -> int:
+        if self._slowest_tick is None:
+            self._slowest_tick = min(self._ticks.values())
+        return self._slowest_tick
+
+    def set_state(self, worker: _WorkerState, state: _Activity, *, is_skipped: bool) -> None:
+        """Change a worker's state, and index its latest report."""
+        worker.state = state
+        worker.is_skipped = is_skipped
+        self.working.discard(worker)
+        self.waiting.discard(worker)
+        self.early.discard(worker)
+        self.working_with_skipped.discard(worker)
+
+        if state == "working":
+            self.working_with_skipped.add(worker)
+        if state != "idle" and not is_skipped:
+            (self.working if state == "working" else self.waiting).add(worker)
+
+        tick = None if state == "idle" else worker.tick
+        if tick != self._ticks.get(worker):
+            self._slowest_tick = None
+            if tick is None:
+                del self._ticks[worker]
+            else:
+                self._ticks[worker] = tick
+
+    def remove(self, key: tuple[int, str]) -> None:
+        worker = self.by_key.pop(key)
+        self.set_state(worker, "idle", is_skipped=False)
+        self.at_barrier.discard(worker)
+        self.reading.discard(worker)
+
+
 @dataclass(slots=True)
 class Aligner:
     """A scheduler that keeps workers close together in event time. It has no clock or lock of its own.
 
-    `version` increases whenever a waiting worker may be able to proceed. ps.status.ShardStatus explains the
-    metrics `spread_s` and `batches_behind`.
+    `version` increases whenever a report lets another worker proceed. ps.status.ShardStatus explains the metrics
+    `spread_s` and `batches_behind`. Only a registration, the opening of a window and a timeout visit all workers.
     """
 
     version: int = 0
@@ -150,7 +212,9 @@ class Aligner:
     batches_behind: int = 0
     # The settings of the worker that registered last.
     _rules: Membership | None = None
-    _readers: dict[tuple[int, str], _WorkerState] = field(default_factory=dict)
+    _workers: _Roster = field(default_factory=_Roster)
+    # The workers whose last report has got no response.
+    _unanswered: set[_WorkerState] = field(default_factory=set)
     # The partitions that must register before a stage's first window opens. It is 0 afterwards.
     _awaited_partitions: int = 0
     # The open window covers the ticks from `_begin` to `_window.end`. An end of -1 means that none has opened yet.
@@ -158,6 +222,8 @@ class Aligner:
     _window: Window = Window(-1)
     # The time at which a worker began to wait for the others, or None if no worker is waiting.
     _blocked_s: float | None = None
+    # No worker of a live stream has been waiting since before this time.
+    _live_wait_s: float = math.inf
     # The shards may hold events up to this tick.
     _horizon: int = -1
 
@@ -169,47 +235,53 @@ class Aligner:
         records = trained.records
         if report.membership is not None:
             self._register_worker(report.reader, report.membership, now_s, trained)
-            report = replace(report, membership=None)
-        reader = self._readers.get(report.reader)
+        workers = self._workers
+        reader = workers.by_key.get(report.reader)
         if reader is None:
             # Its partitions have other owners, and the shards will reject its pushes.
             return Window(report.ticks[0] if report.ticks else 0, is_behind=True)
 
         reader.last_report_s = now_s
-        if report.state == "waiting":
+        # A worker without statistics may send "read" as a sign of life, while its request for a window still waits.
+        if report.state != "read" or reader.state != "waiting":
+            self._unanswered.discard(reader)
+        if report.state != "waiting":
+            workers.reading.discard(reader)
+        elif reader.notice is not LEFT_BEHIND:
             self._request_window(reader, report, now_s)
-        else:
-            reader.must_read = False
         if report.state == "idle":
-            reader.state = "idle"
+            workers.set_state(reader, "idle", is_skipped=False)
             reader.window = None
-            reader.is_skipped = False
         self._advance_window(now_s, records)
 
-        window: Window | None
+        window = self._response(reader, report, records)
+        if window is not None:
+            reader.notice = None
+            return window
+        self._unanswered.add(reader)
+        if self._blocked_s is None:
+            self._blocked_s = now_s
+        return None
+
+    def _response(self, reader: _WorkerState, report: Report, records: int) -> Window | None:
         if report.state == "waiting":
             # The worker collects the window that it was granted, by this call or by another worker's.
             window = reader.window
             reader.window = None
-            if window is not None:
-                window = self._grant_window(window, report, records)
-        elif report.state == "read" and not reader.is_skipped and self._is_any_worker_reading():
-            window = None  # it waits at the barrier
-        else:
-            # The open window only acknowledges the report.
-            window = Window(self._window.end, is_behind=reader.is_skipped)
+            if window is None or reader.notice is LEFT_BEHIND:
+                return reader.notice
+            return self._grant_window(window, report, records)
 
-        if window is None and self._blocked_s is None:
-            self._blocked_s = now_s
-        return window
+        if report.state == "read" and not reader.is_skipped and self._workers.reading:
+            return None  # it waits at the barrier
+        # The open window only acknowledges the report.
+        return Window(self._window.end, is_behind=reader.is_skipped)
 
     def _grant_window(self, window: Window, report: Report, records: int) -> Window:
         """Update the worker skew metrics, and return the worker's time window with a batch size limit."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
-        ticks = [reader.tick for reader in self._readers.values() if reader.state != "idle"]
-        slowest_tick = min(tick for tick in ticks if tick is not None)
         last_tick_of_batch = max(min(window.end, report.fits_until), report.ticks[0])
-        spread_ticks = last_tick_of_batch - slowest_tick
+        spread_ticks = last_tick_of_batch - self._workers.slowest_tick
         # No event time exceeds MOST_TICK, so a larger spread means that the workers are in different passes over the
         # stream. They are not compared.
         spread_s = spread_ticks * TICK_S if spread_ticks <= MOST_TICK else 0
@@ -220,9 +292,8 @@ class Aligner:
         size = self._rules.batch_size
         if window.has_barrier or size is None:
             return window
-        working = sum(reader.state == "working" for reader in self._readers.values())
-        share = batch_size_share(size, records, working)
-        return replace(window, batch_size=share if share < size else None)
+        share = batch_size_share(size, records, len(self._workers.working_with_skipped))
+        return Window(window.end, share, is_behind=window.is_behind) if share < size else window
 
     def _register_worker(
         self, key: tuple[int, str], member: Membership, now_s: float, trained: TrainedProgress
@@ -234,7 +305,8 @@ class Aligner:
         if self._rules is not None and member.stage < self._rules.stage:
             return
         if self._rules is None or member.stage > self._rules.stage:
-            self._readers.clear()
+            self._workers = _Roster()
+            self._unanswered.clear()
             self._window = Window(-1)
             self._awaited_partitions = 0
             # Some workers may have been behind when the job stopped or this shard failed, so the horizon starts at the
@@ -245,19 +317,22 @@ class Aligner:
         self._blocked_s = None
 
         # A partition belongs to the worker with the highest fencing token, and in a tie to the joining worker.
+        workers = self._workers
         generation, _ = key
         joining = _WorkerState(set(member.partitions), last_report_s=now_s)
-        for other_key, other in list(self._readers.items()):
+        for other_key, other in list(workers.by_key.items()):
             other_generation, _ = other_key
             if other_generation > generation:
                 joining.partitions -= other.partitions
             elif not other.partitions.isdisjoint(member.partitions):
                 other.partitions -= set(member.partitions)
                 joining.is_skipped |= other.is_skipped
-                if not other.partitions:
-                    del self._readers[other_key]
+            if not other.partitions or other_key == key:
+                workers.remove(other_key)
+                self._unanswered.discard(other)
         if joining.partitions:
-            self._readers[key] = joining
+            workers.by_key[key] = joining
+            workers.set_state(joining, "working", is_skipped=joining.is_skipped)
 
         has_opened_window = self._window.end >= 0
         if not has_opened_window:
@@ -266,9 +341,10 @@ class Aligner:
     def _request_window(self, reader: _WorkerState, report: Report, now_s: float) -> None:
         """Mark a worker as waiting, or give it a window at once if it is skipped or fits into the open one."""
         # A repeated request keeps the window that was granted since the last one.
-        if reader.window is not None and reader.report == report:
+        if reader.window is not None and _is_same_request(report, reader.report):
             return
 
+        workers = self._workers
         tick = report.ticks[0]
         window = self._window
         if reader.state == "idle":
@@ -278,77 +354,97 @@ class Aligner:
             reader.waiting_since_s = now_s
         reader.report = report
         reader.window = None
-        reader.must_read = False
-        if tick >= self._horizon:
-            reader.is_skipped = False  # a skipped worker rejoins once it has reached the horizon
-        reader.state = "waiting"
+        workers.reading.discard(reader)
+        workers.early.discard(reader)
 
+        # A skipped worker rejoins once it has reached the horizon.
+        is_skipped = reader.is_skipped and self._is_behind(tick)
         # A window with a barrier admits only the workers with which it opened.
         can_join_window = self._begin <= tick <= window.end and not window.has_barrier
-        if reader.is_skipped:
+        if is_skipped:
             # It trains alone on the ticks before the horizon.
             reader.window = Window(self._horizon - 1, is_behind=True)
-        elif can_join_window and not self._has_earlier_waiter():
+        elif can_join_window and not workers.early:
             reader.window = Window(window.end, is_behind=self._is_behind(tick))
         if reader.window is not None:
-            reader.state = "working"
+            workers.set_state(reader, "working", is_skipped=is_skipped)
+            return
+
+        workers.set_state(reader, "waiting", is_skipped=False)
+        if tick < self._begin:
+            workers.early.add(reader)
+        if report.is_live:
+            self._live_wait_s = min(self._live_wait_s, reader.waiting_since_s)
 
     def _advance_window(self, now_s: float, records: int) -> None:
         """Skip workers that have timed out, and open the next time window if all others are ready."""
         assert self._rules is not None  # noqa: S101  # a reader has joined
+        workers = self._workers
         timeout_s = self._rules.timeout_s
         is_overdue = self._blocked_s is not None and now_s - self._blocked_s > timeout_s
-        self._skip_slow_workers(now_s, timeout_s, is_overdue=is_overdue)
+        if is_overdue or now_s - self._live_wait_s > timeout_s:
+            self._skip_slow_workers(now_s, self._rules, is_overdue=is_overdue)
 
-        if self._is_any_worker_reading():
+        if workers.reading:
             return
-        is_barrier_closed = self._window.has_barrier and self._horizon < self._window.end
-        if is_barrier_closed:
-            # All workers have read their statistics, so they may push.
-            self._horizon = self._window.end
-            self._blocked_s = None
+        if self._window.has_barrier:
+            self._open_barrier()
+
+        if workers.working or not workers.waiting:
+            return
+        have_all_joined = not self._awaited_partitions or self._awaited_partitions <= sum(
+            len(reader.partitions) for reader in workers.by_key.values()
+        )
+        if have_all_joined or is_overdue:
+            self._open_window(self._rules, records)
+
+    def _wake(self, reader: _WorkerState) -> None:
+        """Record that a worker's next report will get a response. This matters only if the worker is waiting for one."""
+        if reader in self._unanswered:
+            self._unanswered.remove(reader)
             self.version += 1
 
-        awaited = self._awaited_workers()
-        waiting = [reader for reader in awaited if reader.state == "waiting"]
-        is_anyone_working = any(reader.state == "working" for reader in awaited)
-        if is_anyone_working or not waiting:
-            return
+    def _open_barrier(self) -> None:
+        """Let the window's workers push, because all of them have read their statistics."""
+        if self._horizon < self._window.end:
+            self._horizon = self._window.end
+            self._blocked_s = None
 
-        joined_partitions = sum(len(reader.partitions) for reader in self._readers.values())
-        if joined_partitions >= self._awaited_partitions or is_overdue:
-            self._open_window(waiting, self._rules, records)
+        for reader in self._workers.at_barrier:
+            reader.notice = reader.notice or BARRIER_PASSED
+            self._wake(reader)
+        self._workers.at_barrier.clear()
 
-    def _awaited_workers(self) -> list[_WorkerState]:
-        return [reader for reader in self._readers.values() if not reader.is_skipped]
-
-    def _skip_slow_workers(self, now_s: float, timeout_s: float, *, is_overdue: bool) -> None:
+    def _skip_slow_workers(self, now_s: float, rules: Membership, *, is_overdue: bool) -> None:
         """Stop waiting for workers that no longer report, or that hold up a live stream for too long.
 
         is_overdue: Whether any worker has been blocked for longer than the timeout.
         """
-        awaited = self._awaited_workers()
+        workers = self._workers
+        awaited = [reader for reader in workers.by_key.values() if not reader.is_skipped]
         live = [reader for reader in awaited if reader.state == "waiting" and reader.is_live]
         longest_waiter = min(live, key=lambda reader: reader.waiting_since_s, default=None)
-        has_live_worker_timed_out = (
-            longest_waiter is not None and now_s - longest_waiter.waiting_since_s > timeout_s
-        )
+        self._live_wait_s = math.inf if longest_waiter is None else longest_waiter.waiting_since_s
+        has_live_worker_timed_out = now_s - self._live_wait_s > rules.timeout_s
 
         for reader in awaited:
-            is_silent = reader.state != "idle" and now_s - reader.last_report_s > timeout_s
+            is_silent = reader.state != "idle" and now_s - reader.last_report_s > rules.timeout_s
             delays_live_stream = has_live_worker_timed_out and _is_behind_in_event_time(
                 reader, longest_waiter
             )
             if (is_overdue and is_silent) or delays_live_stream:
-                reader.is_skipped = True
-                reader.must_read = False
-                self.version += 1
+                workers.set_state(reader, reader.state, is_skipped=True)
+                workers.reading.discard(reader)
+                if reader.state == "working" and rules.drift_ticks is None:
+                    reader.notice = LEFT_BEHIND
+                self._wake(reader)
 
-    def _open_window(self, waiting: list[_WorkerState], rules: Membership, records: int) -> None:
+    def _open_window(self, rules: Membership, records: int) -> None:
         """Open a window at the earliest reported tick, for all workers whose next record lies within it."""
-        reports = [reader.report for reader in waiting if reader.report is not None]
-        begin = min(report.ticks[0] for report in reports)
-        end = _choose_window_end(begin, reports, rules, records)
+        workers = self._workers
+        reports = {reader: reader.report for reader in workers.waiting if reader.report is not None}
+        begin = min(report.ticks[0] for report in reports.values())
+        end = _choose_window_end(begin, list(reports.values()), rules, records)
         # Only statistics and histories need a barrier (drift_ticks is None). They have a resolution of one tick, so a
         # window of one tick has none.
         has_barrier = rules.drift_ticks is None and end > begin
@@ -357,31 +453,30 @@ class Aligner:
         self._window = Window(end, has_barrier=has_barrier)
         self._awaited_partitions = 0
         self._blocked_s = None
+        workers.early.clear()
 
-        for reader in waiting:
-            if reader.tick is not None and reader.tick <= end:
-                is_behind = self._is_behind(reader.tick)
-                reader.window = Window(end, has_barrier=has_barrier, is_behind=is_behind)
-                reader.state = "working"
-                reader.must_read = has_barrier
+        behind = Window(end, has_barrier=has_barrier, is_behind=True)
+        admitted = [reader for reader, report in reports.items() if report.ticks[0] <= end]
+        for reader in admitted:
+            reader.window = behind if self._is_behind(reports[reader].ticks[0]) else self._window
+            workers.set_state(reader, "working", is_skipped=False)
+            self._wake(reader)
 
-        if not has_barrier:
+        if has_barrier:
+            workers.at_barrier.update(admitted)
+            workers.reading.update(admitted)
+        else:
             self._horizon = max(self._horizon, end)
-        self.version += 1
-
-    def _is_any_worker_reading(self) -> bool:
-        return any(reader.must_read for reader in self._readers.values())
 
     def _is_behind(self, tick: int) -> bool:
         return tick < self._horizon
 
-    def _has_earlier_waiter(self) -> bool:
-        """Return whether an awaited worker waits with a record from before the open window."""
-        return any(
-            reader.state == "waiting" and reader.tick is not None and reader.tick < self._begin
-            for reader in self._readers.values()
-            if not reader.is_skipped
-        )
+
+def _is_same_request(report: Report, earlier: Report | None) -> bool:
+    if earlier is None:
+        return False
+    has_same_records = report.ticks == earlier.ticks and report.fits_until == earlier.fits_until
+    return has_same_records and report.is_live == earlier.is_live
 
 
 def _choose_window_end(begin: int, reports: list[Report], rules: Membership, records: int) -> int:
@@ -395,7 +490,7 @@ def _choose_window_end(begin: int, reports: list[Report], rules: Membership, rec
         budget = _in_flight_budget(rules.batch_size, records, len(reports))
         end = min(end, _estimate_window_end_tick(reports, budget))
 
-    if rules.drift_ticks is None:
+    if rules.drift_ticks is None and end > begin + _LONGEST_TICKS:
         limit_for_statistics = max(
             begin + _LONGEST_TICKS, _estimate_window_end_tick(reports, _FIRST_WINDOW)
         )
@@ -424,16 +519,19 @@ def _is_behind_in_event_time(reader: _WorkerState, waiting: _WorkerState | None)
 
 def _estimate_window_end_tick(reports: list[Report], examples: float) -> int:
     """Estimate the event time, in ticks, up to which the workers together have this many examples."""
-    ticks = np.concatenate([report.ticks for report in reports])
     # A worker reports its 1st, 2nd, 4th, 8th, ... example, so its ticks add 1, 1, 2, 4, ... examples.
-    added_examples = np.concatenate(
-        [2.0 ** np.arange(-1, len(report.ticks) - 1).clip(0) for report in reports]
-    )
+    added_examples: dict[int, int] = {}
+    for report in reports:
+        reported = 0
+        for tick in report.ticks:
+            added = reported or 1
+            added_examples[tick] = added_examples.get(tick, 0) + added
+            reported += added
 
-    order = np.argsort(ticks, kind="stable")
-    examples_up_to_tick = np.cumsum(added_examples[order]) * _UNREPORTED
-    position = np.searchsorted(examples_up_to_tick, examples)
-    if position < len(order):
-        return int(ticks[order[position]])
+    total = 0
+    for tick in sorted(added_examples):
+        total += added_examples[tick]
+        if total * _UNREPORTED >= examples:
+            return tick
     # The workers have fewer examples than that, so the result limits none of their batches.
     return max(report.fits_until for report in reports)

@@ -7,7 +7,15 @@ import pytest
 
 from tests.ps.net.frames import round_trip
 from trilith.ps.exchange import messages
-from trilith.ps.shard.alignment import Aligner, Membership, Report, TrainedProgress, Window
+from trilith.ps.shard.alignment import (
+    BARRIER_PASSED,
+    LEFT_BEHIND,
+    Aligner,
+    Membership,
+    Report,
+    TrainedProgress,
+    Window,
+)
 
 TIMEOUT_S = 15.0
 BATCH = 64
@@ -52,6 +60,50 @@ def test_the_next_window_opens_when_all_workers_have_finished_the_last():
     job = in_one_window()
     assert job.ask("a", 21, 40) is None
     assert job.ask("b", 25, 35) == Window(35, has_barrier=True)
+
+
+def test_a_request_for_the_next_window_passes_the_barrier():
+    job = in_one_window()
+    job.ask("a", 21, 30)
+    assert job.ask("b", 21, 30) == job.ask("a", 21, 30)
+    assert job.ask("a", 500, 600) is None
+    assert job.ask("b", 31, 40) == Window(40, has_barrier=True)
+    assert job.ask("a", 500, 600) == BARRIER_PASSED
+    assert job.ask("a", 500, 600) is None
+
+
+def test_a_worker_that_was_skipped_while_working_learns_of_it_before_it_rejoins():
+    job = in_one_window()
+    job.ask("a", 21, 30)
+    job.now_s += TIMEOUT_S + 1
+    assert job.ask("a", 21, 30) is not None
+    assert job.ask("b", 500, 600) == LEFT_BEHIND
+    assert job.ask("b", 500, 600) is None
+
+
+def test_the_version_changes_only_if_a_waiting_worker_can_proceed():
+    job = Job("abc")
+    job.ask("c", 500, 600)
+    job.ask("a", 10, 20)
+    assert job.aligner.version == 0
+    assert job.ask("b", 10, 20) == job.ask("a", 10, 20) == Window(20, has_barrier=True)
+    version = job.aligner.version
+    assert version > 0
+
+    job.report("a", "idle")
+    for tick in range(21, 400, 10):
+        assert job.ask("b", tick, tick + 9) is not None
+    assert job.aligner.version == version
+    job.report("b", "idle")
+    assert job.aligner.version > version
+
+
+def test_a_sign_of_life_does_not_hide_that_a_worker_waits_for_its_window():
+    job = Job("ab", drift_ticks=5)
+    assert job.ask("a", 10, 20) is None
+    assert job.report("a", "read") is not None
+    job.ask("b", 10, 20)
+    assert job.aligner.version > 0
 
 
 def test_a_worker_with_later_records_waits_outside_the_window():
@@ -180,22 +232,29 @@ def test_no_batch_reads_updates_from_a_later_event_time_under_any_schedule(seed)
     def worker(name):
         nonlocal pushed, checked
         ticks = left[name]
+        window = None
         while ticks:
-            while (window := job.ask(name, *ticks[:4:3])) is None:
+            while window in (None, BARRIER_PASSED, LEFT_BEHIND):
+                window = job.ask(name, *ticks[:4:3])
                 yield
             batch = [tick for tick in ticks[:4] if tick <= window.end]
             fits = len(ticks) <= 4 or ticks[4] > window.end or not window.has_barrier
-            yield
+            batch = batch if fits else [tick for tick in ticks if tick <= window.end]
             seen = pushed
-            while (response := job.report(name, "read")) is None:
+
+            # Either report passes the barrier.
+            later = ticks[len(batch) :][:4:3] if rng.random() < 0.7 else []
+            state = "waiting" if later else "read"
+            while (response := job.report(name, state, *later)) is None:
                 yield
             if response.is_behind and not window.is_behind:
+                window = None
                 continue
             assert window.is_behind or seen <= batch[0]
             checked += not window.is_behind
             yield
-            batch = batch if fits else [tick for tick in ticks if tick <= window.end]
             pushed = max(pushed, batch[-1])
+            window = response if later else None
             del ticks[: len(batch)]
         job.report(name, "idle")
 

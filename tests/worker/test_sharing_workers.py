@@ -17,23 +17,20 @@ from trilith.worker.reporting.heartbeat import Assignment
 
 
 @pytest.mark.parametrize(
-    ("window", "last_stage"),
-    [
-        (Window(5), "started"),
-        (Window(5, has_barrier=True), "acknowledged"),
-        (Window(5, batch_size=8), "acknowledged"),
-    ],
+    "window", [Window(5), Window(5, has_barrier=True), Window(5, batch_size=8)]
 )
-def test_only_a_dense_window_ends_before_its_push_is_acknowledged(monkeypatch, window, last_stage):
+def test_the_next_window_is_requested_once_the_batch_has_read_its_state(monkeypatch, window):
     monkeypatch.setattr(windows, "_TRAINER_WAIT_S", 0)
-    shard, member = Mock(align=lambda *_: window), Membership(("p",), 2, 0, None, None, 15.0)
+    shard, member = Mock(), Membership(("p",), 2, 0, None, None, 15.0)
+    shard.align.return_value = window
     aligned = windows.Windows(shard, 1, member, ManualClock(), is_over=lambda: True)
     aligned._wait_for_window([5], 5)
-    aligned._handed_over = 10
-    for stage in dict.fromkeys(["started", last_stage]):
-        assert aligned._wait_for_window([6], 6) is None
-        aligned.advance(stage, 10)
+    aligned.advance("prepared")
+    assert aligned._wait_for_window([6], 6) is None
+    aligned.advance("read")
     assert aligned._wait_for_window([6], 6) == window
+    assert aligned.may_push()
+    assert [call.args[0].state for call in shard.align.call_args_list] == ["waiting"] * 2
 
 
 @pytest.mark.parametrize(("in_job", "members", "share"), [(1, 1, 1), (4, 1, 0.25), (1, 8, 0.125)])

@@ -67,7 +67,7 @@ def test_a_batch_waits_for_the_other_workers_after_its_steps():
     runner = StepRunner([step], learner, deque(), pacing)
     runner.enqueue(batch_of(5))
     runner.train_next()
-    assert (step.call_count, runner.is_full, learner.queued, learner.pushed) == (1, True, [], [])
+    assert (step.call_count, runner.has_next, learner.pushed) == (1, True, [])
     pacing.may_push.return_value = True
     runner.train_next()
     runner.enqueue(batch_of(7))
@@ -76,7 +76,7 @@ def test_a_batch_waits_for_the_other_workers_after_its_steps():
     runner.collect()
     runner.close()
     assert step.call_count == 2
-    expected = [call("started", 5), call("started", 7), call("acknowledged", 5)]
+    expected = [call("read"), call("read"), call("acknowledged")]
     assert pacing.advance.call_args_list == expected
 
 

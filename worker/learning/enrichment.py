@@ -12,6 +12,7 @@ rows before the push is acknowledged.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -176,13 +177,11 @@ class EnrichmentStep:
             outside=None if batch.impressions is None else ~batch.has_effect(Effect.IS_IMPRESSION),
             numbers=seen.numbers,
             needs_inputs=needs_inputs,
-            variables=self._client.begin_pull({}, dense="small").result().dense
-            if needs_variables
-            else {},
             awaits_labels=needs_all,
         )
 
-        results = self._enrichment.run(examples, self._pull_state_rows)
+        pull = partial(self._pull_with_variables, examples) if needs_variables else None
+        results = self._enrichment.run(examples, pull or self._pull_state_rows)
         admitted = self._id_rules.without_filtered_rows(results, examples, self._client.pull)
         protects_reads = self._evicts and _is_renewing_batch(batch)
         for enricher, result in admitted:
@@ -208,7 +207,19 @@ class EnrichmentStep:
 
     def _pull_state_rows(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
-        pulled = self._client.pull(wanted)
+        return self._with_pending_updates(wanted, self._client.pull(wanted))
+
+    def _pull_with_variables(self, examples: Examples, wanted: Mapping[str, U64]) -> dict[str, F32]:
+        """Pull state rows. The first pull of a batch also fetches the small dense variables for its examples."""
+        if examples.variables:
+            return self._pull_state_rows(wanted)
+        pulled = self._client.begin_pull(wanted, dense="small").result()
+        examples.variables = pulled.dense
+        return self._with_pending_updates(wanted, dict(pulled.rows))
+
+    def _with_pending_updates(
+        self, wanted: Mapping[str, U64], pulled: dict[str, F32]
+    ) -> dict[str, F32]:
         for batch in self._in_flight:
             for pending in batch.pending:
                 if pending.table in wanted:

@@ -13,6 +13,7 @@ from trilith.ingest.stream.closing import close_stream
 from trilith.model.batch import Inputs
 from trilith.model.features.flatten import Flattener
 from trilith.model.features.lookup import LookupBuilder
+from trilith.ps.gradients import check_push
 from trilith.worker.learning.step import (
     NO_STATE,
     BatchResult,
@@ -22,6 +23,7 @@ from trilith.worker.learning.step import (
     non_finite_reason,
     step_without_outliers,
 )
+from trilith.worker.learning.weight_pulls import WeightPulls, WeightRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -33,7 +35,8 @@ if TYPE_CHECKING:
     from trilith.model.model import Model
     from trilith.ps.client import RoutingClient
     from trilith.ps.merge_rules import MergeRule
-    from trilith.ps.messages import DensePull, PulledWeights, PushReceipt, StateUpdate
+    from trilith.ps.messages import DensePull, PulledWeights, Push, PushReceipt, StateUpdate
+    from trilith.ps.shard.handle import PendingCall
     from trilith.worker.learning.step import Compensation, TrainingStep
     from trilith.worker.metrics.retrieval import RetrievalSample
     from trilith.worker.metrics.stages import StageTimer
@@ -114,6 +117,12 @@ class Ready(NamedTuple):
             row_kinds=pulled.row_kinds,
         )
 
+    def weight_request(self, dense: DensePull) -> WeightRequest | None:
+        """Return the request for the rows of `lookups`, or None if the batch is empty."""
+        if not self.prepared.batch.size:
+            return None
+        return WeightRequest({table: lookup.fids for table, lookup in self.lookups.items()}, dense)
+
     def with_updates(self, updates: Mapping[str, StateUpdate]) -> Ready:
         """Return a copy that also pushes these updates, which replace earlier ones for the same tables."""
         return self._replace(state=self.state._replace(updates={**self.state.updates, **updates}))
@@ -188,22 +197,56 @@ class Learner(Protocol):
         ...
 
 
-class SynchronousLearner:
-    """A Learner without pipelining: it reads weights only after the shards confirm its previous update.
+class ExchangingLearner(Learner, Protocol):
+    """A Learner whose requests to remote shards can share a round trip with those of a batch's steps."""
 
-    Its queue holds one batch. A subclass implements _train_batch(), which returns once the push is acknowledged.
+    def begin_exchange(self, ready: Ready) -> None:
+        """Start any unsent push, and then the pull of this batch's weights. The batch's steps have yet to run."""
+        ...
+
+    def end_exchange(self) -> None:
+        """Finish the exchange after the steps, even if one of them has failed."""
+        ...
+
+
+class _UnconfirmedPush(NamedTuple):
+    """A batch's push, with the batch's result if some shard applies the push, and its result if all already have."""
+
+    push: Push
+    prepared: PreparedBatch
+    if_applied: BatchResult
+    if_duplicate: BatchResult
+
+    def outcome(self, *, applied: bool) -> BatchOutcome:
+        result = self.if_applied if applied else self.if_duplicate
+        return BatchOutcome.from_result(self.prepared, result)
+
+
+class SynchronousLearner:
+    """A Learner without pipelining: it trains on a batch only after the shards confirm its previous push.
+
+    Its queue holds one batch. A subclass implements _train_batch(), which ends with _push() or _settle().
+
+    holds_pushes: If set, train_next() only checks its push. The next begin_exchange() or flush() sends it. A shard
+        serves requests in order, so the reads that follow in the same round trip see that push.
     """
 
     needs_lookups = True
+    holds_pushes = False
 
-    def __init__(self, generation: int, stages: StageTimer) -> None:
+    def __init__(self, client: RoutingClient, generation: int, stages: StageTimer) -> None:
         """Create the learner. `generation` is the fencing token that is sent with every push."""
+        self._client = client
         self._generation = generation
         self._stages = stages
+        self._pulls = WeightPulls(client)
         self._next_batch: Ready | None = None
-        # _train_batch() sets this just before it pushes. It stays set only if the push raises, and close() then reports
-        # the batch as unconfirmed.
-        self._in_doubt: BatchOutcome | None = None
+
+        # A batch is in `_held` until its push starts, in `_in_doubt` until the shards confirm that push, and then in
+        # `_settled`. It stays in doubt if the push raises, and close() then reports it as unconfirmed.
+        self._held: _UnconfirmedPush | None = None
+        self._in_doubt: _UnconfirmedPush | None = None
+        self._push_call: PendingCall[PushReceipt] | None = None
         self._settled: list[BatchOutcome] = []
 
     @property
@@ -214,6 +257,16 @@ class SynchronousLearner:
     def has_next(self) -> bool:
         return self._next_batch is not None
 
+    def begin_exchange(self, ready: Ready) -> None:
+        with self._stages.measure("push"):
+            self._begin_push()
+        with self._stages.measure("pull"):
+            self._pulls.begin_early(self._weight_request(ready) if ready.lookups else None)
+
+    def end_exchange(self) -> None:
+        with self._stages.measure("push"):
+            self._confirm_push()
+
     def enqueue(self, ready: Ready) -> None:
         self._next_batch = ready
 
@@ -221,8 +274,8 @@ class SynchronousLearner:
         ready = self._next_batch
         self._next_batch = None
         if ready is not None:
-            self._settled.append(BatchOutcome.from_result(ready.prepared, self._train_batch(ready)))
-            self._in_doubt = None
+            self.flush()
+            self._train_batch(ready)
 
     def collect(self) -> Sequence[BatchOutcome]:
         settled = self._settled
@@ -230,19 +283,60 @@ class SynchronousLearner:
         return settled
 
     def flush(self) -> None:
-        pass
+        if self._held is not None:
+            with self._stages.measure("push"):
+                self._begin_push()
+                self._confirm_push()
 
     def close(self) -> tuple[Sequence[BatchOutcome], Sequence[BatchOutcome]]:
-        doubtful = [] if self._in_doubt is None else [self._in_doubt]
-        self._next_batch = self._in_doubt = None
+        # A held push has reached no shard, so its batch is simply read again.
+        doubtful = [] if self._in_doubt is None else [self._in_doubt.outcome(applied=True)]
+        self._next_batch = self._held = self._in_doubt = self._push_call = None
         return self.collect(), doubtful
 
     def wait_closed(self, deadline_s: float) -> bool:
         del deadline_s
         return True
 
-    def _train_batch(self, ready: Ready) -> BatchResult:
+    def _train_batch(self, ready: Ready) -> None:
         raise NotImplementedError
+
+    def _weight_request(self, _ready: Ready, /) -> WeightRequest | None:
+        """Return the weights that _pull_weights() reads for a batch, or None if it needs none."""
+        return None
+
+    def _pull_weights(self, ready: Ready) -> PulledWeights | None:
+        request = self._weight_request(ready)
+        return None if request is None else self._pulls.begin(request).result()
+
+    def _push(
+        self, ready: Ready, push: Push, if_applied: BatchResult, if_duplicate: BatchResult
+    ) -> None:
+        """Send or hold a batch's push. Raises NonFiniteGradientError at once, in which case no shard has changed."""
+        if self.holds_pushes:
+            check_push(push.rows, push.dense)
+        self._held = _UnconfirmedPush(push, ready.prepared, if_applied, if_duplicate)
+        if not self.holds_pushes:
+            self.flush()
+
+    def _settle(self, ready: Ready, result: BatchResult) -> None:
+        """Complete a batch that needs no push, because the shard itself has trained on it."""
+        self._settled.append(BatchOutcome.from_result(ready.prepared, result))
+
+    def _begin_push(self) -> None:
+        held = self._held
+        if held is not None:
+            # Even if the call fails, it may have reached some shards.
+            self._held = None
+            self._in_doubt = held
+            self._push_call = self._client.begin_push(held.push)
+
+    def _confirm_push(self) -> None:
+        call = self._push_call
+        self._push_call = None
+        if call is not None and self._in_doubt is not None:
+            self._settled.append(self._in_doubt.outcome(applied=call.result().applied))
+            self._in_doubt = None
 
 
 class BatchLearner(SynchronousLearner):
@@ -261,51 +355,36 @@ class BatchLearner(SynchronousLearner):
 
         dense: How each batch pulls the dense variables.
         """
-        super().__init__(generation, stages)
+        super().__init__(client, generation, stages)
         self._dense = dense
         self._compensation = compensation
         self._model = model
-        self._client = client
 
-    def _train_batch(self, ready: Ready) -> BatchResult:
-        batch = ready.prepared.batch
-        clock = self._stages.clock
-        began_s = clock.monotonic_s()
+    def _weight_request(self, ready: Ready, /) -> WeightRequest | None:
+        return ready.weight_request(self._dense)
 
-        self._stages.at = "pull"
-        pulled = None
-        if batch.size == 0:
-            step = empty_step(batch)
-            pulled_s = computed_s = began_s
-        else:
-            fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
-            pulled = self._client.begin_pull(fids, dense=self._dense).result()
-            pulled_s = clock.monotonic_s()
-            self._stages.at = "compute"
+    def _train_batch(self, ready: Ready) -> None:
+        with self._stages.measure("pull"):
+            pulled = self._pull_weights(ready)
+        if pulled is None:
+            self._push_step(ready, empty_step(ready.prepared.batch), pulled=None)
+            return
+
+        with self._stages.measure("compute"):
             step = compute_step(self._model, ready.inputs(pulled))
-            computed_s = clock.monotonic_s()
-
-        self._stages.at = "push"
         try:
-            receipt = self._push(ready, step, pulled)
+            self._push_step(ready, step, pulled)
         except NonFiniteGradientError as error:
             # The push was rejected. Send it again without the examples that cause the invalid gradients.
-            assert pulled is not None  # noqa: S101  # an empty batch has no gradients
             inputs = ready.inputs(pulled)
             step = step_without_outliers(self._model, inputs, non_finite_reason(error))
-            receipt = self._push(ready, step, pulled)
+            self._push_step(ready, step, pulled)
 
-        self._stages.add("pull", pulled_s - began_s)
-        self._stages.add("compute", computed_s - pulled_s)
-        self._stages.add("push", clock.monotonic_s() - computed_s)
-        return step.to_result(applied=receipt.applied)
-
-    def _push(self, ready: Ready, step: TrainingStep, pulled: PulledWeights | None) -> PushReceipt:
+    def _push_step(self, ready: Ready, step: TrainingStep, pulled: PulledWeights | None) -> None:
         if self._compensation is not None and pulled is not None:
             step = self._compensation.apply_to(step, ready.prepared, pulled)
-        # Even if the call fails, it may have reached some shards.
-        self._in_doubt = BatchOutcome.from_result(ready.prepared, step.to_result(applied=True))
-        return self._client.push(step.to_push(self._generation, ready.prepared, ready.state))
+        push = step.to_push(self._generation, ready.prepared, ready.state)
+        self._push(ready, push, step.to_result(applied=True), step.to_result(applied=False))
 
 
 def batches_with_lookups(

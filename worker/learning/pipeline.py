@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.base.contexts import CloseOnExit
 from trilith.worker.learning.learners import BatchOutcome
 from trilith.worker.learning.step import compute_checked_step, empty_step
+from trilith.worker.learning.weight_pulls import WeightPulls
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -40,8 +41,8 @@ class PipelinedLearner(CloseOnExit):
 
     - The weights that a batch pulls include all earlier pushes, except possibly the last `staleness`.
     - At most staleness + 1 pushes are unacknowledged at a time.
-    - If another batch is queued, a push is delayed until the next enqueue(), train_next() or flush(). It can then
-      share a round trip with the next pull.
+    - If another batch is queued, a push is delayed until the next begin_exchange(), enqueue(), train_next() or flush().
+      It can then share a round trip with the next batch's reads.
     - A partition's second push waits until the first is acknowledged, because a shard cannot detect a lost first push.
 
     A second thread waits for the acknowledgments, and collect() returns the acknowledged batches in order. An error in
@@ -69,6 +70,7 @@ class PipelinedLearner(CloseOnExit):
         self._model = model
         self._compensation = compensation
         self._client = client
+        self._pulls = WeightPulls(client)
         self._staleness = staleness
         self._generation = generation
         self._stages = stages
@@ -104,6 +106,15 @@ class PipelinedLearner(CloseOnExit):
     def has_next(self) -> bool:
         return bool(self._ahead)
 
+    def begin_exchange(self, ready: Ready) -> None:
+        request = ready.weight_request(self._client.training_pull) if ready.lookups else None
+        with self._capture_failure(), self._stages.measure("push"):
+            self._start_push()
+            self._pulls.begin_early(request)
+
+    def end_exchange(self) -> None:
+        """Do nothing, because the second thread awaits the push."""
+
     def enqueue(self, ready: Ready) -> None:
         """Queue the next batch and start its pull. Requires that the queue is not full."""
         flight = _InFlightBatch(self._offered, ready)
@@ -115,9 +126,9 @@ class PipelinedLearner(CloseOnExit):
             self._client.coalesce_requests(),
         ):
             self._start_push()
-            if ready.prepared.batch.size:
-                fids = {table: lookup.fids for table, lookup in ready.lookups.items()}
-                flight.pull = self._client.begin_pull(fids, dense=self._client.training_pull)
+            request = ready.weight_request(self._client.training_pull)
+            if request is not None:
+                flight.pull = self._pulls.begin(request)
 
     def train_next(self) -> None:
         """Wait for the next batch's rows, and compute its push. Requires `has_next`."""

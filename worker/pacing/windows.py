@@ -3,23 +3,22 @@
 The worker sends three kinds of report to shard 0, which responds with a Window, or with None if the worker must wait:
 
 - "waiting" asks for a window that includes the next record. Times are in *ticks* of TICK_S seconds.
-- "read" says that the worker has read its batch's state and wants to push. It also shows that the worker is alive.
+- "read" asks for permission to push, if the reader cannot ask for the next window yet. It also shows that the worker is
+  alive.
 - "idle" says that the worker has no records, so the others need not wait for it.
 
 A job is *strict* if it reads state, which must not include later events. Shard 0 keeps these promises:
 
 - It opens a new window only once every worker has sent "waiting" or "idle", or has been skipped after a timeout.
-- If a window has a *barrier*, it responds to "read" with None until all workers of that window have sent "read". In a
-  strict job, every newly opened window of more than one tick has a barrier.
+- If a window has a *barrier*, it responds with None until all workers of that window have sent "waiting" or "read". In
+  a strict job, every newly opened window of more than one tick has a barrier.
 - It marks a granted window as `is_behind` if the shards may already hold later events. The batches of such a window use
-  no stored state (worker.batch_loop). It marks a response to "read" likewise if the worker has been skipped.
+  no stored state (worker.batch_loop). It marks its next response likewise if it skips a worker that has a window.
 
-So "waiting" allows the other workers to push later events. Before a worker sends it, its batches must be this far:
-
-    job          current window                     the worker waits until
-    not strict   any                                the batches of earlier windows are acknowledged
-    strict       has a barrier or a size limit      all batches are acknowledged
-    strict       has neither                        all batches have started, and so have read their state
+So either report allows the other workers to push, and any response allows this worker to push. In a strict job, the
+reader sends "waiting" as soon as all its batches have read their state. One report then both passes the barrier and gets
+the next window, whose batch the reader prepares while the last one is computed. In other jobs, the reader stays one
+window ahead of the acknowledged batches.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ from trilith.base.errors import OperationalError
 from trilith.ingest.errors import SourceError, WorkerError
 from trilith.ingest.stream.closing import close_stream
 from trilith.ps.kernels.counters import TICK_S
-from trilith.ps.shard.alignment import Membership, Report, Window
+from trilith.ps.shard.alignment import BARRIER_PASSED, LEFT_BEHIND, Membership, Report, Window
 from trilith.ps.shard.handle import AligningShard
 from trilith.ps.stream import parse_stage_partition
 from trilith.worker.pacing.window_buffer import WindowBuffer
@@ -49,8 +48,8 @@ if TYPE_CHECKING:
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.pacing import (
         BatchingRules,
+        BatchStage,
         IsInterrupted,
-        RecordStage,
         SizeAt,
         Train,
     )
@@ -105,16 +104,11 @@ def start_windows(
 class Windows(Pacing):
     """The pacing of a worker that has its own partitions, and trains on the same range of event time as the others.
 
-    The reader thread runs cut(), while the training thread calls may_push() and advance(). Only `_counts` has a lock.
-    The other shared fields need none:
+    The reader thread runs cut(), while the training thread calls may_push(). `_changed` guards their shared fields,
+    except for `_membership`, which the first report clears before may_push() can send one.
 
-    - Only the reader writes `_window`. In a strict job, it does so only once every batch that it handed over has passed
-      may_push(), so may_push() always sees the window of its own batch. In other jobs it may see a later window, which
-      is harmless, because those have no barriers and never raise LeftBehindError.
-    - The reader sets `_is_at_barrier` together with `_window`, and may_push() then clears it.
-    - The reader writes `_is_idle`. The training thread calls report_finished() only after the stream has ended.
-    - Both threads write `_reported_s`. If the older time wins a race, the next report is merely sent early.
-    - The first report clears `_membership`, and may_push() sends none until the reader has got a window.
+    In a strict job, only one of the two threads reports at a time. Otherwise, a "read" for one batch could arrive after
+    the next window has opened, and shard 0 would take it for the report of a batch that has not read its state.
 
     is_over: Returns whether the worker is stopping. It is called during waits, and also records that the worker is
         waiting rather than stalled.
@@ -147,14 +141,23 @@ class Windows(Pacing):
         self._is_idle = False
         # Whether the worker has ever caught up with a live stream.
         self._is_live = False
-        # Whether the window has a barrier that this worker has not passed yet.
-        self._is_at_barrier = False
+        # Whether shard 0 has skipped the worker while some batch still needed permission for its push.
+        self._is_left_behind = False
 
-        self._trained = threading.Condition()
-        # `_handed_over` counts the records passed to the training thread, and `_before_window` is its value when the
-        # current window began. `_counts` has the number of those records that have reached each RecordStage.
-        self._handed_over = self._before_window = 0
-        self._counts: dict[RecordStage, int] = {"started": 0, "acknowledged": 0}
+        self._changed = threading.Condition()
+        # The number of batches that have reached each stage, and that were prepared before the current window.
+        self._counts: dict[BatchStage, int] = {"prepared": 0, "read": 0, "acknowledged": 0}
+        self._before_window = 0
+        # The number of batches that had read their state before the latest answered report, and that may_push() has
+        # permitted.
+        self._reported = 0
+        self._permitted = 0
+
+        # Whether the reader wants a window, and whether it is preparing a batch for which it has one.
+        self._is_requesting = False
+        self._is_preparing = False
+        # Whether the training thread is sending a report.
+        self._is_reporting = False
 
     def run(self, client: RoutingClient, train: Train, _interruption: IsInterrupted, /) -> bool:
         try:
@@ -215,10 +218,9 @@ class Windows(Pacing):
             window = self._wait_for_window(ticks, fits_until)
             if window is None:
                 return False
-            piece = buffer.take(window)
-            self._handed_over += piece.end - piece.begin
-            yield piece
+            yield buffer.take(window)
             yield None
+            self._is_preparing = False
         return True
 
     def _wait_for_window(self, ticks: Sequence[int], fits_until: int) -> Window | None:
@@ -236,38 +238,43 @@ class Windows(Pacing):
                 not window.has_barrier and not is_left_behind and window.batch_size is None
             )
             if is_reusable:
+                self._is_preparing = True
                 return window
 
-        # These are the three cases of the table in the module's docstring.
-        if not self.is_strict:  # read ahead, without waiting for training on the current window
-            has_caught_up = self._drain(self._before_window)
-        elif window is None or window.has_barrier or window.batch_size is not None:
-            has_caught_up = self._drain()
-        else:  # a started batch has already read its state, so the next window's events cannot leak into it
-            has_caught_up = self._wait_for("started", self._handed_over)
-        if not has_caught_up:
+        report = Report(self._reader, "waiting", tuple(ticks), fits_until, is_live=self._is_live)
+        self._is_requesting = True
+        try:
+            return self._request_window(report)
+        finally:
+            with self._changed:
+                self._is_requesting = False
+                self._changed.notify_all()
+
+    def _request_window(self, report: Report) -> Window | None:
+        """Repeat a "waiting" report until it gets a window. Return None when stopping."""
+        if self.is_strict:
+            may_report = self._wait_for("read", self._counts["prepared"])
+        else:
+            may_report = self._wait_for("acknowledged", self._before_window)
+        if not may_report:
             return None
 
-        self._before_window = self._handed_over
-        report = Report(self._reader, "waiting", tuple(ticks), fits_until, is_live=self._is_live)
-        while (granted := self._report_progress(report, _READER_WAIT_S)) is None:
+        while True:
+            response = self._report_progress(report, _READER_WAIT_S)
+            if response is not None and _is_grant(report, response):
+                return response
             if self._is_over():
                 return None
 
-        self._window = granted
-        self._is_idle = False
-        self._is_at_barrier = granted.has_barrier
-        return granted
+    def _drain(self) -> bool:
+        """Wait until the shards acknowledge all batches. Return False when stopping."""
+        return self._wait_for("acknowledged", self._counts["prepared"])
 
-    def _drain(self, records: int | None = None) -> bool:
-        """Wait until the shards acknowledge `records` records (default: all). Return False when stopping."""
-        return self._wait_for("acknowledged", self._handed_over if records is None else records)
-
-    def _wait_for(self, stage: RecordStage, wanted: int) -> bool:
-        """Wait until `wanted` records have reached a stage. Return False when stopping."""
-        with self._trained:
-            while not self._trained.wait_for(
-                lambda: self._counts[stage] >= wanted, _TRAINER_WAIT_S
+    def _wait_for(self, stage: BatchStage, wanted: int) -> bool:
+        """Wait until `wanted` batches have reached a stage, and may_push() sends no report. Return False when stopping."""
+        with self._changed:
+            while not self._changed.wait_for(
+                lambda: self._counts[stage] >= wanted and not self._is_reporting, _TRAINER_WAIT_S
             ):
                 if self._is_over():
                     return False
@@ -285,31 +292,60 @@ class Windows(Pacing):
     def is_behind(self) -> bool:
         return self._window is not None and self._window.is_behind
 
-    def advance(self, stage: RecordStage, records: int) -> None:
-        with self._trained:
-            self._counts[stage] += records
-            self._trained.notify_all()
+    @property
+    def expects_batch(self) -> bool:
+        with self._changed:
+            return self._is_preparing or self._counts["prepared"] > self._counts["read"]
+
+    def advance(self, stage: BatchStage) -> None:
+        with self._changed:
+            self._counts[stage] += 1
+            if stage == "prepared":
+                self._is_preparing = False
+            else:
+                self._changed.notify_all()
 
     def may_push(self) -> bool:
-        """Return whether the current batch may be pushed, after briefly waiting for the other workers.
+        """Return whether the next batch may be pushed, after briefly waiting for the other workers.
 
         Raises LeftBehindError if the statistics read for the batch may include later events.
         """
-        if self._window is None or self._is_idle:
-            return True
-        if self._has_reported_recently() and not self._is_at_barrier:
-            return True
+        with self._changed:
+            if self._is_reader_reporting():
+                self._changed.wait_for(
+                    lambda: self._has_permission() or not self._is_reader_reporting(),
+                    _TRAINER_WAIT_S,
+                )
+            must_report = not (self._has_permission() or self._is_reader_reporting())
+            self._is_reporting = must_report
 
-        response = self._report_progress(Report(self._reader, "read"), _TRAINER_WAIT_S)
-        if response is None:
-            self._is_over()  # records that the worker is waiting, and not stalled
-            return False
-        # If the window itself was behind, the batch has used no stored state. Otherwise the others have skipped this
-        # worker since it got the window, and may have pushed later events before the batch read its state.
-        if response.is_behind and self.is_strict and not self.is_behind:
+        if must_report:
+            try:
+                self._report_progress(Report(self._reader, "read"), _TRAINER_WAIT_S)
+            finally:
+                with self._changed:
+                    self._is_reporting = False
+                    self._changed.notify_all()
+
+        with self._changed:
+            if self._has_permission():
+                self._permitted += 1
+                return True
+        self._is_over()  # records that the worker is waiting, and not stalled
+        return False
+
+    def _is_reader_reporting(self) -> bool:
+        """Return whether the reader is sending a report, or about to send one, whose response permits all pushes."""
+        have_all_read = self._counts["read"] == self._counts["prepared"]
+        return self.is_strict and self._is_requesting and have_all_read
+
+    def _has_permission(self) -> bool:
+        """Return whether the next batch may be pushed without a further report. Raises LeftBehindError."""
+        if self._permitted < self._reported or self._window is None or self._is_idle:
+            return True
+        if self._is_left_behind:
             raise LeftBehindError
-        self._is_at_barrier = False
-        return True
+        return not self._window.has_barrier and self._has_reported_recently()
 
     def _has_reported_recently(self) -> bool:
         return self._clock.monotonic_s() - self._reported_s < _REPORT_EVERY_S
@@ -317,7 +353,38 @@ class Windows(Pacing):
     def _report_progress(self, report: Report, wait_s: float) -> Window | None:
         """Send a report to shard 0. Return its response, or None if the worker must still wait after `wait_s`."""
         began_s = self._clock.monotonic_s()
-        response = self._shard.align(replace(report, membership=self._membership), wait_s)
+        read = self._counts["read"]
+        if self._membership is not None:
+            report = replace(report, membership=self._membership)
+        response = self._shard.align(report, wait_s)
         self._membership = None
-        self._reported_s = began_s
+
+        with self._changed:
+            self._reported_s = began_s
+            if response is not None:
+                self._record_response(report, response, read)
         return response
+
+    def _record_response(self, report: Report, response: Window, read: int) -> None:
+        """Permit the pushes of the first `read` batches, unless the worker was skipped, and enter any granted window."""
+        is_grant = _is_grant(report, response)
+        window = self._window
+        if self.is_strict and response.is_behind and window is not None:
+            # The batches of a window that was behind have used no stored state. Others may have read later events. A
+            # skipped worker also gets its response without the wait at the barrier.
+            is_unsafe = not window.is_behind or (window.has_barrier and not is_grant)
+            has_waiting_batch = max(self._permitted, self._reported) < self._counts["prepared"]
+            self._is_left_behind |= is_unsafe and has_waiting_batch
+
+        if not self._is_left_behind:
+            self._reported = max(self._reported, read)
+        if is_grant:
+            self._window = response
+            self._before_window = self._counts["prepared"]
+            self._is_idle = False
+            self._is_preparing = True
+        self._changed.notify_all()
+
+
+def _is_grant(report: Report, response: Window) -> bool:
+    return report.state == "waiting" and response not in (BARRIER_PASSED, LEFT_BEHIND)

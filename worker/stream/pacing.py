@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     # Returns a true value if training must stop. Only the training thread may call it.
     IsInterrupted = Callable[[], object]
 
-# How far training on a record has progressed. "started" means that its stateful features were read and the learner has
-# begun. "acknowledged" means that all shards have applied its push.
-RecordStage = Literal["started", "acknowledged"]
+# How far a batch has progressed. "prepared" means that the reader has built it, "read" that its steps have read their
+# state, and "acknowledged" that all shards have applied its push.
+BatchStage = Literal["prepared", "read", "acknowledged"]
 
 
 class BatchingRules(NamedTuple):
@@ -86,12 +86,20 @@ class Pacing:
         """Whether this worker lags so far that the shards' state may include events later than its batches."""
         return False
 
+    @property
+    def expects_batch(self) -> bool:
+        """Whether cut() has released a batch that has not reached the stage "read"."""
+        return False
+
     def may_push(self) -> bool:
-        """Return whether the current batch may be pushed, after briefly waiting for the other workers."""
+        """Return whether the next batch may be pushed, after briefly waiting for the other workers.
+
+        Each result of True permits one more batch, which must have reached the stage "read".
+        """
         return True
 
-    def advance(self, stage: RecordStage, records: int) -> None:
-        """Report that training has started on this many more records, or that the shards have acknowledged them."""
+    def advance(self, stage: BatchStage) -> None:
+        """Report that one more batch has reached a stage."""
 
     def keep_alive(self) -> None:
         """Make the other workers keep waiting for this one, which has not begun to train yet."""

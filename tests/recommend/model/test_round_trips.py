@@ -1,17 +1,24 @@
 """With remote shards, a batch takes few round trips, and trains the same model."""
 
+import json
+
 import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
-import trilith
-from trilith.ps.client import RoutingClient
+from tests.worker.framed import FramedShard, Worker
+from trilith.ingest.stream.prefetch import Prefetcher
+from trilith.job import parse_job
+from trilith.job.planner import resolve_plan
+from trilith.ps.shard.shard import Shard
 
 pytestmark = pytest.mark.system
 
 BATCHES, RNG = 5, np.random.default_rng(7)
 SIZE = 256 * BATCHES
 EVENTS = {"user": RNG.integers(90, size=SIZE), "item": RNG.integers(900, size=SIZE)}
-CLICKS = {"click": RNG.random(SIZE) < 0.3}
+CLICKS = {"click": (RNG.random(SIZE) < 0.3).astype(int)}
 GUESTS = {
     "user": [int(user) if user % 3 else None for user in EVENTS["user"]],
     "guest": RNG.integers(50, size=SIZE),
@@ -19,32 +26,34 @@ GUESTS = {
 
 
 @pytest.mark.parametrize(
-    ("keys", "columns", "trips"),
+    ("keys", "model", "columns", "trips"),
     [
-        ({}, {}, 4),
-        ({"label": "click"}, CLICKS, 6),
-        ({"guest": "guest"}, GUESTS, 6),
+        ({}, {}, {}, 3),
+        ({"label": {"column": "click"}}, {}, CLICKS, 3),
+        ({}, {"guest": "guest"}, GUESTS, 5),
     ],
     ids=["recommender", "feed", "guests"],
 )
-def test_prefetching_saves_round_trips_and_changes_no_weight(monkeypatch, keys, columns, trips):
-    def train():
-        model = trilith.Model("recommender", user="user", item="item", shards=2, **keys)
-        return model.fit(EVENTS | columns).digest()
+def test_prefetching_saves_round_trips_and_changes_no_weight(
+    monkeypatch, tmp_path, keys, model, columns, trips
+):
+    pq.write_table(pa.table({"ts": 1.7e9 + np.arange(SIZE)} | EVENTS | columns), tmp_path / "log")
+    job = {
+        "job": "trips",
+        "source": {"format": "parquet", "path": str(tmp_path / "log")},
+        "event_time": {"column": "ts", "unit": "s"},
+        "features": [{"name": name, "kind": "categorical"} for name in ("user", "item", *model)],
+        "model": {"kind": "recommender", "user": "user", "item": "item", **model},
+        "train": {"batch_size": 256, "shards": 2},
+    }
+    plan = resolve_plan(parse_job(json.dumps(job | keys)))
+    local = [*map(Shard, plan.shards)]
+    remote = [FramedShard(Shard(spec)) for spec in plan.shards]
+    # The next batch is always ready.
+    monkeypatch.setattr(Prefetcher, "next_with_timeout", lambda prefetcher, _: next(prefetcher))
+    assert Worker(plan).train(local)
+    assert Worker(plan).train(remote)
 
-    def record(method):
-        def call(*args, **options):
-            calls.append(method.__name__)
-            return method(*args, **options)
-
-        monkeypatch.setattr(RoutingClient, method.__name__, call)
-
-    wanted, calls = train(), []
-    monkeypatch.setattr(
-        RoutingClient, "is_remote", property(lambda _: True, lambda *_: None), False
-    )
-    record(RoutingClient.begin_pull)
-    record(RoutingClient.begin_push)
-    assert train() == wanted
-    pushes = np.flatnonzero(np.array(calls) == "begin_push")
+    assert [handle.shard.digest() for handle in remote] == [shard.digest() for shard in local]
+    pushes = np.flatnonzero(["push" in frame for frame in remote[0].frames])
     assert np.diff(pushes).tolist() == [trips] * (BATCHES - 1)

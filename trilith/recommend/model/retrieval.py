@@ -6,7 +6,7 @@ a recommender that also trains on impressions. Only a feed has `exposure` (its v
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -48,6 +48,18 @@ if TYPE_CHECKING:
     from trilith.recommend.model.label_model import LabelModel
     from trilith.recommend.model.requests import Requests
     from trilith.recommend.model.tables import RecommenderState
+
+
+class Proposals(NamedTuple):
+    """The items that the sources have proposed for some requests, before the items' own rows are read.
+
+    by_source: The result of each source's propose(), which its write_features() needs.
+    """
+
+    requests: Requests
+    pool: CandidatePool
+    by_source: list[Any]
+    include_had: bool
 
 
 class RetrievedCandidates(NamedTuple):
@@ -194,6 +206,22 @@ class Retrieval:
         excluded, extra: More items to leave out, and to consider: identities, int64[r, any], or -1.
         include_had: Whether to keep the items that the users have had.
         """
+        proposals = self.propose(
+            requests, k, pull, excluded=excluded, extra=extra, include_had=include_had
+        )
+        return self.evaluate(proposals, pull)
+
+    def propose(
+        self,
+        requests: Requests,
+        k: int,
+        pull: Pull,
+        *,
+        excluded: I64 | None = None,
+        extra: I64 | None = None,
+        include_had: bool = False,
+    ) -> Proposals:
+        """Run the first half of retrieve(), which collects the sources' items."""
         no_items = np.empty((len(requests), 0), np.int64)
         barred = no_items if include_had else requests.excluded_items(self.state)
         if excluded is not None and excluded.size:
@@ -207,6 +235,18 @@ class Retrieval:
         if extra.size:
             pool.add(extra, extra.shape[1])
         proposed = [source.propose(requests, k, pool, pull) for source in self.sources]
+        return Proposals(requests, pool, proposed, include_had)
+
+    def candidate_keys(self, proposals: Proposals) -> Iterator[tuple[str, U64]]:
+        """Yield the tables and keys that evaluate() reads first."""
+        requests, pool, _, include_had = proposals
+        distinct, places = distinct_ids(pool.items)
+        wanted, _ = self._candidate_reads(requests, pool, distinct, places, include_had=include_had)
+        yield from wanted.items()
+
+    def evaluate(self, proposals: Proposals, pull: Pull) -> RetrievedCandidates:
+        """Run the second half of retrieve(), which keeps the eligible items and computes their inputs."""
+        requests, pool, proposed, include_had = proposals
         listed = self._eligible_candidates(requests, pool, pull, include_had=include_had)
 
         x = np.empty((self._width, len(listed.items)), np.float32)
@@ -243,6 +283,29 @@ class Retrieval:
         keys = self.state.seen_item_keys(hidden_item_fids(users), items)
         return pull({SEEN: keys})[SEEN][:, 0] > 0
 
+    def _candidate_reads(
+        self,
+        requests: Requests,
+        pool: CandidatePool,
+        distinct: I64,
+        places: I64,
+        *,
+        include_had: bool,
+    ) -> tuple[dict[str, U64], tuple[I64, ...]]:
+        """Return the keys of the pool's items by table, and the cells of the pool that the keys in SEEN belong to."""
+        fids = self.state.item_fids(distinct)
+        wanted = {ITEMS: np.concatenate([fids, self._totals_key])}
+        if (exposure := self.exposure) is not None:
+            wanted[OUTCOMES] = np.concatenate([fids, exposure.totals_key])
+
+        # The pool has excluded the items in the histories. Only users with older items need the @seen table.
+        cells: tuple[I64, ...] = ()
+        excludes_seen = not (include_had or self.state.repeats)
+        if excludes_seen and max(requests.forgotten.tolist()) > 0:
+            cells = ((places >= 0) & (requests.forgotten[:, None] > 0)).nonzero()
+            wanted[SEEN] = self.state.seen_item_keys(requests.users[cells[0]], pool.items[cells])
+        return wanted, cells
+
     def _eligible_candidates(
         self, requests: Requests, pool: CandidatePool, pull: Pull, *, include_had: bool
     ) -> Candidates:
@@ -250,19 +313,12 @@ class Retrieval:
         # `places` is [requests, capacity] like the pool, with each item's index in `distinct`, or -1 for an empty
         # cell.
         distinct, places = distinct_ids(pool.items)
-        fids = self.state.item_fids(distinct)
-        wanted = {ITEMS: np.concatenate([fids, self._totals_key])}
-        if (exposure := self.exposure) is not None:
-            wanted[OUTCOMES] = np.concatenate([fids, exposure.totals_key])
-
-        # The pool has excluded the items in the histories. Only users with older items need the @seen table.
-        is_barred = np.zeros(places.shape, np.bool_)
-        excludes_seen = not (include_had or self.state.repeats)
-        if excludes_seen and max(requests.forgotten.tolist()) > 0:
-            cells = ((places >= 0) & (requests.forgotten[:, None] > 0)).nonzero()
-            wanted[SEEN] = self.state.seen_item_keys(requests.users[cells[0]], pool.items[cells])
-
+        wanted, cells = self._candidate_reads(
+            requests, pool, distinct, places, include_had=include_had
+        )
         pulled = pull(wanted)
+
+        is_barred = np.zeros(places.shape, np.bool_)
         if SEEN in wanted:
             is_barred[cells] = pulled[SEEN][:, 0]
         if self.state.hides:
@@ -287,7 +343,7 @@ class Retrieval:
             totals=counts[-1],
             events=events[:n],
             values=self.attributes.read(distinct, pull),
-            outcomes=None if exposure is None else Outcomes.from_rows(pulled[OUTCOMES]),
+            outcomes=None if self.exposure is None else Outcomes.from_rows(pulled[OUTCOMES]),
         )
 
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from itertools import chain
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Generator, Iterable, Mapping
 
     from trilith.base.arrays import F32, U64
     from trilith.ps.messages import DensePull, PulledWeights
     from trilith.ps.shard.handle import ShardHandle
+
+    # A computation that yields the tables and keys that it is about to read, and finally returns its result.
+    type Reading[T] = Generator[Iterable[tuple[str, U64]], None, T]
 
 
 class BatchReads:
@@ -46,6 +50,30 @@ class BatchReads:
         for table, fids in wanted.items():
             self._held.setdefault(table, []).insert(0, (fids, pulled.rows[table]))
         return pulled
+
+    def run[T](self, reading: Reading[T]) -> T:
+        """Return the result of a computation, after prefetching each set of keys that it yields."""
+        result: T = self._run_all([reading])[0]
+        return result
+
+    def run_together[A, B](self, first: Reading[A], second: Reading[B]) -> tuple[A, B]:
+        """Return the results of two independent computations, whose reads share their round trips."""
+        results = self._run_all([first, second])
+        return results[0], results[1]
+
+    def _run_all(self, readings: list[Reading[Any]]) -> dict[int, Any]:
+        results: dict[int, Any] = {}
+        while len(results) < len(readings):
+            keys = []
+            for number, reading in enumerate(readings):
+                if number not in results:
+                    try:
+                        keys.append(next(reading))
+                    except StopIteration as end:
+                        results[number] = end.value
+            if keys and self._is_remote:
+                self.prefetch(chain(*keys))
+        return results
 
     def pull(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Return copies of rows. The shards are called for each table whose keys no single prefetch covers."""

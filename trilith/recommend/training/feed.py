@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from trilith.ps.messages import StateUpdate
     from trilith.recommend.model.exposure import Exposure
     from trilith.recommend.model.retrieval import Retrieval
-    from trilith.recommend.training.batch_reads import BatchReads
+    from trilith.recommend.training.batch_reads import Reading
     from trilith.worker.learning.learners import Ready
     from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.preparation import PreparedBatch
@@ -128,8 +128,8 @@ def click_model_step(
     users: U64,
     items: U64,
     dense: Mapping[str, F32],
-    reads: BatchReads,
-) -> tuple[F32, dict[str, F32]]:
+    pull: Pull,
+) -> Reading[tuple[F32, dict[str, F32]]]:
     """Predict a batch's impressions. Return the predictions, and the dense updates that train the click model.
 
     If the server did not log the click model's inputs for an impression, they are computed from the current state.
@@ -152,7 +152,9 @@ def click_model_step(
     if seen is not None:
         lacking = np.flatnonzero(is_lacking & (seen.training_rows >= 0))
         if len(lacking):
-            current = _recompute_inputs(retrieval, prepared, lacking, users, items, dense, reads)
+            current = yield from _recompute_inputs(
+                retrieval, prepared, lacking, users, items, dense, pull
+            )
             retrieval_inputs[lacking] = current[:, : clicks.scorer_inputs.start]
 
     # Predict and train on the impressions whose inputs are known.
@@ -174,8 +176,8 @@ def _recompute_inputs(
     users: U64,
     items: U64,
     dense: Mapping[str, F32],
-    reads: BatchReads,
-) -> F32:
+    pull: Pull,
+) -> Reading[F32]:
     """Recompute the click model's inputs for some impressions by repeating retrieval.
 
     Returns one row of inputs for each of the training examples `rows`. Unknown inputs are NaN.
@@ -198,14 +200,16 @@ def _recompute_inputs(
     extra[request_of_row, places] = wanted
 
     request_users = users[firsts]
-    pull = reads.pull
     requests = Requests.from_rows(
         request_users, times_us[firsts] / _US, pull({USERS: request_users})[USERS]
     )
     contexts = context_fids(retrieval.state, prepared.batch)[rows[firsts]]
-    reads.prefetch(retrieval.request_keys(requests, pull))
+    yield retrieval.request_keys(requests, pull)
     requests = retrieval.with_feed_inputs(requests, contexts, pull)
-    retrieved = retrieval.retrieve(requests, extra.shape[1], pull, extra=extra)
+    proposals = retrieval.propose(requests, extra.shape[1], pull, extra=extra)
+    yield retrieval.candidate_keys(proposals)
+
+    retrieved = retrieval.evaluate(proposals, pull)
     inputs = retrieval.click_inputs(retrieved, retrieval.ranker.scores(dense[RANKER], retrieved.x))
     # `matched` indexes the impressions whose items were retrieved, and `candidates` their rows in `inputs`.
     matched, candidates = retrieved.listed.find(request_of_row, wanted)

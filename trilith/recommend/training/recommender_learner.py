@@ -35,7 +35,7 @@ from trilith.recommend.model.updates import (
 )
 from trilith.recommend.training.batch_reads import BatchReads
 from trilith.recommend.training.feed import click_model_step, feed_updates
-from trilith.worker.learning.learners import BatchOutcome, PlannedPush, SynchronousLearner
+from trilith.worker.learning.learners import PlannedPush, SynchronousLearner
 from trilith.worker.learning.step import BatchState, empty_step, id_string_updates
 from trilith.worker.metrics.retrieval import RetrievalSample
 
@@ -45,16 +45,15 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.model.batch import Batch
     from trilith.model.features.enricher import Pull
-    from trilith.ps.client import RoutingClient
     from trilith.ps.messages import PulledWeights
     from trilith.recommend.model.core import RecommenderCore
     from trilith.recommend.model.requests import Requests
     from trilith.recommend.model.retrieval import RetrievedCandidates
     from trilith.recommend.model.updates import BatchChanges
+    from trilith.recommend.training.batch_reads import Reading
     from trilith.worker.learning.learners import Ready
-    from trilith.worker.learning.step import BatchResult, TrainingStep
+    from trilith.worker.learning.step import TrainingStep
     from trilith.worker.learning.step_runner import StepContext
-    from trilith.worker.metrics.stages import StageTimer
     from trilith.worker.stream.counted import CountedExamples
     from trilith.worker.stream.preparation import PreparedBatch
 
@@ -96,7 +95,6 @@ class PushPlanner:
 
         self._client = client
         self._k = context.top_k
-        self._is_remote = client.is_remote
         # The top-k hits of the popularity baseline so far, for each half-life.
         self._popular_hits = np.zeros(len(HALF_LIVES_S), np.int64)
         # The names of the items that check_catalog() has warned about.
@@ -222,7 +220,7 @@ class PushPlanner:
         seen = prepared.seen
         retrieval = self._retrieval
 
-        reads = BatchReads(self._client, is_remote=self._is_remote)
+        reads = BatchReads(self._client, is_remote=self._client.is_remote)
         pulled = reads.prefetch(self._known_keys(prepared), dense="small")
         step = replace(
             empty_step(batch),
@@ -230,7 +228,9 @@ class PushPlanner:
             names=id_string_updates(batch),
         )
         if retrieval.clicks is None:
-            return self._count_and_train_ranker(step, batch, seen=None, pulled=pulled, reads=reads)
+            return reads.run(
+                self._count_and_train_ranker(step, batch, seen=None, pulled=pulled, reads=reads)
+            )
 
         # A feed first trains its scorer and its click model on the impressions.
         users, items = self._owner_and_item_ids(batch)
@@ -240,32 +240,35 @@ class PushPlanner:
         if histogram:
             prepared = replace(prepared, batch=batch)
             step = replace(step, dense={**step.dense, **histogram}, metrics_unit=unit)
-        probabilities, click_updates = click_model_step(
-            retrieval, prepared, users, items, pulled.dense, reads
-        )
-        step = replace(step, probabilities=probabilities, dense={**step.dense, **click_updates})
-
+        clicking = click_model_step(retrieval, prepared, users, items, pulled.dense, reads.pull)
         if seen is None or not seen.batch.size:
-            return PlannedPush(step, {}, sample=None)
+            return PlannedPush(_with_clicks(step, *reads.run(clicking)), {}, sample=None)
         step = replace(step, event_ts_us=max(step.event_ts_us, int(seen.batch.event_ts_us.max())))
 
-        # It then trains on any labels after the click. That removes the records of `seen` that only deliver a label.
-        label_updates: dict[str, StateUpdate] = {}
-        if retrieval.labels is not None:
-            from trilith.recommend.training.feed_labels import label_step
+        # It counts the records as events. That does not depend on the click model, so both share their round trips.
+        if retrieval.labels is None:
+            counting = self._count_and_train_ranker(step, seen.batch, seen, pulled, reads)
+            clicks, planned = reads.run_together(clicking, counting)
+            return planned._replace(step=_with_clicks(planned.step, *clicks))
+        return self._plan_with_labels(_with_clicks(step, *reads.run(clicking)), seen, pulled, reads)
 
-            seen_users, guests, seen_items = self._user_guest_item_ids(seen.batch)
-            if guests is not None:
-                seen_users, _, _ = event_owners(seen_users, guests)
-            dense_updates, label_updates, seen = label_step(
-                retrieval, seen, seen_users, seen_items, probabilities, pulled.dense, reads.pull
-            )
-            step = replace(step, dense={**step.dense, **dense_updates})
-            if not seen.batch.size:
-                return PlannedPush(step, label_updates, sample=None)
+    def _plan_with_labels(
+        self, step: TrainingStep, seen: CountedExamples, pulled: PulledWeights, reads: BatchReads
+    ) -> PlannedPush:
+        """Train on a feed's labels after the click, and count the records that do not only deliver such a label."""
+        from trilith.recommend.training.feed_labels import label_step
 
-        # Finally, it counts the remaining records as events.
-        planned = self._count_and_train_ranker(step, seen.batch, seen, pulled, reads)
+        users, guests, items = self._user_guest_item_ids(seen.batch)
+        if guests is not None:
+            users, _, _ = event_owners(users, guests)
+        dense_updates, label_updates, seen = label_step(
+            self._retrieval, seen, users, items, step.probabilities, pulled.dense, reads.pull
+        )
+        step = replace(step, dense={**step.dense, **dense_updates})
+        if not seen.batch.size:
+            return PlannedPush(step, label_updates, sample=None)
+
+        planned = reads.run(self._count_and_train_ranker(step, seen.batch, seen, pulled, reads))
         return planned._replace(updates=concat_updates(planned.updates, label_updates))
 
     def _owner_and_item_ids(self, batch: Batch) -> tuple[U64, U64]:
@@ -288,7 +291,7 @@ class PushPlanner:
         seen: CountedExamples | None,
         pulled: PulledWeights,
         reads: BatchReads,
-    ) -> PlannedPush:
+    ) -> Reading[PlannedPush]:
         """Plan a push that counts a batch's events and trains the ranker. A feed passes `seen` to count views too."""
         users, guests, items = self._user_guest_item_ids(batch)
 
@@ -336,8 +339,8 @@ class PushPlanner:
         # Train a copy of the ranker, which _train_ranker() changes in place.
         before = pulled.dense[RANKER]
         after = before.copy()
-        reads.prefetch(self._retrieval.request_keys(changes.requests, reads.pull))
-        sample = self._train_ranker(
+        yield self._retrieval.request_keys(changes.requests, reads.pull)
+        sample = yield from self._train_ranker(
             {**pulled.dense, RANKER: after}, batch, changes, items, reads.pull
         )
         if seen is not None and seen.learned is not None:
@@ -359,14 +362,18 @@ class PushPlanner:
 
     def _train_ranker(
         self, dense: Mapping[str, F32], batch: Batch, changes: BatchChanges, items: U64, pull: Pull
-    ) -> RetrievalSample:
+    ) -> Reading[RetrievalSample]:
         """Train the ranker in place on the batch's requests, and return what the model would have recommended."""
         assert batch.labels is not None  # noqa: S101  # it is a training batch
         retrieval = self._retrieval
         wanted = changes.wanted
         contexts = context_fids(retrieval.state, batch)[changes.rows]
         requests = retrieval.with_feed_inputs(changes.requests, contexts, pull)
-        candidates = retrieval.retrieve(requests, self._k, pull)
+        proposals = retrieval.propose(requests, self._k, pull)
+        if retrieval.clicks is not None:  # only the click model has reads to share this round trip
+            yield retrieval.candidate_keys(proposals)
+
+        candidates = retrieval.evaluate(proposals, pull)
         listed = candidates.listed
 
         # A request's target is the index of its wanted item among all candidates, or -1 if it was not retrieved.
@@ -450,16 +457,19 @@ class PushPlanner:
         return top
 
 
+def _with_clicks(
+    step: TrainingStep, probabilities: F32, updates: Mapping[str, F32]
+) -> TrainingStep:
+    """Return the step with the click model's predictions and dense updates."""
+    return replace(step, probabilities=probabilities, dense={**step.dense, **updates})
+
+
 class RecommenderLearner(SynchronousLearner):
     """A learner that sends the pushes of a PushPlanner."""
 
     needs_lookups = False
 
-    def __init__(self, client: RoutingClient, generation: int, stages: StageTimer) -> None:
-        super().__init__(generation, stages)
-        self._client = client
-
-    def _train_batch(self, ready: Ready) -> BatchResult:
+    def _train_batch(self, ready: Ready) -> None:
         assert ready.plan is not None  # noqa: S101  # planning is the last step
         step, updates, sample = ready.plan
         state = BatchState({**ready.state.updates, **updates}, ready.state.event_ts_us)
@@ -470,8 +480,4 @@ class RecommenderLearner(SynchronousLearner):
         push = step.to_push(self._generation, ready.prepared, state)
         # A listing only adds an item to the catalog, so it does not count as an example.
         push.examples -= int(ready.prepared.batch.is_kind(Kind.LISTING)[: push.examples].sum())
-        # Even if the call fails, it may have reached some shards.
-        self._in_doubt = BatchOutcome.from_result(ready.prepared, result)
-        with self._stages.measure("push"):
-            receipt = self._client.push(push)
-        return result if receipt.applied else step.to_result(applied=False)
+        self._push(ready, push, result, if_duplicate=step.to_result(applied=False))

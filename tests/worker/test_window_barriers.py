@@ -1,0 +1,166 @@
+"""Several real batch loops on a seeded scheduler: no push reaches a worker that is reading state for earlier events."""
+
+from collections import Counter
+from contextlib import suppress
+from functools import partial
+
+import numpy as np
+import pytest
+
+from tests.e2e.training.test_many_workers import Inputs, shared_user
+from tests.simulation.environment import simulation
+from tests.worker.framed import FramedShard, Worker
+from trilith.base.errors import ShardUnavailableError
+from trilith.job.warmup import warm_up
+from trilith.ps.server.alignment import SharedAligner
+from trilith.ps.shard.shard import Shard
+from trilith.worker import batch_loop
+from trilith.worker.learning.enrichment import EnrichmentStep
+from trilith.worker.pacing.windows import Windows
+
+pytestmark = pytest.mark.system
+
+MAX_WAIT_S = 2
+
+
+class Job:
+    """Three workers with dense partitions, and one that has records in few windows."""
+
+    def __init__(self, *, is_remote=True):
+        stream, self.seconds = shared_user([160, 160, 100, 4], "impression")
+        self.plan = stream.plan(16, workers=4, shards=2, max_wait=f"{MAX_WAIT_S}s")
+        warm_up(self.plan)
+        self.is_remote = is_remote
+        self.inputs = Inputs(self.plan)
+        self.reports = Counter()
+        self.handles = []
+        self.workers = []
+
+    def run(self, seed, delay_s=lambda *_: 0.0, is_failover=lambda: False):
+        """Train on all records. delay_s(partition, offset, random) is a worker's pause before it reads a batch's state."""
+        with simulation(seed) as scheduler, pytest.MonkeyPatch.context() as patch:
+            shards = [*map(Shard, self.plan.shards)]
+            aligners = [SharedAligner()]
+            enrich = EnrichmentStep.__call__
+
+            def pause_and_enrich(step, ready):
+                [span] = ready.prepared.batch.spans
+                scheduler.sleep(delay_s(span.partition, span.begin, scheduler.random))
+                return enrich(step, ready)
+
+            def connect():
+                """Return handles that, as after a real failover, stop working once the aligner is replaced."""
+                aligner = aligners[-1]
+
+                def if_leading(call, *arguments):
+                    if aligner is not aligners[-1]:
+                        raise ShardUnavailableError("shard 0", "it was replaced")
+                    return call(*arguments)
+
+                handles = [*map(FramedShard if self.is_remote else LocalHandle, shards)]
+                if self.is_remote:
+                    handles[0].send_frame = partial(if_leading, handles[0].send_frame)
+                handles[0].align = partial(if_leading, align, aligner)
+                handles[0].meet = NotImplemented
+                self.handles.append(handles[0])
+                return handles
+
+            def align(aligner, report, wait_s):
+                if is_failover():
+                    aligners.append(SharedAligner())
+                scheduler.sleep(0.002 * scheduler.timing.random())
+                window = aligner.report(report, wait_s, scheduler, shards[0].trained)
+                self.reports[report.state] += window is not None
+                scheduler.sleep(0.002 * scheduler.timing.random())
+                return window
+
+            def train(partition):
+                worker, has_ended = Worker(self.plan, [partition], self.inputs), False
+                while not has_ended:
+                    with suppress(ShardUnavailableError):
+                        has_ended = worker.train(connect())
+                self.workers.append(worker)
+
+            patch.setattr(EnrichmentStep, "__call__", pause_and_enrich)
+            patch.setattr(batch_loop, "needs_check", lambda *_: False)
+            scheduler.preempt_every = 5
+            for partition in self.plan.source.partitions():
+                scheduler.spawn(partition, partial(train, partition))
+            assert scheduler.until(lambda: len(self.workers) == 4, 600), f"seed {seed}"
+
+        examples = sum(worker.stream.ledger.examples for worker in self.workers)
+        assert examples == 2 * len(self.seconds), f"seed {seed}"
+
+    def missing_views(self):
+        """Check that no example has seen a later event. The result is NaN for an example without statistics."""
+        return self.inputs.check_none_is_from_the_future(self.seconds)
+
+
+class LocalHandle:
+    def __init__(self, shard):
+        self.begin_pull, self.begin_push = shard.begin_pull, shard.begin_push
+        self.fence, self.positions = shard.fence, shard.positions
+
+
+def slow_worker(partition, _offset, random):
+    return 0.3 * random.random() if partition == "p0" else 0.0
+
+
+def hanging_once():
+    """Return the pauses of a job in which one worker hangs until it is skipped, and then rejoins the others."""
+    hung = []
+
+    def delay_s(partition, offset, _random):
+        if partition == "p0" and offset > 80 and not hung:
+            hung.append(offset)
+            return 2.0 * MAX_WAIT_S
+        return 0.3 if partition == "p1" else 0.0
+
+    return delay_s
+
+
+@pytest.mark.parametrize("is_remote", [True, False])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_slow_worker_reads_no_later_events(seed, is_remote):
+    job = Job(is_remote=is_remote)
+    job.run(seed, slow_worker)
+    # An example lacks at most the other workers' events of its own window and of the one before.
+    assert job.missing_views().max() <= 2 * 3 * 16
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_skipped_worker_discards_the_state_that_it_read(seed):
+    job = Job()
+    job.run(seed, hanging_once())
+    assert 0 < np.isnan(job.missing_views()).mean() < 0.2
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_no_worker_reads_later_events_after_a_failover(seed):
+    job, calls = Job(), iter(range(10**6))
+    job.run(seed, slow_worker, is_failover=lambda: next(calls) == 40 + seed)
+    job.missing_views()
+
+
+@pytest.mark.parametrize(
+    ("rule", "replacement", "delays"),
+    [
+        ("may_push", lambda _: True, lambda: slow_worker),
+        ("_is_left_behind", property(lambda _: False, lambda *_: None), hanging_once),
+    ],
+)
+def test_later_events_leak_without_the_rule(monkeypatch, rule, replacement, delays):
+    monkeypatch.setattr(Windows, rule, replacement, raising=False)
+    job = Job()
+    job.run(0, delays())
+    with pytest.raises(AssertionError):
+        job.missing_views()
+
+
+def test_a_batch_takes_about_one_report_and_its_push_rarely_leaves_alone():
+    job = Job()
+    job.run(0, lambda *_: 0.01)
+    batches = sum(worker.stream.batches for worker in job.workers)
+    # The exceptions are the batches whose worker has no record in the next window.
+    assert job.reports.total() < 1.25 * batches
+    assert sum(handle.frames.count(["push"]) for handle in job.handles) < 0.25 * batches
