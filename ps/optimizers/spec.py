@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 SMALLEST_RATE = 1e-9
 # The smallest denominator allowed in a step, for when all squared gradients have underflowed.
 SMALLEST_DENOMINATOR = 1e-10
+_WARM_UP_SAMPLES = 8
 
 
 class Range(NamedTuple):
@@ -108,7 +109,10 @@ class Optimizer:
 
 
 class SampleMerger(Optimizer, ABC):
-    """A pseudo-optimizer for a dense variable. Pushes carry samples, which the shard merges into its state."""
+    """A pseudo-optimizer for a dense variable. Pushes carry samples, which the shard merges into its state.
+
+    A subclass can also accept a worker's reduction of its samples, which must differ from samples in its shape.
+    """
 
     __slots__ = ()
 
@@ -134,6 +138,10 @@ class SampleMerger(Optimizer, ABC):
     @abstractmethod
     def merge(self, weights: F32, state: F32, samples: F32, /) -> None:
         """Merge samples that have passed check() into a variable's weights and optimizer state, in place."""
+
+    def warm_up_updates(self, shape: tuple[int, ...]) -> list[F32]:
+        """Return updates whose merges call the kernels that a push needs. Their values do not matter."""
+        return [np.ones((self.sample_row_count(shape), _WARM_UP_SAMPLES), np.float32)]
 
     def failure_count(self, weights: F32) -> int:  # noqa: ARG002
         """Return the number of merges that failed, and so left the weights unchanged."""

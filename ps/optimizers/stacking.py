@@ -7,6 +7,9 @@ stumps (x > threshold), which are chosen by boosting on the latest examples.
 Examples collect in a buffer of BUFFERED, which is filled again and again. A *step* is a run of them that is fitted
 together. Each step's examples test the regression before they train it (docs/design/optimizers.md#bounds).
 
+One of several workers can reduce its examples to a *summary*, which holds the sums below. The shard then only merges
+those (docs/design/optimizers.md#summaries).
+
 The *correction* is the regression's output, which is added to the logit. For an example with the centered terms x, the
 error e and the curvature h at the correction c, the target is e + h c. The state holds these decayed sums over the
 examples:
@@ -34,10 +37,12 @@ import logging
 import math
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, ClassVar
+from functools import lru_cache
+from typing import TYPE_CHECKING, ClassVar, NamedTuple
 
 import numpy as np
 
+from trilith.base.errors import ShapeError
 from trilith.ps.optimizers.kernels.quantiles import BLOCK, MISSING, write_samples
 from trilith.ps.optimizers.kernels.stacking import (
     INPUT,
@@ -51,11 +56,14 @@ from trilith.ps.optimizers.kernels.stacking import (
     WEIGHT,
     add_terms_in_blocks,
     add_to_bins,
+    merge_sums,
+    refine_weights,
     write_bins,
     write_centered,
 )
 from trilith.ps.optimizers.links import Link, LinkLoss
 from trilith.ps.optimizers.spec import SampleMerger
+from trilith.ps.optimizers.summary import Summary, SummaryShape
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -146,13 +154,23 @@ _SHRINKAGE = 0.5
 # The bins' thresholds are the quantiles of every _THINNING-th example.
 _THINNING = 2
 
+# A smaller sample costs a shard less than its summary costs the worker, and takes fewer bytes.
+_FEWEST_SUMMARIZED = 128
+# A summary holds out one of this many examples. Fitting those and boosting on them is half of the shard's work.
+_HOLD_OUT_STRIDE = 32
+# This many held-out examples stand for one full buffer.
+_HELD_OUT_PER_ROUND = BUFFERED // _HOLD_OUT_STRIDE
+# The Gauss-Seidel sweeps after a round of summaries. They take a tenth of the time of an exact solve.
+_SWEEPS = 8
+
 
 @dataclass(frozen=True, slots=True)
 class StackedRegression(SampleMerger):
     """A pseudo-optimizer that fits the regression. Its "gradients" are the examples from pack_examples().
 
-    The result depends only on the sequence of examples, not on how they are cut into pushes. The variable is
-    described in ps.optimizers.kernels.stacking. Replicas do not receive the optimizer state.
+    The result depends only on the sequence of examples, not on how they are cut into pushes. A push can also hold the
+    flat result of summarize() instead. The variable is described in ps.optimizers.kernels.stacking. Replicas do not
+    receive the optimizer state.
 
     inputs: The number of inputs. linear: The indexes of the inputs that have a linear term.
     stumps: The number of stumps, which can use any input. link: How a label's mean depends on the logit.
@@ -181,7 +199,57 @@ class StackedRegression(SampleMerger):
     def sample_row_count(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
         return 1 + INPUTS + self.inputs
 
+    def summarize(self, weights: F32, samples: F32) -> F32:
+        """Return the update to push for a sample of a worker's examples, given the variable that it has pulled.
+
+        This is a packed Summary, unless the sample is small or the regression may be doing harm. The shard then gets
+        the examples themselves, and tests its current weights on them.
+        """
+        if samples.shape[1] < _FEWEST_SUMMARIZED or weights[INFLUENCE] != 1:
+            return samples
+
+        variable = weights.copy()
+        terms = len(_term_layout(self).rows)
+        fit = _RegressionFit(self, variable, np.zeros(_HEAD + terms + terms * terms, np.float32))
+        is_held_out = np.arange(samples.shape[1]) % _HOLD_OUT_STRIDE == 0
+        count = fit.add_if_harmless(samples.compress(~is_held_out, axis=1))
+        if not count:
+            return samples
+
+        packed = Summary(count, variable, fit.packed_sums(), samples[:, is_held_out]).pack()
+        # MISSING is the largest value that a push may hold.
+        return packed if np.abs(packed).max() <= MISSING else samples
+
+    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
+        if samples.ndim != 1:
+            super().check(name, shape, samples)
+        elif not _term_layout(self).summary.fits(samples):
+            raise ShapeError(
+                f"the update of dense variable {name!r} is {samples.dtype}{list(samples.shape)}, "
+                "and is no summary of examples for this regression"
+            )
+
     def merge(self, weights: F32, state: F32, samples: F32) -> None:
+        if samples.ndim == 1:
+            self._merge_summary(weights, state, Summary.unpack(samples, _term_layout(self).summary))
+        else:
+            self._merge_examples(weights, state, samples)
+
+    def _merge_summary(self, weights: F32, state: F32, summary: Summary) -> None:
+        """Merge a summary's sums and held-out examples, and refine the weights once they stand for a full buffer."""
+        fit = _RegressionFit(self, weights, state)
+        fit.merge(summary)
+
+        filled = int(state[_FILLED]) % _HELD_OUT_PER_ROUND
+        new_rounds = (filled + summary.held_out.shape[1]) // _HELD_OUT_PER_ROUND
+        if new_rounds:
+            fit.solve_at_influence(is_exact=False)
+            # The count waits just before a renewal of the stumps, which only a full buffer can perform.
+            rounds = int(state[_ROUNDS])
+            state[_ROUNDS] += min(new_rounds, _RENEWAL - 1 - rounds % _RENEWAL)
+        self._merge_examples(weights, state, summary.held_out)
+
+    def _merge_examples(self, weights: F32, state: F32, samples: F32) -> None:
         """Append the examples to the buffer, and fit the regression whenever they complete a step."""
         buffer = state[-len(samples) * BUFFERED :].reshape(-1, BUFFERED)
         while samples.shape[1]:
@@ -266,10 +334,7 @@ class StackedRegression(SampleMerger):
         # Inputs are strongly correlated, so the remaining terms must take over from those that are lost.
         has_lost_terms = np.count_nonzero(adopted[:, WEIGHT]) < np.count_nonzero(weights[:, WEIGHT])
         if has_lost_terms:
-            influence = adopted[INFLUENCE] or 1
-            adopted[:, WEIGHT] /= influence
-            fit.solve()
-            adopted[:, WEIGHT] *= influence
+            fit.solve_at_influence()
         return adopted, adopted_state
 
     def _stored_fit(self, weights: F32, state: F32, inputs: int) -> _RegressionFit | None:
@@ -301,9 +366,36 @@ class StackedRegression(SampleMerger):
         return _RegressionFit(spec, weights, state)
 
 
+class _TermLayout(NamedTuple):
+    """The places of a regression's terms.
+
+    rows: The variable's row of each term. linear: The rows of the terms before the stumps.
+    slopes: The terms that get _SLOPE_PRIOR: the logit, which is term 0, and the standardized numbers.
+    """
+
+    rows: I64
+    linear: I64
+    slopes: list[int]
+    summary: SummaryShape
+
+
+@lru_cache(maxsize=64)
+def _term_layout(spec: StackedRegression) -> _TermLayout:
+    linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
+    rows = np.append(linear, INPUTS + spec.inputs + np.arange(spec.stumps))
+    slopes = [0, *(1 + spec.linear.index(at) for at in spec.slopes)]
+    summary = SummaryShape(spec.shape, len(rows), spec.sample_row_count(spec.shape))
+    return _TermLayout(rows, linear, slopes, summary)
+
+
 def _buffer_size(inputs: int) -> int:
     """Return the floats of the buffer. An example has an importance, a label, a logit and its inputs."""
     return (1 + INPUTS + inputs) * BUFFERED
+
+
+def _decay(count: float) -> np.float32:
+    """Return the share of the old sums that remains after `count` examples."""
+    return np.float32(max(1 - count / _HORIZON, 0))
 
 
 def examples_until_update(state: F32, link: Link) -> int:
@@ -369,17 +461,15 @@ class _RegressionFit:
         self._is_eager = spec.is_eager
         self.ages = weights[INPUTS : INPUTS + spec.inputs, _AGE]
         self._stumps = weights[INPUTS + spec.inputs :]
-
-        # `_rows` holds the variable's row of each term, and `_linear` those of the terms before the stumps.
-        self._linear = np.array([LOGIT, *(INPUTS + at for at in spec.linear)])
-        self._rows = np.append(self._linear, np.arange(INPUTS + spec.inputs, len(weights)))
-        # These are the terms that get _SLOPE_PRIOR: the logit, which is term 0, and the standardized numbers.
-        self._slopes = [0, *(1 + spec.linear.index(at) for at in spec.slopes)]
+        self._rows, self._linear, self._slopes, _ = _term_layout(spec)
 
         n = len(self._rows)
         self._target_moments = state[_HEAD : _HEAD + n]
         self._moments = state[_HEAD + n : _HEAD + n * (1 + n)].reshape(n, n)
-        self._buffer = state[-_buffer_size(spec.inputs) :].reshape(-1, BUFFERED)
+
+    @property
+    def _buffer(self) -> F32:
+        return self._state[-_buffer_size(len(self.ages)) :].reshape(-1, BUFFERED)
 
     def copy_state(self, other: _RegressionFit, rows: Mapping[int, int]) -> None:
         """Copy the sums and buffered examples of another regression. `rows` maps its rows to those of this one."""
@@ -458,16 +548,70 @@ class _RegressionFit:
     def add(self, buffer: F32, begin: int, end: int, stride: int) -> None:
         """Test the weights on some examples, linearize their loss, and add it to the sums."""
         samples = buffer[:, begin:end]
-        state = self._state
         loss = self._loss(samples)
         logits = samples[_LOGIT]
         x, corrections = self._centered_terms(buffer, begin, end)
 
-        decay = np.float32(max(1 - loss.count / _HORIZON, 0))
-        if state[_MASS]:
+        decay = _decay(loss.count)
+        if self._state[_MASS]:
             kept_share, corrections = self._test(loss, logits, corrections)
             decay *= np.float32(kept_share)
+        self._add_linearized(loss, logits, x, corrections, decay, stride)
 
+    def add_if_harmless(self, samples: F32) -> float:
+        """Add examples to empty sums, and return how many they stand for. Return 0 if the weights fail their test."""
+        loss = self._loss(samples)
+        logits = samples[_LOGIT]
+        x, corrections = self._centered_terms(samples, 0, samples.shape[1])
+
+        kept_share, _ = self._test(loss, logits, corrections)
+        if kept_share < 1:
+            return 0
+        # Only the shard's sums could show which examples are influential, so all keep their curvature.
+        self._add_linearized(loss, logits, x, corrections, decay=np.float32(1), stride=1)
+        return loss.count if self._state[_MASS] else 0
+
+    def packed_sums(self) -> F32:
+        """Return the sums in the format of Summary.sums."""
+        is_upper = ~np.tri(len(self._rows), k=-1, dtype=bool)
+        return np.concatenate(
+            [self._state[_MASS:_HEAD], self._target_moments, self._moments[is_upper]]
+        )
+
+    def merge(self, summary: Summary) -> None:
+        """Add a worker's sums to these."""
+        state = self._state
+        decay = _decay(summary.examples)
+        if self._link != "logit":
+            old_mass = decay * state[_MASS]
+            self._add_noise(
+                summary.variable[_NOISE], old_mass / (old_mass + summary.sums[0]), decay
+            )
+
+        first_stump = INPUTS + len(self.ages)
+        scratch = np.empty((2, len(self._rows)), np.float32)
+        merge_sums(
+            self._variable,
+            state[_MASS:],
+            summary.variable,
+            summary.sums,
+            self._rows,
+            first_stump,
+            decay,
+            scratch,
+        )
+        self.ages += summary.examples
+
+    def _add_noise(self, noise: float, old_share: np.float32, decay: np.float32) -> None:
+        """Count new examples' noise by their share of the mass, or by the share that has faded if that is more."""
+        rate = 1 - min(old_share, decay)
+        self._variable[_NOISE] += (noise - self._variable[_NOISE]) * rate
+
+    def _add_linearized(
+        self, loss: LinkLoss, logits: F32, x: F32, corrections: F32, decay: np.float32, stride: int
+    ) -> None:
+        """Decay the sums, and add the loss of examples with the centered terms `x`, linearized at `corrections`."""
+        state = self._state
         # With bounded logits, large weights cannot cause larger targets, and so cannot feed their own growth.
         corrections = np.clip(corrections, -LARGEST_LOGIT - logits, LARGEST_LOGIT - logits)
         errors, all_curvatures, noise = loss.derivatives(logits + corrections)
@@ -480,9 +624,7 @@ class _RegressionFit:
         if new_mass < _LEAST_MASS:
             return
         if self._link != "logit":
-            # The step's noise counts by its share of the mass, or by the share that has faded if that is more.
-            rate = 1 - min(old_mass / new_mass, decay)
-            self._variable[_NOISE] += (noise - self._variable[_NOISE]) * rate
+            self._add_noise(noise, old_mass / new_mass, decay)
 
         # The sums stay centered on the current means, because uncentered sums would lose too much precision in float32.
         # The old examples' centered terms average 0, so only the new ones shift the means.
@@ -549,21 +691,41 @@ class _RegressionFit:
             prior[1:] /= 1 + prior[1:] * bounded_weights**2
         return prior * self._noise_variance + _ROUNDING * diagonal
 
-    def solve(self) -> None:
-        """Set the weights to the most probable ones. A failure keeps the weights, and restarts the sums."""
-        state = self._state
-        variable = self._variable
+    def solve_at_influence(self, *, is_exact: bool = True) -> None:
+        """Call solve() for stored weights, which are scaled by the regression's influence."""
+        influence = self._variable[INFLUENCE] or 1
+        self._variable[:, WEIGHT] /= influence
+        self.solve(is_exact=is_exact)
+        self._variable[:, WEIGHT] *= influence
+
+    def _exact_weights(self) -> F64:
         # The stumps are left out until the first ones are chosen.
         terms = len(self._rows) if self._stumps[:, INPUT].any() else len(self._linear)
         matrix = self._moments[:terms, :terms].astype(np.float64)
+        matrix[np.diag_indices_from(matrix)] += self._prior_precisions()[:terms]
+        return np.linalg.solve(matrix, self._target_moments[:terms])
+
+    def _refined_weights(self) -> F32:
+        weights: F32 = self._variable[self._rows, WEIGHT]
+        priors = self._prior_precisions().astype(np.float32)
+        residuals = self._target_moments - self._moments @ weights - priors * weights
+        refine_weights(self._moments, priors, residuals, weights, _SWEEPS)
+        return weights
+
+    def solve(self, *, is_exact: bool = True) -> None:
+        """Set the weights to the most probable ones. A failure keeps the weights, and restarts the sums.
+
+        is_exact: If false, the weights only move toward those. This suffices after a small change of the sums.
+        """
+        state = self._state
+        variable = self._variable
         with np.errstate(all="ignore"), suppress(np.linalg.LinAlgError):
-            matrix[np.diag_indices_from(matrix)] += self._prior_precisions()[:terms]
-            weights = np.linalg.solve(matrix, self._target_moments[:terms])
+            weights = self._exact_weights() if is_exact else self._refined_weights()
             intercept = state[_TARGET] / (
                 state.item(_MASS) + _INTERCEPT_PRIOR * self._noise_variance
             )
             if np.abs(np.append(weights, intercept)).max() < LARGEST_INPUT:  # false for NaN
-                variable[self._rows[:terms], WEIGHT] = weights
+                variable[self._rows[: len(weights)], WEIGHT] = weights
                 variable[INTERCEPT, WEIGHT] = intercept
                 return
 
@@ -657,7 +819,9 @@ def warm_up_stacking() -> None:
     spec = StackedRegression(inputs=1, linear=(0,), stumps=1)
     weights = np.zeros(spec.shape, np.float32)
     state = np.zeros(spec.state_width(weights.size), np.float32)
-    spec.merge(weights, state, np.ones((spec.sample_row_count(spec.shape), BUFFERED), np.float32))
+    samples = np.ones((spec.sample_row_count(spec.shape), BUFFERED), np.float32)
+    spec.merge(weights, state, samples)
+    spec.merge(weights, state, spec.summarize(weights, samples))
     add_terms_to_logits(
         np.ones((1, 1), np.float32), np.zeros(1, np.int64), weights, np.ones(1, np.float32)
     )

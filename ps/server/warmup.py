@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from trilith.ps.block.merge import merge_blocks
+from trilith.ps.dense.store import warm_up_merging
 from trilith.ps.messages import WITH_STATE, Push, RowGradients, StateUpdate
 from trilith.ps.optimizers.spec import SampleMerger
 from trilith.ps.server.rollback import compare_table
@@ -52,6 +53,7 @@ def _warm_up_kernels(spec: ShardSpec) -> None:
         standby.apply(blocks[-1])
     merge_blocks(blocks)
     warm_up_compensation()
+    warm_up_merging()
 
     # Compile the kernels of a restore, of expiry, of a rollback and of eviction.
     restored.apply(leader.export(sealed_us=0))
@@ -90,9 +92,8 @@ def _synthetic_push(shard: Shard, step: int, fids: dict[str, U64]) -> Push:
     dense = {name: np.zeros_like(value) for name, value in shard.pull_dense().items()}
     for variable in shard.spec.dense:
         if isinstance(variable.optimizer, SampleMerger):
-            dense[variable.name] = np.ones(
-                (variable.optimizer.sample_row_count(variable.shape), _ROWS), np.float32
-            )
+            updates = variable.optimizer.warm_up_updates(variable.shape)
+            dense[variable.name] = updates[step % len(updates)]
 
     return Push(
         (Span("warm-up", step, step + 1),),

@@ -12,7 +12,8 @@ from trilith.model.stages.stacking import STACKING, StackingStage
 from trilith.model.stages.stage import LabelStage, PipelineSpec
 from trilith.ps.optimizers.links import LinkLoss
 from trilith.ps.optimizers.sampling import sample_by_error
-from trilith.ps.optimizers.stacking import StackedRegression
+from trilith.ps.optimizers.stacking import _HOLD_OUT_STRIDE, StackedRegression, _term_layout
+from trilith.ps.optimizers.summary import Summary
 from trilith.ps.stream import Span
 
 # As in a job, a renewal replaces only some of the stumps.
@@ -20,11 +21,19 @@ SPEC = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=32)
 PIPELINE = PipelineSpec(FeatureLayout((), numbers=tuple("abcd")), options={STACKING: None})
 
 
+def sample_size(update, spec=SPEC):
+    """Return the number of examples in an update, which is approximate for a summary."""
+    if update.ndim == 2:
+        return update.shape[1]
+    return _HOLD_OUT_STRIDE * Summary.unpack(update, _term_layout(spec).summary).held_out.shape[1]
+
+
 def train(examples, share, variable=None, *, size=2_048, gap_us=0, spec=SPEC):
     """Return the variable after some examples of stream(), and the share of them that it has fitted."""
     x, logits, _, labels = examples
     variable = variable or merged(spec, np.empty((7, 0), np.float32))
     stage, fitted = StackingStage(PIPELINE), 0
+    stage._regression = spec
     stage.set_stream_share(share)
     for rows in np.arange(len(x)).reshape(-1, size):
         spans = (Span("log", rows[0], rows[-1] + 1),)
@@ -32,7 +41,7 @@ def train(examples, share, variable=None, *, size=2_048, gap_us=0, spec=SPEC):
         batch.event_ts_us[0] -= 10**8  # a late event
         samples = stage.update(logits[rows], batch, {STACKING: variable[0]})[STACKING]
         merged(spec, samples, variable)
-        fitted += samples.shape[1]
+        fitted += sample_size(samples, spec)
     return variable, fitted / len(x)
 
 
@@ -56,6 +65,18 @@ def mature():
 def test_the_sample_depends_on_workers_and_density(mature, share, size, gap_us, fitted):
     actual = train(stream(4_096), share, mature, size=size, gap_us=gap_us)[1]
     assert actual == pytest.approx(fitted, rel=0.02)
+
+
+@pytest.mark.parametrize(("share", "is_summary"), [(1, False), (1 / 2, True)])
+def test_only_workers_that_share_a_stream_push_summaries(mature, share, is_summary):
+    x, logits, _, labels = stream(2_048)
+    stage = StackingStage(PIPELINE)
+    stage._regression = SPEC
+    stage.set_stream_share(share)
+    batch = Batch(2_048, {}, x, 10 * np.arange(2_048), labels)
+    update = stage.update(logits, batch, {STACKING: mature[0]})[STACKING]
+    assert sample_size(update) < 1_024
+    assert (update.ndim == 1) == is_summary
 
 
 def test_a_young_regression_and_one_with_a_new_input_fit_every_example(mature):
@@ -106,9 +127,11 @@ def test_a_sample_is_unbiased_and_keeps_rare_labels(link):
 
 def test_each_label_is_sampled_and_a_weightless_batch_is_skipped(mature):
     x, logits, _, labels = stream(2_048)
-    stage = LabelStage(StackingStage(PIPELINE), ["click"], "click")
+    stacking = StackingStage(PIPELINE)
+    stacking._regression = SPEC
+    stage = LabelStage(stacking, ["click"], "click")
     stage.set_stream_share(1 / 8)
     batch = Batch(2_048, {}, x, np.zeros(2_048, np.int64), labels[:, None])
     dense = {stage.variable: mature[0]}
-    assert stage.update(logits[:, None], batch, dense)[stage.variable].shape[1] == 256
+    assert sample_size(stage.update(logits[:, None], batch, dense)[stage.variable]) == 256
     assert not stage.update(logits[:, None], replace(batch, weights=0 * labels), dense)

@@ -16,7 +16,7 @@ from trilith.model.assembly.assemble import select_rows
 from trilith.model.batch import Inputs
 from trilith.model.features.slates import are_slates_contiguous
 from trilith.model.loss import NumericLoss
-from trilith.model.stages.floor import FLOOR, floor_training_samples
+from trilith.model.stages.floor import FLOOR, floor_training_samples, train_floor_copy
 from trilith.model.stages.platt import log_odds
 from trilith.model.stages.stacking import STACKING
 from trilith.ps.optimizers.kernels.floor import JOINED, PREDICTION, train_floor
@@ -91,9 +91,7 @@ class OutputPass:
                 # `samples` is [field, example]. JOINED marks an example that is in the same slate as the previous one.
                 samples[JOINED, 1:] = slates[1:] == slates[:-1]
             if store is None:
-                # Train a copy for the predictions, and let the shard train the variable itself on the same samples.
-                updates[FLOOR] = samples.copy()
-                train_floor(dense[FLOOR].copy(), samples)
+                updates[FLOOR] = train_floor_copy(dense[FLOOR], samples)
             else:
                 _, floor_storage, _ = store.kernel_args(FLOOR)
                 train_floor(floor_storage, samples)

@@ -135,3 +135,81 @@ def add_to_bins(bins: U8, amounts: F32, out: F32) -> None:
         amount = amounts[i]
         for row in range(len(out)):
             out[row, bins[i, row]] += amount
+
+
+@with_signature(matrices="terms other_terms scratch")
+@kernel
+def merge_sums(
+    terms: F32,
+    sums: F32,
+    other_terms: F32,
+    other_sums: F32,
+    rows: I64,
+    first_stump: Int,
+    decay: np.float32,
+    scratch: F32,
+) -> None:
+    """Decay a regression's sums, add those of a worker's copy, and center them on the joint means (Chan et al. 1979).
+
+    sums: The mass, the target, and for the n terms in `rows` the target moments [n] and the moments [n, n].
+    other_sums: The same, but with only the upper triangle of the moments. Its mass must be positive.
+    scratch: float32[2, n].
+    """
+    n = len(rows)
+    old_mass = decay * sums[0]
+    old_target = decay * sums[1]
+    other_share = other_sums[0] / (old_mass + other_sums[0])
+    sums[0] = old_mass + other_sums[0]
+    sums[1] = old_target + other_sums[1]
+
+    # A stump that has been replaced since the worker's pull counts as missing in the worker's examples.
+    is_shared = scratch[0]
+    gaps = scratch[1]
+    for j in range(n):
+        term = terms[rows[j]]
+        other = other_terms[rows[j]]
+        is_same_split = term[INPUT] == other[INPUT] and term[THRESHOLD] == other[THRESHOLD]
+        is_shared[j] = _ONE if rows[j] < first_stump or is_same_split else _ZERO
+        gaps[j] = is_shared[j] * (other[MEAN] - term[MEAN])
+
+        shift = other_share * gaps[j]
+        recentering = other_sums[1] * (gaps[j] - shift) - old_target * shift
+        sums[2 + j] = decay * sums[2 + j] + is_shared[j] * other_sums[2 + j] + recentering
+        # The intercept makes up for the new mean, so that predictions do not change before the next solve.
+        term[MEAN] += shift
+        terms[INTERCEPT, WEIGHT] += term[WEIGHT] * shift
+
+    # Each row is copied left of the diagonal, and merged from there on. Slices let the second loop vectorize.
+    moments = sums[2 + n :]
+    begin = 2 + n
+    for i in range(n):
+        for j in range(i):
+            moments[np.uint64(i * n + j)] = moments[np.uint64(j * n + i)]
+
+        row = moments[i * n + i : (i + 1) * n]
+        other_row = other_sums[begin:]
+        row_is_shared = is_shared[i:]
+        row_gaps = gaps[i:]
+        shared = is_shared[i]
+        weighted_gap = old_mass * other_share * gaps[i]
+        for j in range(len(row)):
+            added = shared * row_is_shared[j] * other_row[j] + weighted_gap * row_gaps[j]
+            row[j] = decay * row[j] + added
+        begin += len(row)
+
+
+@with_signature(matrices="moments")
+@kernel
+def refine_weights(moments: F32, priors: F32, residuals: F32, weights: F32, sweeps: Int) -> None:
+    """Move `weights` toward the solution of (moments + diag(priors)) weights = target moments, by Gauss-Seidel sweeps.
+
+    moments: float32[n, n], symmetric. residuals: The target moments minus the left side. They are updated too.
+    """
+    for _ in range(sweeps):
+        for i in range(len(weights)):
+            row = moments[i]
+            step = residuals[i] / (row[i] + priors[i])
+            weights[i] += step
+            for j in range(len(residuals)):
+                residuals[j] -= step * row[j]
+            residuals[i] = _ZERO

@@ -8,6 +8,7 @@ import numpy as np
 from trilith.model.loss import LOGISTIC, sigmoid
 from trilith.model.model import DenseShape
 from trilith.model.stages.stage import OutputStage
+from trilith.ps.gradients import check_push
 from trilith.ps.optimizers import SampleMerger
 from trilith.ps.optimizers.kernels import floor
 
@@ -22,17 +23,50 @@ if TYPE_CHECKING:
 FLOOR = "floor"
 # A sample has a prediction, a label, a weight, and whether its batch was predicted at once.
 _SAMPLE_ROWS = 4
+# A change has the pulled state, the trained state and the retentions, in place of samples.
+_CHANGE_SHAPE = (3, 5)
 
 
 @dataclass(frozen=True, slots=True)
 class FloorMerger(SampleMerger):
+    """A pseudo-optimizer that takes the samples of floor_training_samples(), or the change from train_floor_copy()."""
+
     name = FLOOR
 
     def sample_row_count(self, shape: tuple[int, ...]) -> int:  # noqa: ARG002
         return _SAMPLE_ROWS
 
+    def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
+        if samples.shape != _CHANGE_SHAPE or samples.dtype != np.float32:
+            super().check(name, shape, samples)
+
     def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
-        floor.train_floor(weights, samples.copy())
+        if samples.shape == _CHANGE_SHAPE:
+            floor.merge_floor(weights, samples)
+        else:
+            floor.train_floor(weights, samples.copy())
+
+    def warm_up_updates(self, shape: tuple[int, ...]) -> list[F32]:
+        return [*super().warm_up_updates(shape), np.ones(_CHANGE_SHAPE, np.float32)]
+
+
+def train_floor_copy(pulled: F32, samples: F32) -> F32:
+    """Train a copy of the floor's variable, and return the change to push. This shrinks the predictions in `samples`.
+
+    Raises NonFiniteGradientError if a shard would have rejected the samples.
+    """
+    check_push({}, {FLOOR: samples})
+    change = np.zeros(_CHANGE_SHAPE, np.float32)
+    change[floor.PULLED] = change[floor.TRAINED] = pulled
+    has_passed_bound = floor.train_floor(change[floor.TRAINED], samples)
+
+    # A retention is the share of other workers' changes that would have survived these samples.
+    count = pulled[floor.COUNT]
+    retention = change[floor.RETENTION]
+    retention[floor.COUNT] = 1
+    retention[floor.RATE] = count / (count + samples[floor.WEIGHT].sum())
+    retention[floor.ODDS] = not has_passed_bound
+    return change
 
 
 def floor_training_samples(predictions: F32, batch: Batch, *, joined: bool) -> F32:

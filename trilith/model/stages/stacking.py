@@ -186,16 +186,25 @@ class StackingStage(OutputStage):
         # The regression's inputs are these columns of the dense inputs: all except those of vectors.
         self._columns = np.array([span.start for name, span in spans if name not in vectors])
 
-    def dense_shapes(self) -> Mapping[str, DenseShape]:
-        names = [self.layout.numbers[column] for column in self._columns]
+    @property
+    def _input_names(self) -> list[str]:
+        return [self.layout.numbers[column] for column in self._columns]
+
+    @cached_property
+    def _regression(self) -> StackedRegression:
+        names = self._input_names
         is_linear = np.isin(names, [*self._stacking.linear_inputs, *self._slopes])
         linear = tuple(np.flatnonzero(is_linear).tolist())
         slopes = tuple(np.flatnonzero(np.isin(names, self._slopes)).tolist())
 
         stumps = min(max(int(_STUMPS_PER_TERM * len(linear)), _FEWEST_STUMPS), _MOST_STUMPS)
-        optimizer = StackedRegression(
+        return StackedRegression(
             len(names), linear, stumps, self._link, slopes, is_eager=bool(self.layout.paired)
         )
+
+    def dense_shapes(self) -> Mapping[str, DenseShape]:
+        names = self._input_names
+        optimizer = self._regression
         # The variable's rows are the intercept and the core's logit (terms.INPUTS rows), the inputs, and the stumps.
         parts = (("", terms.INPUTS), *((name, 1) for name in names), ("stumps\t", optimizer.stumps))
         return {
@@ -235,7 +244,11 @@ class StackingStage(OutputStage):
             weights = -counts  # negative weights mark a sample; see LinkLoss
 
         numbers = self._prepare_inputs(numbers, dense)
-        return {self.variable: pack_examples(numbers, self._columns, logits, labels, weights)}
+        samples = pack_examples(numbers, self._columns, logits, labels, weights)
+        # Only a mature regression is sampled. A young one changes too fast to be linearized at a worker's stale weights.
+        if share < 1 and self.stream_share < 1:
+            return {self.variable: self._regression.summarize(dense[self.variable], samples)}
+        return {self.variable: samples}
 
     def _sample_share(self, batch: Batch, variable: F32) -> float:
         """Return the share of a batch to fit (docs/design/optimizers.md#sampling)."""
