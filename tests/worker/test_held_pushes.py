@@ -1,6 +1,7 @@
 """With remote shards, a push shares a round trip with the next batch's reads, and trains the same model."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -12,7 +13,10 @@ from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.shard.shard import Shard
 from trilith.worker import batch_loop
+from trilith.worker.learning import learners
+from trilith.worker.learning.step import compute_step
 from trilith.worker.learning.step_runner import StepRunner
+from trilith.worker.learning.weight_pulls import WeightPulls, WeightRequest
 
 pytestmark = pytest.mark.system
 
@@ -183,3 +187,34 @@ def test_a_push_that_was_never_sent_is_not_in_doubt(monkeypatch):
     assert not worker.train(shards, lambda: next(reasons))
     assert not any("push" in frame for frame in shards[0].frames)
     assert (worker.stream.batches, worker.stream.are_shards_aligned) == (0, True)
+
+
+@pytest.mark.usefixtures("fast_reader")
+def test_a_push_with_invalid_gradients_is_replaced_before_it_is_held(monkeypatch):
+    def spoil_third(model, inputs):
+        step = compute_step(model, inputs)
+        if inputs.batch.spans[0].begin == 2 * BATCH:
+            next(iter(step.rows.values())).grads[0] = np.nan
+        return step
+
+    monkeypatch.setattr(learners, "compute_step", spoil_third)
+    plan = make_plan(grain="batch")
+    shards, worker = remote_shards(plan), Worker(plan)
+    assert worker.train(shards)
+    assert worker.stream.ledger.examples < BATCHES * BATCH
+    assert digests(shards) == local_digests(plan)
+
+
+def test_an_early_pull_is_used_only_if_the_steps_keep_the_ids():
+    client = Mock(begin_pull=Mock(side_effect=lambda fids, **_: fids["table"]))
+    pulls, counts = WeightPulls(client), []
+    for is_changed in (False, True, True, False, False):
+        before = WeightRequest({"table": np.arange(3)}, dense=True)
+        after = WeightRequest({"table": np.arange(2)}, dense=True) if is_changed else before
+        client.begin_pull.reset_mock()
+        pulls.begin_early(before)
+        early = client.begin_pull.call_count
+        assert pulls.begin(after) is after.fids["table"]
+        counts.append((early, client.begin_pull.call_count))
+    # After a wasted pull, the next batch makes none.
+    assert counts == [(1, 1), (1, 2), (0, 1), (0, 1), (1, 1)]
