@@ -34,6 +34,7 @@ from trilith.ingest.stream.joiner_marks import (
     FINAL_LABEL,
     final_label_mask,
     has_final_labels,
+    is_tallied,
     tally_kinds,
 )
 from trilith.ingest.stream.source import read_with_context
@@ -45,7 +46,7 @@ from trilith.model.features.rows import InputRows
 from trilith.model.record_kinds import Kind, is_kind
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     import pyarrow as pa
 
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
 # Rows of an array of stamps.
 _OFFSETS = 0
 _TIMES = 1
+_DELAY_GROUPS = 2
 # The delay group of joined examples. Higher groups belong to deferred labels.
 _JOINED_GROUP = 1
 # The sort key (TimedChunk.keys) of the records that precede a partition's first valid event time.
@@ -196,13 +198,22 @@ class _TimeChecker:
         self._context = context
         # The stamps of the rows within _REACH offsets before the next chunk.
         self._behind: I64 = np.empty((3, 0), np.int64)
+        # The offset range that are_consistent() has judged last, and its result. Both the lookahead and check() need it.
+        self._judged = (0, 0)
+        self._is_consistent = False
 
-    def are_consistent(self, buffered: Iterable[Read]) -> bool:
+    def are_consistent(self, buffered: Sequence[Read]) -> bool:
         """Return whether the buffered records' times are consistent enough to skip the outlier checks."""
         if self._max_jump_us is None:
             return False
-        parts = [self._behind, *(stamps for _, stamps in buffered)]
-        return _is_long_without_jumps([part for part in parts if part.size], self._max_jump_us)
+        first, _ = buffered[0]
+        last, _ = buffered[-1]
+        if self._judged != (first.span.begin, last.span.end):
+            self._judged = (first.span.begin, last.span.end)
+            parts = [self._behind, *(stamps for _, stamps in buffered)]
+            filled = [part for part in parts if part.size]
+            self._is_consistent = _is_long_without_jumps(filled, self._max_jump_us)
+        return self._is_consistent
 
     def check(self, chunk: EventChunk, stamps: I64, following: Sequence[Read]) -> I64:
         """Return the next chunk's times, in which the implausible ones are negative."""
@@ -369,9 +380,15 @@ def _is_long_without_jumps(parts: Sequence[I64], max_jump_us: int) -> bool:
     """Return whether these records cover at least _REACH offsets and their event times have no large jump."""
     if not parts or parts[-1][_OFFSETS, -1] - parts[0][_OFFSETS, 0] + 1 < _REACH:
         return False
-    times, delay_groups = np.concatenate([part[1:] for part in parts], axis=1)
+
     jump_us = min(max_jump_us, LEAST_JUMP_US)
-    return int(times.max() - times.min()) <= max_jump_us and not any(
+    latest_us = max(int(part[_TIMES].max()) for part in parts)
+    span_us = latest_us - min(int(part[_TIMES].min()) for part in parts)
+    if span_us <= jump_us:
+        return True  # a dense log needs no comparison of neighbors
+
+    times, delay_groups = np.concatenate([part[1:] for part in parts], axis=1)
+    return span_us <= max_jump_us and not any(
         has_time_jump(times[rows], jump_us) for rows in _joined_and_other_rows(delay_groups)
     )
 
@@ -445,18 +462,22 @@ def _extract_times(
         chunk = reject_rows(chunk, reasons, values)
         times = np.delete(times, list(reasons))
 
-    delay_groups = is_kind(tally_kinds(chunk.columns), Kind.JOINED).astype(np.int64)
+    stamps = np.empty((3, len(times)), np.int64)
+    stamps[_OFFSETS] = chunk.offsets
+    stamps[_TIMES] = times
+    delay_groups = stamps[_DELAY_GROUPS]
+    delay_groups[:] = 0
+    if is_tallied(chunk.columns):
+        delay_groups[is_kind(tally_kinds(chunk.columns), Kind.JOINED)] = _JOINED_GROUP
     if has_final_labels(chunk.columns):
         # Each deferred label, such as a purchase, has its own delay. Use a hash of its name as its delay group.
         for label in map(str, chunk.columns[FINAL_LABEL].unique().drop_null()):
-            delay_groups = np.where(
-                final_label_mask(chunk.columns, label), zlib.crc32(label.encode()), delay_groups
-            )
-    return chunk, np.stack([chunk.offsets, times, delay_groups])
+            delay_groups[final_label_mask(chunk.columns, label)] = zlib.crc32(label.encode())
+    return chunk, stamps
 
 
 def _with_lookahead(
-    chunks: Iterator[Read], reach: int, is_settled: Callable[[Iterable[Read]], bool]
+    chunks: Iterator[Read], reach: int, is_settled: Callable[[Sequence[Read]], bool]
 ) -> Iterator[tuple[Read, Sequence[Read]]]:
     """Yield each chunk together with the following chunks, up to `reach` records ahead.
 

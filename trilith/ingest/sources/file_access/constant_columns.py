@@ -57,6 +57,11 @@ def hive_partition_scalars(file: DataFile) -> Constants:
     }
 
 
+def needed_columns(file: DataFile) -> set[str]:
+    """Return the columns that a reader must not defer. They include those whose nulls get a value from the path."""
+    return {*(() if file.skim is None else file.skim.needed), *hive_partition_values(file.path)}
+
+
 class ConstantColumnsReader:
     """A reader wrapper that adds per-file constant columns. A record's own value takes precedence.
 

@@ -123,6 +123,10 @@ class DeleteFilter:
         """Return names of members, of which every skipped record has at least one."""
         return [layout.marker for layout in self._skipping_layouts()]
 
+    def marker_members(self) -> list[str]:
+        """Return names of top-level members, of which every skipped record has at least one."""
+        return [*self.markers(), _PAYLOAD]
+
     def members(self) -> set[str]:
         """Return the top-level members that a decoder must keep for the filter."""
         names = {_PAYLOAD}
@@ -155,6 +159,10 @@ class DeleteFilter:
             for envelope in envelopes
             if not any(describes_deletes(column, envelope) for column in self.columns)
         ]
+
+
+# A job that reads an envelope's delete marker trains on its deletes, so this filter skips nothing.
+KEEP_ALL = DeleteFilter("none", frozenset([_DELETED]))
 
 
 def describes_deletes(column: str, envelope: Envelope) -> bool:

@@ -55,15 +55,25 @@ def try_fast_parse(data: bytes, schema: pa.Schema) -> pa.RecordBatch | None:
     return columns if all(map(_matches_general_parser, columns.columns)) else None
 
 
-def _has_one_object_per_line(data: bytes) -> bool:
-    """Return whether each line is exactly one valid JSON object, and no string may hold an escaped surrogate."""
+def is_plain_text(data: bytes) -> bool:
+    """Return whether JSON is UTF-8 and has no escaped surrogate, so that each well-formed string is valid."""
     if b"\\" in data and _SURROGATE.search(data):
         return False
     try:
         if not data.isascii():
             data.decode()
+    except UnicodeError:
+        return False
+    return True
+
+
+def _has_one_object_per_line(data: bytes) -> bool:
+    """Return whether each line is exactly one valid JSON object, and no string may hold an escaped surrogate."""
+    if not is_plain_text(data):
+        return False
+    try:
         n_objects = len(_check_objects(data))
-    except msgspec.MsgspecError, UnicodeError, RecursionError:
+    except msgspec.MsgspecError, RecursionError:
         return False
 
     raw = np.frombuffer(data, np.uint8)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -50,6 +51,8 @@ class ObjectParser:
     select: The members to read, in order, such as "user.id" for a nested one. None reads all.
     types: The required types of members. Records with other values are rejected.
     deletes: The job's rule for deletes. None stands for a job that has no envelope and uses only `select`.
+    expects_rows: Whether to try decoding each chunk as valid rows, before searching its text for deletes. With few
+        selected members, that search takes longer than the decoding.
     """
 
     def __init__(
@@ -58,6 +61,8 @@ class ObjectParser:
         types: Mapping[str, JsonType] | None = None,
         encoding: Encoding = "json",
         deletes: DeleteFilter | None = None,
+        *,
+        expects_rows: bool = False,
     ) -> None:
         self._members = (
             _AllMembersDecoder(encoding)
@@ -69,6 +74,9 @@ class ObjectParser:
         # The encoded names of which a skipped record has at least one. A reader of all members skips no deletes.
         encode = msgspec.json.encode if encoding == "json" else msgspec.msgpack.encode
         self._delete_markers = [] if select is None else [*map(encode, self._deletes.markers())]
+        self._decode_row = None
+        if expects_rows and isinstance(self._members, _SelectedMembersDecoder):
+            self._decode_row = self._members.decoder_rejecting(self._deletes.marker_members())
 
         # The top-level members that are used, or None for all.
         self.members: Collection[str] | None = None
@@ -89,6 +97,11 @@ class ObjectParser:
         rejected: Sequence[RejectedRecord] = (),
     ) -> EventChunk:
         """Parse JSON objects into columns. `rejected` lists the invalid records in the offset range `span`."""
+        if self._decode_row is not None:
+            with suppress(*_REJECTIONS):
+                columns = self._members.columns(list(map(self._decode_row, objects)))
+                return self._reject_wrong_types(EventChunk(span, offsets, columns, rejected))
+
         count = len(offsets) + len(rejected)
         if self._may_have_deletes(b"".join(objects)):
             kept = self._deletes.kept_indices(map(self._decode_whole, objects))
@@ -193,6 +206,10 @@ class _AllMembersDecoder:
         )
 
 
+class _Forbidden:
+    """The type of a member that must be absent. msgspec can decode no value as this class."""
+
+
 class _SelectedMembersDecoder:
     """A decoder of selected members, which creates no Python objects for the others."""
 
@@ -211,8 +228,22 @@ class _SelectedMembersDecoder:
             gc=False,
         )
         self._select = select
+        self._encoding = encoding
         self._decode_all = _make_decoder(encoding, dict)
         self.decode = _make_decoder(encoding, self._struct) if has_plain_names else self._via_dict
+
+    def decoder_rejecting(self, names: Sequence[str]) -> Callable[[bytes], Any] | None:
+        """Return a function like decode() that also rejects objects with these members, if there can be one."""
+        if any(name in names or _ESCAPED.search(name) for name in self._fields):
+            return None
+        fields = {f"forbidden{i}": name for i, name in enumerate(names)}
+        struct = msgspec.defstruct(
+            "Row",
+            [(field, _Forbidden, None) for field in fields],
+            bases=(self._struct,),
+            rename=fields,
+        )
+        return _make_decoder(self._encoding, struct)
 
     def _via_dict(self, record: bytes) -> Any:
         return self.select_from(self._decode_all(record))

@@ -5,7 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.ingest.errors import SourceSpecError
+from trilith.ingest.sources.file_access.constant_columns import needed_columns
+from trilith.ingest.sources.formats.change_records import DeleteFilter
 from trilith.ingest.sources.formats.json_records import ObjectParser, parse_object_leniently
+from trilith.ingest.sources.formats.json_skimming import LineSkimmer
 from trilith.ingest.sources.nested.json_columns import member_names
 from trilith.ingest.sources.text.last_line import LastLinePolicy
 from trilith.ingest.sources.text.records import PREVIEW_BYTES, Framing, RecordScanner
@@ -18,7 +21,6 @@ if TYPE_CHECKING:
     from typing import Any
 
     from trilith.ingest.sources.file_access.files import DataFile
-    from trilith.ingest.sources.formats.change_records import DeleteFilter
     from trilith.ingest.sources.formats.json_types import JsonType
     from trilith.ingest.sources.text.records import RecordText
 
@@ -68,6 +70,8 @@ class JsonLinesReader:
             raise SourceSpecError(f"chunk_rows must be at least 1, not {chunk_rows}")
         self._parser = ObjectParser(select, types, deletes=deletes)
         self._select = select
+        self._types = types or {}
+        self._deletes = deletes or DeleteFilter(columns=frozenset(select or ()))
         self._chunk_rows = chunk_rows
         self._last_lines = last_lines or LastLinePolicy()
         self._framing = Framing(max_record_bytes=max_record_bytes, objects=True)
@@ -100,15 +104,31 @@ class JsonLinesReader:
             return self._parse_text(file.partition, text)
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
+        skimmer = self._make_skimmer(file)
         with RecordScanner(file, self._framing) as records:
             for text in records.read(begin, self._chunk_rows):
                 if text.is_idle_marker:
                     yield idle_marker_chunk(file.partition, text.end)
                     continue
-                chunk = self._parse_text(file.partition, text)
+                chunk = None
+                # The first chunk is parsed whole, because it shows which members the file has.
+                if skimmer is not None and text.begin > begin:
+                    chunk = skimmer.skim(file.partition, text)
+                if chunk is None:
+                    chunk = self._parse_text(file.partition, text)
                 if self._last_lines.is_complete_chunk(file, text, chunk):
                     yield chunk
                 del chunk  # a followed file may stay idle for good
+
+    def _make_skimmer(self, file: DataFile) -> LineSkimmer | None:
+        """Return the skimmer of a file's chunks, or None if all members must be parsed at once."""
+        if file.skim is None or self._select is None:
+            return None
+        # A member with a declared type can make its record invalid.
+        needed = needed_columns(file).union(self._types)
+        if needed.issuperset(self._select):
+            return None
+        return LineSkimmer(file.skim, self._select, needed, self._types, self._deletes)
 
     def _parse_text(self, partition: str, text: RecordText) -> EventChunk:
         span = Span(partition, text.begin, text.end)
