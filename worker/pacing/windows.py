@@ -15,10 +15,11 @@ A job is *strict* if it reads state, which must not include later events. Shard 
 - It marks a granted window as `is_behind` if the shards may already hold later events. The batches of such a window use
   no stored state (worker.batch_loop). It marks its next response likewise if it skips a worker that has a window.
 
-So either report allows the other workers to push, and any response allows this worker to push. In a strict job, the
-reader sends "waiting" as soon as all its batches have read their state. One report then both passes the barrier and gets
-the next window, whose batch the reader prepares while the last one is computed. In other jobs, the reader stays one
-window ahead of the acknowledged batches.
+So either report allows the other workers to push, and any response allows this worker to push. In a strict job with
+remote shards, the reader sends "waiting" as soon as all its batches have read their state. One report then both passes
+the barrier and gets the next window, whose batch the reader prepares while the last one is computed. Local shards cost
+no round trip, so their workers finish a window first, and their statistics are fresher. In a job that is not strict, the
+reader stays one window ahead of the acknowledged batches.
 """
 
 from __future__ import annotations
@@ -98,7 +99,9 @@ def start_windows(
         drift_ticks=None if is_strict else int(drift_s // TICK_S),
         timeout_s=settings.max_wait_s,
     )
-    return Windows(shard, assignment.generation, membership, clock, is_over)
+    return Windows(
+        shard, assignment.generation, membership, clock, is_over, is_remote=client.is_remote
+    )
 
 
 class Windows(Pacing):
@@ -123,9 +126,12 @@ class Windows(Pacing):
         membership: Membership,
         clock: Clock,
         is_over: Callable[[], bool],
+        *,
+        is_remote: bool = True,
     ) -> None:
         super().__init__(len(membership.partitions) / membership.partitions_in_job)
         self.is_strict = membership.drift_ticks is None
+        self._is_remote = is_remote
         self._shard = shard
         # The key by which shard 0 knows this worker.
         self._reader = (generation, membership.partitions[0])
@@ -253,7 +259,7 @@ class Windows(Pacing):
     def _request_window(self, report: Report) -> Window | None:
         """Repeat a "waiting" report until it gets a window. Return None when stopping."""
         if self.is_strict:
-            may_report = self._wait_for("read", self._counts["prepared"])
+            may_report = self._wait_for(self._stage_before_request(), self._counts["prepared"])
         else:
             may_report = self._wait_for("acknowledged", self._before_window)
         if not may_report:
@@ -265,6 +271,12 @@ class Windows(Pacing):
                 return response
             if self._is_over():
                 return None
+
+    def _stage_before_request(self) -> BatchStage:
+        """Return the stage that all batches of a strict job must reach before the reader requests a window."""
+        window = self._window
+        is_limited = window is not None and (window.has_barrier or window.batch_size is not None)
+        return "acknowledged" if is_limited and not self._is_remote else "read"
 
     def _drain(self) -> bool:
         """Wait until the shards acknowledge all batches. Return False when stopping."""
@@ -336,8 +348,8 @@ class Windows(Pacing):
 
     def _is_reader_reporting(self) -> bool:
         """Return whether the reader is sending a report, or about to send one, whose response permits all pushes."""
-        have_all_read = self._counts["read"] == self._counts["prepared"]
-        return self.is_strict and self._is_requesting and have_all_read
+        may_request = self._counts[self._stage_before_request()] == self._counts["prepared"]
+        return self.is_strict and self._is_requesting and may_request
 
     def _has_permission(self) -> bool:
         """Return whether the next batch may be pushed without a further report. Raises LeftBehindError."""

@@ -104,8 +104,7 @@ def test_statistics_and_histories_are_fresh_and_never_from_the_future(paging, sh
     progress, found, snapshot = trained(plan, inputs)
     assert progress.examples == 2 * len(seconds)
     missing = inputs.check_none_is_from_the_future(seconds)
-    # A batch lacks at most the other workers' events of two windows, its own and the one before.
-    assert missing.max() <= 2 * (2 * 64)
+    assert missing.max() <= 2 * 64
     assert found["batches_behind"] == 0
     assert 0 < found["event_time_spread_s"] < 200
     samples = {family.name: family.samples for family in JobMetrics(lambda: snapshot).collect()}
