@@ -310,14 +310,13 @@ class PartitionOwnership:
         must_wait: Called with the source's current partitions. If it returns True, nothing is reassigned this time.
         Nothing changes if this raises FencedError or StoreUnavailableError.
         """
-        waited_s = self._clock.monotonic_s() - self._began_s
-        is_live = self._partitions.is_live and not self.is_in_history
         examples, event_ts_us = self._members.progress()
-        self._parallelism.observe(examples, event_ts_us, waited_s if is_live else None)
+        self._parallelism.observe(examples, event_ts_us)
         if self._fleet.workers > 1 and self._parallelism.needs_rate:
             self._parallelism.estimate_rate(self._members.merged_state())
 
         # Before the first assignment, give the workers time to start.
+        waited_s = self._clock.monotonic_s() - self._began_s
         wanted_workers = self._parallelism.worker_limit(self._fleet.workers).workers
         if not self._owners and len(self.live_workers()) < wanted_workers and waited_s < _SETTLE_S:
             return []

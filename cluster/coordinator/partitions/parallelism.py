@@ -21,20 +21,17 @@ _EXAMPLES = 1 << 18
 _FEWEST_BATCHES = 64
 _MOST_BATCHES = 1_024
 # A worker cannot see the events in the batches that other workers train on at the same time. The lag is the event time
-# that those batches cover, and this is its default limit. On a news log, this much lag raises log loss by about 1%.
-_LAG_S = 240.0
-# The lag limit if workers take turns and the model counts which item follows which. It is stricter, because such a
-# count needs the user's previous event, which may still be in another worker's batch.
-_TRANSITIONS_LAG_S = 20.0
-# The lag limit for a recommender whose workers have their own partitions. A recommender needs each user's events in
-# order, and these may be spread over several partitions.
-_RECOMMENDER_LAG_S = 60.0
-# The lag limit while the workers keep up with a live stream. It is low, because more workers would only shrink batches.
-_LIVE_LAG_S = 40.0
-# Changing the number of workers interrupts them. To make that rare, the event rate is averaged over a day, and workers
-# are removed only if the lag exceeds its limit by the factor _TOLERANCE.
-_MEAN_OVER_S = 86_400.0
-_TOLERANCE = 1.5
+# that those batches cover, and this is its default limit. More workers may raise the log loss by at most 0.5%. On a news
+# log, each second of lag raises it by about 0.03%.
+_LAG_S = 13.0
+# The lag limit if workers take turns and the model counts which item follows which. Such a count needs the user's
+# previous event, which may still be in another worker's batch, so each second raises the log loss by about 0.1%.
+_TRANSITIONS_LAG_S = 4.0
+# Changing the number of workers interrupts them. To make that rare, workers are removed only if the lag exceeds its
+# limit by the factor _TOLERANCE, which is as much as the 0.5% allow. The event rate is averaged over three days, so that
+# the difference between day and night stays within that factor.
+_TOLERANCE = 1.15
+_MEAN_OVER_S = 3 * 86_400.0
 # Each sample of the event rate spans this many batches. Shorter ones are noisy, as workers report at different times.
 _SAMPLE_BATCHES = 64
 _OVERRIDE = "or with train.active_workers: all, which can lower quality and slows a young model"
@@ -52,7 +49,6 @@ class _SampleStart(NamedTuple):
 
     examples: int
     event_ts_us: int
-    live_s: float
 
 
 class Parallelism:
@@ -72,9 +68,7 @@ class Parallelism:
         self._examples = 0
         # The count of examples from which `needs_rate` asks for an estimate.
         self._next_estimate = self._examples_per_worker / 4
-        self._sample_start = _SampleStart(examples=0, event_ts_us=0, live_s=0.0)
-        # Whether the workers kept up with a live stream during the last sample.
-        self._keeps_up = False
+        self._sample_start = _SampleStart(examples=0, event_ts_us=0)
 
         # Rates are in examples per second of event time. `_rate` decides the number of workers. It follows the mean
         # rate, but ignores small decreases. Until the first sample it is infinite, and so limits nothing.
@@ -82,11 +76,8 @@ class Parallelism:
         self._recent_examples = self._recent_s = 0.0
         self._rate = inf
 
-    def observe(self, examples: int, event_ts_us: int, live_s: float | None = None) -> None:
-        """Record the number of examples trained on, and their latest event time, or 0 if it is unknown.
-
-        live_s: The current time on a monotonic clock if the stream is live, and otherwise None.
-        """
+    def observe(self, examples: int, event_ts_us: int) -> None:
+        """Record the number of examples trained on, and their latest event time, or 0 if it is unknown."""
         self._examples = examples
         start = self._sample_start
         has_start_time = start.event_ts_us != 0
@@ -96,15 +87,7 @@ class Parallelism:
         # or if a rollback has lowered the count.
         if has_start_time and 0 <= added < _SAMPLE_BATCHES * self._batch:
             return
-        self._sample_start = _SampleStart(examples, event_ts_us, live_s or 0.0)
-
-        # Workers that catch up with a backlog pass through event time much faster than real time, so they count as
-        # keeping up only below twice that speed.
-        if live_s is None:
-            self._keeps_up = False
-        else:
-            real_s = live_s - start.live_s
-            self._keeps_up = not has_start_time or elapsed_s < 2 * real_s
+        self._sample_start = _SampleStart(examples, event_ts_us)
 
         # If the event time has not advanced, the rate is very high, unless the job makes several passes. Then discard
         # the sample, because the latest event time stops advancing after the first pass.
@@ -118,7 +101,7 @@ class Parallelism:
         return not self._sampled_rates and self._examples >= self._next_estimate
 
     def estimate_rate(self, state: WorkerState | None) -> None:
-        """Estimate the event rate from the metrics of the last day that was trained on."""
+        """Estimate the event rate from the metrics of the last days that were trained on."""
         # Try again only after 25% more examples, because for a log without event times every attempt fails.
         self._next_estimate = 1.25 * self._examples
         metrics = restore_metrics(state, self._train.metrics)
@@ -178,19 +161,13 @@ class Parallelism:
         train = self._train
         batch = self._batch
         max_lag_s = _LAG_S
-        cause = "the stream is sparse"
         remedy = ""
         if train.max_drift_s is not None:
             max_lag_s = train.max_drift_s
             remedy = "with a higher train.max_drift, "
-        elif self._keeps_up:
-            max_lag_s = _LIVE_LAG_S
-            cause = "the live stream has little traffic"
         elif takes_turns and (train.needs_user_order or train.counts_transitions):
             max_lag_s = _TRANSITIONS_LAG_S
             remedy = "sooner if the log is split by user, "
-        elif train.needs_user_order:
-            max_lag_s = _RECOMMENDER_LAG_S
         if train.growth is not None:
             # A recommender's batches grow if the event rate is high. A second worker also needs a high event rate, so
             # assume that the batches have reached their largest size by then.
@@ -203,7 +180,8 @@ class Parallelism:
         next_workers = min(2 * active, workers)
         needed_rate = ceil((next_workers - 1) * batch / max_lag_s)
         need = f"{needed_rate:,} examples per second of event time"
-        return WorkerLimit(active, f"{cause}; more workers start at {need}, {remedy}{_OVERRIDE}")
+        reason = f"the stream is sparse; more workers start at {need}, {remedy}{_OVERRIDE}"
+        return WorkerLimit(active, reason)
 
 
 def _floor_power_of_two(workers: float) -> int:

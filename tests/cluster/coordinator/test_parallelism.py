@@ -24,22 +24,38 @@ TOP_K = MetricsSpec(top_k=1, has_labels=False)
 
 
 class Training:
-    def __init__(self, examples=100 * AGE, cpus=None, live_s=None, **train):
+    def __init__(self, examples=100 * AGE, cpus=None, **train):
         self.parallelism = Parallelism(TrainingSettings(**{"batch_size": BATCH, **train}), cpus)
-        self.examples, self.time_us, self.live_s = examples, 10**15, live_s
-        self.parallelism.observe(self.examples, self.time_us, live_s)
+        self.examples, self.time_us = examples, 10**15
+        self.parallelism.observe(self.examples, self.time_us)
 
-    def active_after(self, *rates, speed=1):
-        """Train on one sample at each event rate, `speed` times as fast as event time passes."""
+    def active_after(self, *rates):
+        """Train on one sample at each event rate."""
         active = []
         for rate in rates:
             self.examples += SAMPLE
             self.time_us += round(1e6 * SAMPLE / rate)
-            if self.live_s is not None:
-                self.live_s += SAMPLE / rate / speed
-            self.parallelism.observe(self.examples, self.time_us, self.live_s)
+            self.parallelism.observe(self.examples, self.time_us)
             active.append(self.parallelism.worker_limit(8).workers)
         return active
+
+
+def limits_at(rate, train):
+    """Return the limits of a mature job at an event rate."""
+    parallelism = Parallelism(train, None)
+    for examples in (100 * AGE, 101 * AGE):
+        parallelism.observe(examples, round(10**6 * examples / rate))
+    return parallelism
+
+
+def job_settings(kind):
+    slates = {"column": "user_id", "items": ["item"]}
+    keys = {
+        "fm": {"model": {"kind": "fm"}},
+        "statistics": {"model": {"kind": "deepfm"}, "statistics": "auto"},
+        "slates": {"model": {"kind": "deepfm"}, "statistics": "auto", "slates": slates},
+    }
+    return resolve_plan(parse_job(job_text(train=None, **keys[kind]))).train
 
 
 @pytest.mark.parametrize(("batch_size", "age"), [(8, 8_192), (BATCH, AGE), (65_536, 1 << 22)])
@@ -55,13 +71,13 @@ def test_active_workers_double_as_training_progresses(batch_size, age):
 
 def test_sparse_stream_gets_more_workers_at_the_rate_that_its_reason_gives():
     training = Training()
-    assert training.active_after(5) == [2]
+    assert training.active_after(100) == [2]
     reason = training.parallelism.worker_limit(8).reason
-    assert reason.startswith("the stream is sparse; more workers start at 13 examples per second")
-    assert training.active_after(*[12] * 200)[-1] == 2
-    assert training.active_after(*[13] * 200)[-1] == 4
-    assert training.active_after(*[9] * 200)[-1] == 4
-    assert training.active_after(*[8] * 200)[-1] == 2
+    assert reason.startswith("the stream is sparse; more workers start at 237 examples per second")
+    assert training.active_after(*[236] * 5_000)[-1] == 2
+    assert training.active_after(*[237] * 5_000)[-1] == 4
+    assert training.active_after(*[206] * 5_000)[-1] == 4
+    assert training.active_after(*[205] * 5_000)[-1] == 2
 
 
 def test_max_drift_replaces_the_limit_on_the_lag():
@@ -69,7 +85,7 @@ def test_max_drift_replaces_the_limit_on_the_lag():
     assert Training(max_drift_s=10.0).active_after(50) == [1]
 
 
-@pytest.mark.parametrize("mean", [3, 4, 8, 10, 13, 20, 25, 30])
+@pytest.mark.parametrize("mean", range(60, 620, 20))
 def test_day_and_night_do_not_change_the_worker_count(mean):
     training, active = Training(), []
     seconds = np.arange(0, 12 * 86_400, 60)
@@ -80,18 +96,36 @@ def test_day_and_night_do_not_change_the_worker_count(mean):
 
 
 def test_single_gap_in_a_log_does_not_change_the_worker_count():
-    assert Training().active_after(50, 50, 0.01, 50, 50, 0.01, 0.01) == [8] * 6 + [1]
+    assert Training().active_after(900, 900, 0.01, 900, 900, 0.01, 0.01) == [8] * 6 + [1]
 
 
-def test_live_stream_gets_more_workers_only_while_it_catches_up():
-    training = Training(live_s=0.0)
-    assert training.active_after(25, speed=100) == [8]
-    assert training.active_after(25) == [2]
-    assert "little traffic" in training.parallelism.worker_limit(8).reason
-    assert Training(live_s=0.0).active_after(1_000, speed=0.5) == [8]
+@pytest.mark.parametrize("takes_turns", [False, True])
+@pytest.mark.parametrize("kind", ["fm", "statistics", "slates"])
+def test_lag_never_costs_more_than_half_a_percent_of_log_loss(kind, takes_turns):
+    # These are the increases of the log loss per second of lag on Globo (docs/design/parallel-training.md#workers).
+    cost_per_s = 0.001 if kind == "slates" and takes_turns else 0.000_33
+    train = job_settings(kind)
+    costs = []
+    for rate in np.geomspace(1, 100_000, 200):
+        active = limits_at(rate, train).worker_limit(32, takes_turns=takes_turns).workers
+        costs.append(cost_per_s * (active - 1) * train.full_batch_size / rate)
+    assert 0.004 < max(costs) <= 0.005
 
 
-@pytest.mark.parametrize(("rate", "divided", "in_turns"), [(5, 1, 1), (100, 8, 2), (1_000, 8, 8)])
+@pytest.mark.parametrize("kind", ["fm", "statistics", "slates"])
+def test_log_with_10_000_examples_per_second_gets_32_workers_even_after_a_sparse_start(kind):
+    training = Training()
+    training.parallelism = Parallelism(job_settings(kind), None)
+    training.active_after(*[1_000] * 20)
+    assert training.parallelism.worker_limit(32).workers == 4
+    for _ in range(2_000):
+        training.examples += 100 * AGE
+        training.time_us += 100 * AGE * 100
+        training.parallelism.observe(training.examples, training.time_us)
+    assert training.parallelism.worker_limit(32) == (32, "")
+
+
+@pytest.mark.parametrize(("rate", "divided", "in_turns"), [(50, 1, 1), (600, 8, 2), (2_000, 8, 8)])
 def test_recommender_needs_a_denser_log_to_take_turns(rate, divided, in_turns):
     growth = BatchSizeGrowth(18, 2, density=DensityLimit(256, 30_000_000))
     training = Training(batch_size=256, growth=growth, needs_user_order=True)
@@ -101,14 +135,11 @@ def test_recommender_needs_a_denser_log_to_take_turns(rate, divided, in_turns):
 
 
 @pytest.mark.parametrize(
-    ("slates", "rate", "in_turns"), [(False, 100, 8), (True, 100, 1), (True, 1_000, 8)]
+    ("kind", "rate", "in_turns"),
+    [("statistics", 2_000, 8), ("slates", 2_000, 2), ("slates", 7_000, 8)],
 )
-def test_statistics_of_slates_need_a_denser_log_to_take_turns(slates, rate, in_turns):
-    keys = {"slates": {"column": "user_id", "items": ["item"]}} if slates else {}
-    text = job_text(model={"kind": "deepfm"}, statistics="auto", train=None, **keys)
-    parallelism = Parallelism(resolve_plan(parse_job(text)).train, None)
-    for examples in (100 * AGE, 101 * AGE):
-        parallelism.observe(examples, 10**6 * examples // rate)
+def test_statistics_of_slates_need_a_denser_log_to_take_turns(kind, rate, in_turns):
+    parallelism = limits_at(rate, job_settings(kind))
     assert parallelism.worker_limit(8).workers == 8
     assert parallelism.worker_limit(8, takes_turns=True).workers == in_turns
 
@@ -128,9 +159,9 @@ def test_first_assignment_after_a_restart_knows_that_the_stream_is_sparse():
 
 @pytest.mark.parametrize("spec", [MetricsSpec(), TOP_K])
 @pytest.mark.parametrize(
-    ("hourly", "active"), [([1, 1], 8), ([1, 100, 1], 4), ([5_000] * 3 + [40] * 25, 2)]
+    ("hourly", "active"), [([1, 1], 8), ([1, 100, 1], 4), ([5_000] * 3 + [40] * 73, 2)]
 )
-def test_restarted_job_takes_the_event_rate_from_the_last_day_of_its_metrics(spec, hourly, active):
+def test_restarted_job_takes_the_event_rate_from_its_latest_metrics(spec, hourly, active):
     metrics = new_metrics(spec)
     for hour, count in enumerate(hourly, 1_000):
         times_us, ones = np.full(count, hour * 3_600_000_000), np.ones(count, np.float32)
@@ -150,13 +181,13 @@ def test_restarted_job_takes_the_event_rate_from_the_last_day_of_its_metrics(spe
 
 @pytest.mark.parametrize(("passes", "active"), [(1, 8), (2, 1)])
 def test_constant_event_time_counts_as_a_high_rate_only_with_a_single_pass(passes, active):
-    assert Training(passes=passes).active_after(1, *[float("inf")] * 60)[-1] == active
+    assert Training(passes=passes).active_after(50, *[float("inf")] * 60)[-1] == active
 
 
 def test_rollback_resets_the_worker_ramp_up():
     training = Training()
     training.examples, training.time_us = 2 * AGE, 10**14
-    assert training.active_after(50, 50) == [2, 2]
+    assert training.active_after(900, 900) == [2, 2]
 
 
 def test_threads_are_limited_to_the_cpus():
@@ -178,9 +209,9 @@ def test_event_rate_is_sampled_over_at_least_64_batches(batches, active):
 
 
 @pytest.mark.parametrize(
-    ("density", "workers", "active"), [(15, 6, 6), (15, 7, 4), (14, 6, 4), (2.8, 2, 1)]
+    ("density", "workers", "active"), [(343, 6, 6), (343, 7, 4), (342, 6, 4), (68, 2, 1)]
 )
-def test_all_workers_are_active_if_the_other_batches_cover_at_most_six_minutes(
+def test_all_workers_are_active_if_the_other_batches_cover_at_most_15_seconds(
     density, workers, active
 ):
     training = Training()
