@@ -1,9 +1,9 @@
-"""Workers that take turns decode little of the others' JSON, Parquet and Arrow, and get a single worker's batches."""
+"""Workers that take turns get a single worker's batches of JSON, Parquet and Arrow, and decode little of the others' JSON."""
 
 import gzip
 import json
-import os
 import random
+from contextlib import closing
 
 import psutil
 import pyarrow as pa
@@ -15,13 +15,13 @@ from tests.job.test_skimming import FEATURES, PRICE, assert_same_batches, descri
 from tests.seeds import seed_of
 from tests.worker.pacing import EveryNth
 from trilith.ingest.errors import SourceError
-from trilith.ingest.sources.formats import blocks, columnar
+from trilith.ingest.sources.formats import columnar
 from trilith.ingest.sources.formats.json_records import ObjectParser
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
-from trilith.ingest.stream import deferred_columns
 from trilith.job import parse_job
 from trilith.job.opening import stream
 from trilith.job.planner import resolve_plan
+from trilith.worker.stream.merge import MOST_OPEN
 from trilith.worker.stream.pacing import ALONE
 from trilith.worker.stream.reader import StreamRequest
 
@@ -42,8 +42,10 @@ JSON_SECTIONS = SECTIONS | {
     "types": {"source": {"columns": {"price": "int"}}},
     "envelope": {"source": {"envelope": "none"}},
 }
-# Each is the value of a member that workers defer. Only the first two are valid.
+# Each is the value of a member that workers defer. Only the first four are valid.
 JSON_VALUES = [
+    b'"u1", "unused": NaN',
+    b'"u1", "\\u0075ser": "u2"',
     b'"\\ud83d\\ude00"',
     b'"u1", "unused": "%b"' % (b"x" * 5_000),
     b'"\xff"',
@@ -51,6 +53,8 @@ JSON_VALUES = [
     b'"a\tb"',
     b"9" * 5_000,
     b"tru",
+    b"01",
+    b'"\\x"',
 ]
 JSON_LINES = [
     b"",
@@ -175,10 +179,9 @@ def test_a_single_unusual_json_line_has_its_usual_effect(tmp_path, fault):
 
 @pytest.mark.parametrize("case", SECTIONS)
 @pytest.mark.parametrize("file_format", ["parquet", "arrow"])
-def test_each_worker_gets_a_single_workers_batches_of_blocks(tmp_path, file_format, case):
+def test_each_worker_gets_a_single_workers_batches_of_stored_tables(tmp_path, file_format, case):
     rng = make_rng(seed_of([*SECTIONS].index(case)))
     (folder := tmp_path / "day=1").mkdir()
-    # The first two files defer the same columns, the third defers others, and the last one's blocks are too long.
     for name, rows in ("a", rng.randint(5, 31)), ("b", rng.randint(5, 31)), ("c", 9), ("d", 250):
         table = table_with_faults(rng, int)
         if name == "c":
@@ -210,29 +213,6 @@ def test_a_worker_parses_only_its_own_json_records_and_the_first_chunk(tmp_path,
     assert 0 < own <= sum(parsed) <= own + CHUNK
 
 
-@pytest.mark.parametrize("file_format", ["parquet", "arrow"])
-def test_a_worker_decodes_numbers_only_in_blocks_with_its_own_records(
-    tmp_path, monkeypatch, file_format
-):
-    table = pa.Table.from_pylist(make_records(make_rng(1), 1_000, int))
-    write_blocks(tmp_path / f"a.{file_format}", table, 24)
-    plan = plan_of(tmp_path, file_format)
-    plan.source.partitions()
-    decoded = []
-    project = columnar.project_columns
-
-    def count_users(batch, *arguments):
-        if "user" in batch.schema.names:
-            decoded.append(batch.num_rows)
-        return project(batch, *arguments)
-
-    for module in columnar, blocks:
-        monkeypatch.setattr(module, "project_columns", count_users)
-    [batches] = read_passes(plan, EveryNth(8, 3))
-    own_blocks = {row // 24 for (span,), *_ in batches for row in range(span.begin, span.end)}
-    assert sum(decoded) == 24 * len(own_blocks) < 300
-
-
 def open_batches(plan, pacing):
     """Yield the batches of the only pass, which stays open until this generator ends."""
     for _, batches in iter_passes(
@@ -241,31 +221,35 @@ def open_batches(plan, pacing):
         yield from map(describe, batches)
 
 
-def write_parquet(folder):
-    table = pa.Table.from_pylist(make_records(make_rng(1), 2_000, int))
-    write_blocks(path := folder / "a.parquet", table, BATCH)
-    return path
+def write_parquet_files(folder, count, rows):
+    """Write files that follow each other in time, with row groups as short as a batch."""
+    table = pa.Table.from_pylist(make_records(make_rng(1), count * rows, int))
+    paths = [folder / f"{number}.parquet" for number in range(count)]
+    for number, path in enumerate(paths):
+        write_blocks(path, table.slice(rows * number, rows), BATCH)
+    return paths
 
 
-def test_a_damaged_deferred_column_fails_its_worker_after_the_earlier_batches(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr("trilith.worker.stream.reader._PARSED_AT_ONCE", BATCH)
-    path = write_parquet(tmp_path)
-    expected = list(open_batches(plan_of(tmp_path, "parquet"), ALONE))
+def test_all_workers_skip_the_rest_of_a_damaged_file_and_finish_the_others(tmp_path):
+    path, _ = write_parquet_files(tmp_path, count=2, rows=20 * BATCH)
     with path.open("r+b") as damaged:
-        damaged.seek(pq.read_metadata(path).row_group(103).column(0).data_page_offset)
+        damaged.seek(pq.read_metadata(path).row_group(11).column(0).data_page_offset)
         damaged.write(b"\xff" * 20)
 
-    received = []
-    with pytest.raises(SourceError, match="damaged or incomplete") as failure:
-        received.extend(open_batches(plan_of(tmp_path, "parquet"), EveryNth(2, 1)))
-    assert failure.value.offset == 103 * BATCH
-    assert received == expected[1:103:2]
+    def batches_before_error(pacing):
+        received = []
+        with pytest.raises(SourceError, match="damaged or incomplete"):
+            received.extend(open_batches(plan_of(tmp_path, "parquet"), pacing))
+        return received
+
+    expected = batches_before_error(ALONE)
+    assert len(expected) == 11 + 20
+    for rank in range(2):
+        assert batches_before_error(EveryNth(2, rank)) == expected[rank::2]
 
 
 class ReadingFirst(EveryNth):
-    """Turns in which the reader ends, and `change` is called, before any batch gets its deferred columns."""
+    """Turns in which the reader ends, and `change` is called, before the worker gets any batch."""
 
     def __init__(self, change):
         super().__init__(2, 1)
@@ -277,38 +261,23 @@ class ReadingFirst(EveryNth):
         return super().select(skimmed)
 
 
-def test_a_file_that_is_deleted_during_training_stays_readable(tmp_path):
-    path = write_parquet(tmp_path)
-    plan = plan_of(tmp_path, "parquet")
-    expected = list(open_batches(plan, ALONE))
-    assert list(open_batches(plan, ReadingFirst(path.unlink))) == expected[1::2]
-
-
-@pytest.mark.parametrize("most_open", [0, 1], ids=["opened again", "still open"])
-def test_deferred_columns_never_come_from_a_rewritten_file(tmp_path, monkeypatch, most_open):
-    monkeypatch.setattr(deferred_columns, "_MOST_OPEN", most_open)
-    path = write_parquet(tmp_path)
-    turns = ReadingFirst(lambda: os.utime(path, (1, 1)))
-    with pytest.raises(SourceError, match="changed the file"):
-        next(open_batches(plan_of(tmp_path, "parquet"), turns))
-
-
-def test_only_the_latest_files_stay_open(tmp_path, monkeypatch):
-    monkeypatch.setattr(deferred_columns, "_MOST_OPEN", 2)
-    table = pa.Table.from_pylist(make_records(make_rng(1), 1_000, int))
-    for number in range(20):
-        write_blocks(tmp_path / f"{number}.parquet", table.slice(50 * number, 50), BATCH)
+def test_files_may_be_deleted_once_they_have_been_read(tmp_path):
+    paths = write_parquet_files(tmp_path, count=40, rows=2 * BATCH)
     plan = plan_of(tmp_path, "parquet")
     expected = list(open_batches(plan, ALONE))
 
-    def count_open_files():
-        return sum(file.path.startswith(str(tmp_path)) for file in psutil.Process().open_files())
+    def delete_files():
+        for path in paths:
+            path.unlink()
 
-    received = []
-    for batch in open_batches(plan, ReadingFirst(lambda: None)):
-        received.append(batch)
-        assert (
-            count_open_files() <= 2 + 2
-        )  # the batches that are completed together reach two files
-    assert received == expected[1::2]
-    assert count_open_files() == 0
+    assert list(open_batches(plan, ReadingFirst(delete_files))) == expected[1::2]
+
+
+def test_a_batch_of_many_small_files_does_not_keep_them_open(tmp_path):
+    write_parquet_files(tmp_path, count=100, rows=2)
+    plan = plan_of(tmp_path, "parquet", train={"batch_size": 200})
+    with closing(open_batches(plan, EveryNth(2, 0))) as batches:
+        _, rows, *_ = next(batches)
+        open_files = [file.path for file in psutil.Process().open_files()]
+    assert len(rows) == 200
+    assert sum(path.startswith(str(tmp_path)) for path in open_files) <= MOST_OPEN

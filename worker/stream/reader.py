@@ -24,7 +24,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.reasons import Reason, ReasonCode
 from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import SourceError
-from trilith.ingest.record_sizes import CHUNK_BYTES, memory_bytes
+from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ingest.stream.closing import close_stream
 from trilith.ingest.stream.event_times import (
     BEFORE_ALL,
@@ -439,7 +439,7 @@ def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[Micr
     The stream must be finite, because small batches are held back to be parsed together.
     """
     held: list[MicroBatch] = []
-    with closing(skim), closing(flush_at_end(batches)) as stream:
+    with closing(flush_at_end(batches)) as stream:
         for batch in stream:
             if batch is not None:
                 held.append(batch)
@@ -452,14 +452,9 @@ def complete_batches(batches: Iterator[MicroBatch], skim: Skim) -> Iterator[Micr
             elif held and (is_full or batch is None):
                 # Parse all held batches together, and give each its own rows back.
                 rows = skim.complete(concat_batches([part.columns for part in held]))
-                row_bytes = memory_bytes(rows) / max(rows.num_rows, 1)
                 while held:
                     count = len(held[0].places)
-                    # The estimate so far covers only the skimmed columns.
-                    record_bytes = max(held[0].record_bytes, row_bytes)
-                    yield replace(
-                        held.pop(0), columns=rows.slice(0, count), record_bytes=record_bytes
-                    )
+                    yield replace(held.pop(0), columns=rows.slice(0, count))
                     rows = rows.slice(count)
 
 

@@ -27,7 +27,6 @@ from trilith.ingest.sources.formats.columnar import (
 )
 from trilith.ingest.sources.formats.row_groups import RowGroupDecoder, rows_per_batch
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
-from trilith.ingest.stream.source import BEYOND
 
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterator, Sequence
@@ -86,10 +85,6 @@ class _DistributedTable(ParquetTable):
             )
         super().__init__(file, raw)
         self._data_file = file
-
-    def block_rows(self) -> int:
-        """Count the file as one endless block, so that no column is left for the worker to decode."""
-        return BEYOND
 
     def batches(
         self, paths: Sequence[ColumnPath] | None, begin: int

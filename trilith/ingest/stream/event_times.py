@@ -198,8 +198,8 @@ class _TimeChecker:
         self._context = context
         # The stamps of the rows within _REACH offsets before the next chunk.
         self._behind: I64 = np.empty((3, 0), np.int64)
-        # The offset range that are_consistent() has judged last, and its result. Both the lookahead and check() need it.
-        self._judged = (0, 0)
+        # The latest offset range and result of are_consistent(). The lookahead and check() request the same range.
+        self._checked_range = (0, 0)
         self._is_consistent = False
 
     def are_consistent(self, buffered: Sequence[Read]) -> bool:
@@ -208,8 +208,8 @@ class _TimeChecker:
             return False
         first, _ = buffered[0]
         last, _ = buffered[-1]
-        if self._judged != (first.span.begin, last.span.end):
-            self._judged = (first.span.begin, last.span.end)
+        if self._checked_range != (first.span.begin, last.span.end):
+            self._checked_range = (first.span.begin, last.span.end)
             parts = [self._behind, *(stamps for _, stamps in buffered)]
             filled = [part for part in parts if part.size]
             self._is_consistent = _is_long_without_jumps(filled, self._max_jump_us)

@@ -31,7 +31,6 @@ from trilith.ingest.sources.staged import source_for_partitions
 from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS
 from trilith.ingest.stream.joiner_marks import COUNTER, FINAL_LABEL, is_tallied
 from trilith.ingest.stream.skimming import Skim
-from trilith.ingest.stream.source import BEYOND
 from trilith.job.model_spec import source_columns
 from trilith.job.recipe.delay import delayed_examples_folder
 from trilith.job.recipe.training_mode import batch_size_schedule
@@ -157,9 +156,7 @@ def _iter_sized_passes(
     for number in range(passes):
         earlier_records = 0 if earlier is None else earlier.records_before(number)
         size_at = _batch_sizes(plan, request, number, earlier_records)
-        skim = None
-        if pacing.skips_batches and plan.train.delay is None:
-            skim = _make_skim(plan, round_records=round(size_at(BEYOND) / pacing.share))
+        skim = _make_skim(plan) if pacing.skips_batches and plan.train.delay is None else None
         reader = _make_stream_reader(
             plan,
             source,
@@ -196,7 +193,7 @@ def _iter_sized_passes(
                 yield _SizedPass(number, stream, size_at)
 
 
-def _make_skim(plan: Plan, round_records: int) -> Skim:
+def _make_skim(plan: Plan) -> Skim:
     """Return the columns to parse in every batch, including the batches that other workers train on.
 
     These columns decide where batches end, so all workers need them to cut the stream in the same places.
@@ -205,8 +202,7 @@ def _make_skim(plan: Plan, round_records: int) -> Skim:
     explode = plan.examples.explode
     times = [] if isinstance(clock, OffsetClock) else [clock.column]
     items = [] if explode is None else explode.columns[:1]
-    needed = {*times, *items, *plan.examples.features.slate_columns, COUNTER, FINAL_LABEL}
-    return Skim(needed, round_records)
+    return Skim({*times, *items, *plan.examples.features.slate_columns, COUNTER, FINAL_LABEL})
 
 
 def _records_in_pass(positions: Positions, number: int) -> int:

@@ -71,11 +71,6 @@ class WatchedFile:
     def closed(self) -> bool:
         return self._raw.closed
 
-    @property
-    def stamp(self) -> object:
-        """A value that differs if the file was written between two openings."""
-        return self._stamp
-
     def readable(self) -> bool:
         return True
 

@@ -6,8 +6,7 @@ import math
 from collections import Counter
 from contextlib import closing
 from dataclasses import replace
-from functools import cached_property, partial
-from itertools import accumulate
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import numpy as np
@@ -15,7 +14,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from trilith.base.reasons import Reason, ReasonCode
-from trilith.ingest.arrow import concat_batches
 from trilith.ingest.errors import CutShortError, SourceError, SourceSpecError
 from trilith.ingest.record_sizes import (
     CHUNK_BYTES,
@@ -25,11 +23,14 @@ from trilith.ingest.record_sizes import (
     size_bounds,
     split_by_size,
 )
-from trilith.ingest.sources.file_access.content import WatchedFile
+from trilith.ingest.sources.file_access.content import FileChangedError, WatchedFile, read_error
 from trilith.ingest.sources.file_access.files import READ_ERRORS
 from trilith.ingest.sources.file_access.reader import Reader
-from trilith.ingest.sources.formats.blocks import BlockTable, damaged_file_error, defer_columns
-from trilith.ingest.sources.formats.expansion import check_arrow_batch, check_arrow_dictionaries
+from trilith.ingest.sources.formats.expansion import (
+    ExpansionError,
+    check_arrow_batch,
+    check_arrow_dictionaries,
+)
 from trilith.ingest.sources.formats.row_groups import RowGroupDecoder
 from trilith.ingest.sources.nested.stored_columns import (
     column_names,
@@ -43,12 +44,11 @@ from trilith.ingest.stream.events import DEFAULT_CHUNK_ROWS, EventChunk, Rejecte
 from trilith.ps.stream import Span
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
     from io import IOBase
     from typing import IO
 
     from trilith.ingest.sources.file_access.files import DataFile
-    from trilith.ingest.sources.formats.blocks import Deferral
     from trilith.ingest.sources.nested.stored_columns import ColumnPath
 
 _ARROW_FILE = b"ARROW1"
@@ -59,7 +59,7 @@ _LEAST_SHARED_ROWS = 16_384
 # Every worker opens and maps every part, which together takes longer than decoding one column once.
 _LEAST_PART_COLUMNS = 3
 # A worker that skims keeps only a fraction of each chunk. Larger chunks offset the fixed cost of each.
-_SKIMMED_CHUNK_FACTOR = 8
+_SKIMMED_CHUNK_FACTOR = 4
 
 
 class StoredTable(Protocol):
@@ -118,7 +118,7 @@ class ColumnarReader(Reader):
                         names += nested_column_names(next(split_by_size(batch), batch), lacking)
                 return list(dict.fromkeys(names))
             except READ_ERRORS as error:
-                raise damaged_file_error(file, 0, error) from error
+                raise _damaged_file_error(file, 0, error) from error
 
     def read(self, file: DataFile, begin: int) -> Iterator[EventChunk]:
         offset = begin  # the next unread record, at which an error is reported
@@ -132,7 +132,6 @@ class ColumnarReader(Reader):
                     return
 
                 paths = self._column_paths(file, stored.schema)
-                paths, deferral = self._defer_columns(file, raw, stored, paths)
                 present = None if paths is None else [path for path in paths if path is not None]
                 for first, batch in stored.batches(present, begin):
                     # `first` counts rows in the file, and `start` in the batch, which may start before `begin`.
@@ -144,32 +143,12 @@ class ColumnarReader(Reader):
                         for chunk in self._limit_sizes(whole):
                             raw.check_unchanged()
                             offset = chunk.span.end
-                            yield self._finish_chunk(
-                                file, chunk, paths, deferral, undecodable, whole.span.begin
-                            )
+                            yield self._finish_chunk(chunk, paths, undecodable, whole.span.begin)
 
                 if begin > stored.n_rows:
                     raise CutShortError(file.partition, begin, str(file), stored.n_rows)
             except READ_ERRORS as error:
-                raise damaged_file_error(file, offset, error) from error
-
-    def _defer_columns(
-        self,
-        file: DataFile,
-        raw: WatchedFile,
-        stored: StoredTable,
-        paths: Sequence[ColumnPath | None] | None,
-    ) -> tuple[Sequence[ColumnPath | None] | None, Deferral | None]:
-        """Leave some columns to the file's Skim, if possible. Return the paths without those columns."""
-        if paths is None or self._select is None or not isinstance(stored, BlockTable):
-            return paths, None
-
-        selection = dict(zip(self._select, paths, strict=True))
-        deferral = defer_columns(file, raw, stored, selection, self.opener)
-        if deferral is None:
-            return paths, None
-        paths = [None if name in deferral.names else selection[name] for name in self._select]
-        return paths, deferral
+                raise _damaged_file_error(file, offset, error) from error
 
     def _limit_sizes(self, chunk: EventChunk) -> Iterator[EventChunk]:
         """Yield a chunk in parts of at most CHUNK_BYTES, and reject the records above the limit without decoding them."""
@@ -194,23 +173,16 @@ class ColumnarReader(Reader):
 
     def _finish_chunk(
         self,
-        file: DataFile,
         chunk: EventChunk,
         paths: Sequence[ColumnPath | None] | None,
-        deferral: Deferral | None,
         reasons: Mapping[int, str],
         first: int,
     ) -> EventChunk:
         """Select a chunk's columns, and reject the records in `reasons`, whose keys count from the offset `first`."""
         if paths is not None and self._select is not None:
             chunk = replace(chunk, columns=project_columns(chunk.columns, paths, self._select))
-        if deferral is not None:
-            chunk = deferral.replace_columns(chunk)
         if not reasons:
             return chunk
-
-        # A rejected record is reported with all its columns.
-        chunk = replace(chunk, columns=file.complete(chunk.columns))
         keys = enumerate((chunk.offsets - first).tolist())
         return reject_rows(chunk, {row: reasons[key] for row, key in keys if key in reasons})
 
@@ -285,7 +257,7 @@ class ArrowReader(ColumnarReader):
 
 
 class ParquetTable:
-    """A StoredTable and BlockTable over a Parquet file."""
+    """A StoredTable over a Parquet file."""
 
     # Whether the strings of the latest batch are known to be UTF-8.
     is_validated = False
@@ -302,12 +274,6 @@ class ParquetTable:
         self.schema = self._file.schema_arrow
         self.n_rows = self._file.metadata.num_rows
 
-    @cached_property
-    def block_bounds(self) -> list[int]:
-        metadata = self._file.metadata
-        rows = (metadata.row_group(number).num_rows for number in range(metadata.num_row_groups))
-        return list(accumulate(rows, initial=0))
-
     def row_groups(self, begin: int) -> Iterator[tuple[int, int, Any]]:
         """Yield the number, first row and metadata of each row group with records from `begin` on."""
         first = 0
@@ -322,33 +288,16 @@ class ParquetTable:
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         columns = parquet_columns(self.schema, paths)
         decoder = RowGroupDecoder(self._raw, self._file, columns, self._path)
-        for number, first, _ in self.row_groups(begin):
-            for batch in self._decode_group(decoder, number, columns):
+        for number, first, group in self.row_groups(begin):
+            plan = decoder.plan(number)
+            shared = None
+            if plan.is_plain:
+                decode = partial(self._file.iter_batches, plan.step_rows, [number])
+                shared = self._read_shared(decode, number, group.num_rows, columns or [])
+            self.is_validated = shared is not None
+            for batch in decoder.decode(number, plan) if shared is None else shared.to_batches():
                 yield first, batch
                 first += batch.num_rows
-
-    def block_rows(self) -> int:
-        return int(np.diff(self.block_bounds).max(initial=0))
-
-    def read_block(self, number: int, paths: Sequence[ColumnPath]) -> pa.RecordBatch:
-        columns = parquet_columns(self.schema, paths)
-        decoder = RowGroupDecoder(self._raw, self._file, columns, self._path)
-        batches = list(self._decode_group(decoder, number, columns))
-        if not batches:
-            raise pa.ArrowInvalid(f"row group {number} lacks its rows")
-        return concat_batches(batches)
-
-    def _decode_group(
-        self, decoder: RowGroupDecoder, number: int, columns: list[str] | None
-    ) -> Iterable[pa.RecordBatch]:
-        plan = decoder.plan(number)
-        shared = None
-        if plan.is_plain:
-            decode = partial(self._file.iter_batches, plan.step_rows, [number])
-            rows = self._file.metadata.row_group(number).num_rows
-            shared = self._read_shared(decode, number, rows, columns or [])
-        self.is_validated = shared is not None
-        return decoder.decode(number, plan) if shared is None else shared.to_batches()
 
     def _read_shared(
         self,
@@ -424,16 +373,13 @@ class _ArrowStream:
 
 
 class _ArrowTable:
-    """A StoredTable and BlockTable over an Arrow IPC file. Its batches own their memory."""
+    """A StoredTable over an Arrow IPC file. Its batches own their memory."""
 
     def __init__(self, file: DataFile, raw: IOBase) -> None:  # noqa: ARG002
         self._raw = raw
         self.schema = pa.ipc.open_file(raw).schema
         self._positions = check_arrow_dictionaries(raw)
         self.n_rows = 0
-        self.block_bounds = [0]
-        # The readers of single batches, by the indices of their columns. Each has loaded its dictionaries.
-        self._block_readers: dict[tuple[int, ...], pa.RecordBatchFileReader] = {}
 
     def batches(
         self, paths: Sequence[ColumnPath] | None, begin: int
@@ -444,31 +390,27 @@ class _ArrowTable:
         narrow = self._open_reader([0])  # one column is enough to count the rows before `begin`
 
         for i in range(whole.num_record_batches):
-            self._check_batch(i)
+            if i < len(self._positions):  # otherwise the footer is damaged
+                check_arrow_batch(self._raw, self._positions[i])
             first = self.n_rows
             starts_before = first < begin
             batch = (narrow if starts_before else whole).get_batch(i)
             self.n_rows += batch.num_rows
-            self.block_bounds.append(self.n_rows)
             if self.n_rows > begin:
                 # The batch that contains `begin` may have been read with one column, and is then read again.
                 yield first, whole.get_batch(i) if starts_before else batch
 
-    def block_rows(self) -> int:
-        """Return the length of the first batch. The footer has no lengths, but writers keep them equal."""
-        return self.read_block(0, [(self.schema.names[0],)]).num_rows if self._positions else 0
-
-    def read_block(self, number: int, paths: Sequence[ColumnPath]) -> pa.RecordBatch:
-        names = self.schema.names
-        fields = tuple(sorted({names.index(path[0]) for path in paths}))
-        if fields not in self._block_readers:
-            self._block_readers[fields] = self._open_reader(list(fields))
-        self._check_batch(number)
-        return self._block_readers[fields].get_batch(number)
-
-    def _check_batch(self, number: int) -> None:
-        if number < len(self._positions):  # otherwise the footer is damaged
-            check_arrow_batch(self._raw, self._positions[number])
-
     def _open_reader(self, fields: list[int]) -> pa.RecordBatchFileReader:
         return pa.ipc.open_file(self._raw, options=pa.ipc.IpcReadOptions(included_fields=fields))
+
+
+def _damaged_file_error(file: DataFile, offset: int, error: Exception) -> SourceError:
+    if isinstance(error, FileChangedError):
+        return read_error(file, offset, error)
+    if isinstance(error, ExpansionError):
+        return SourceError(file.partition, offset, f"{file} has {error}")
+    return SourceError(
+        file.partition,
+        offset,
+        f"{file} is damaged or incomplete: {error}. Download or write the file again",
+    )

@@ -233,7 +233,10 @@ class _SelectedMembersDecoder:
         self.decode = _make_decoder(encoding, self._struct) if has_plain_names else self._via_dict
 
     def decoder_rejecting(self, names: Sequence[str]) -> Callable[[bytes], Any] | None:
-        """Return a function like decode() that also rejects objects with these members, if there can be one."""
+        """Return a function like decode() that also rejects objects with any of these members.
+
+        The result is None if one of them is selected, or if a selected name has a character that JSON escapes.
+        """
         if any(name in names or _ESCAPED.search(name) for name in self._fields):
             return None
         fields = {f"forbidden{i}": name for i, name in enumerate(names)}

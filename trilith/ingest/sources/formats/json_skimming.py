@@ -1,4 +1,4 @@
-"""Parse a few members of JSON lines at once, and the others on demand (docs/design/sources.md#skimming)."""
+"""Parse a few members of JSON lines immediately, and the others on demand (docs/design/sources.md#skimming)."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class LineSkimmer:
         self._line_column = skim.add_parser((tuple(select), tuple(deferred)), parse)
 
     def skim(self, partition: str, text: RecordText) -> EventChunk | None:
-        """Return the needed members and the lines of a chunk, or None if only a full parse can tell which are valid."""
+        """Return the needed members and the lines of a chunk, or None if the chunk must be parsed in full."""
         lines = text.data.split(b"\n")[:-1]
         if max(map(len, lines), default=0) > _LONGEST_LINE_BYTES or not is_plain_text(text.data):
             return None
