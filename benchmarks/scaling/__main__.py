@@ -3,18 +3,22 @@
     python -m benchmarks.scaling --plot scaling.png               six default jobs, up to 32 workers
     python -m benchmarks.scaling --jobs init --shapes 1x1 8x4 --layout one-file --rate 100
     python -m benchmarks.scaling --jobs ranker --shapes 1x1 8x4            DeepFM with 400 features
+    python -m benchmarks.scaling --jobs torch --shapes 1x1 8x4 --link 10   a PyTorch ranker, at 10 Gbit/s
     python -m benchmarks.scaling --jobs feed --shapes 4x4 --slow 10        validate the replay
     python -m benchmarks.scaling --job-file job.yaml --after 2000000       use your own job and log
 
 Real workers and shard servers train over loopback, and record their CPU time between waits. A replay then schedules
-that work on one core per process. It omits startup, the network, gRPC's threads, heartbeats, checkpoints and replicas.
-`init` and `slates` are the jobs that `trilith init` writes. It needs Linux.
+that work on one core per process, and gives the speed of its steady state. It counts gRPC's threads and the workers'
+reports. Each process has its own link, and each message takes 50 µs more. The replay omits startup, checkpoints,
+replicas and Ray itself. benchmarks/scaling/projection.py explains the method, which needs Linux.
+
+`init` and `slates` are the jobs that `trilith init` writes. `torch` has 2.7 million dense weights, and needs PyTorch.
 
 Default jobs count as mature, so they have full batches. Your own job keeps its real age, and uses a temporary store.
 Its active workers are fixed: those that the coordinator allows in the middle of the run, at the log's mean rate.
 
 The bottleneck is `a shard` or `workers`, whichever is busier, or `waiting` if both are idle for 30% of the time.
-It is `reading` if that takes most of the workers' CPU time.
+It is `reading` if that takes most of the workers' CPU time, and `the network` if that costs a fifth of the speed.
 
 With --slow, each process sleeps as if it had its own slow core, and the whole run is compared with its replay.
 Choose at least twice the number of processes per idle core.
@@ -35,12 +39,13 @@ from benchmarks.harness import check_installed, notify
 from benchmarks.interactions import EVENTS_PER_S
 from benchmarks.scaling import report
 from benchmarks.scaling.jobs import JOBS, LAYOUTS, USUAL_JOBS, LogOptions, prepare, run_trilith
-from benchmarks.scaling.measurement import MATURE_EXAMPLES, Shape, Subject
+from benchmarks.scaling.measurement import LINK_GBIT_S, MATURE_EXAMPLES, Shape, Subject
+from benchmarks.scaling.processes import use_one_heap
 from benchmarks.scaling.replay import TraceError
 from tests.home import use_temporary_home
 from trilith.base.errors import TrilithError
 
-_SHAPES = "1x1 2x2 4x4 8x4 16x8 32x8"
+_SHAPES = "1x1 2x2 4x4 8x4 16x8 32x16"
 
 
 def _shape(text: str) -> Shape:
@@ -68,6 +73,7 @@ def _parse_options() -> argparse.Namespace:
     add("--shapes", nargs="+", type=_shape, help=f"workers x shards, baseline first ({_SHAPES})")
     add("--rounds", type=count, default=1, help="report the median of this many runs (1)")
     add("--batch-size", type=count, help="train.batch_size (the job's)")
+    add("--link", type=number, default=LINK_GBIT_S, help="Gbit/s of each process (%(default)g)")
     add("--slow", type=number, metavar="FACTOR", help="validate the replay with slowed processes")
     add("--quick", action="store_true", help="run a smoke test: the feed, at 1x1 and 2x2")
     add("--json", type=Path, metavar="FILE", help="write the results to this JSON file")
@@ -122,7 +128,7 @@ def _measure_job(name: str, folder: Path, options: argparse.Namespace) -> list[r
     runs: dict[Shape, list[report.Row]] = {shape: [] for shape in options.shapes}
     for shape in list(runs) * options.rounds:
         print(f"{name} {shape.workers}x{shape.shards}: ", end="", flush=True)
-        runs[shape].append(subject.measure(shape, options.slow))
+        runs[shape].append(subject.measure(shape, options.slow, options.link))
         notify(report.describe(runs[shape][-1]))
     middle = (options.rounds - 1) // 2
     rows = [sorted(rows, key=lambda row: row["examples_per_s"])[middle] for rows in runs.values()]
@@ -131,8 +137,10 @@ def _measure_job(name: str, folder: Path, options: argparse.Namespace) -> list[r
 
 def main() -> None:
     """Run the benchmark."""
+    use_one_heap()
     options = _parse_options()
     check_installed(["matplotlib"] if options.plot else [])
+    check_installed(["torch"] if "torch" in options.jobs else [])
     for file in filter(None, (options.json, options.plot)):
         file.parent.mkdir(parents=True, exist_ok=True)
     use_temporary_home()

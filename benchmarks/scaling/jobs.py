@@ -32,12 +32,14 @@ JOBS = {
     "recommender": (130_000, 60_000),
     "feed": (20_000, 40_000),
     "ranker": (16_000, 64_000),
+    "torch": (16_384, 65_536),
 }
-# The ranker takes minutes for each shape, so it runs only on request.
-USUAL_JOBS = [name for name in JOBS if name != "ranker"]
+# The two rankers take minutes for each shape, so they run only on request.
+USUAL_JOBS = [name for name in JOBS if name not in ("ranker", "torch")]
 LAYOUTS = ("by-user", "by-time", "one-file")
 _MOST_WORKERS, _FILES, _ROW_GROUP = 32, 16, 65_536
 _TOPICS, _ITEMS_PER_TOPIC, _SLATE = 50, 400, 10
+_HISTORY = 30
 
 
 class LogOptions(NamedTuple):
@@ -67,6 +69,8 @@ def prepare(name: str, file_format: str, folder: Path) -> None:
     is_table = name in ("fm", "deepfm", "init")
     if name == "ranker":
         log = ranker_log(examples)
+    elif name == "torch":
+        log = torch_log(examples)
     else:
         log = click_log(examples, ids=10, counts=0) if is_table else _site_log(name, examples)
     cut = len(log) * before // examples
@@ -79,6 +83,8 @@ def prepare(name: str, file_format: str, folder: Path) -> None:
         job = yaml.safe_load(file.read_text())
     elif name == "ranker":
         job = ranker_job(file_format)
+    elif name == "torch":
+        job = _torch_job(file_format)
     else:
         ids = [column for column in log.column_names if column not in (TIME, LABEL, "position")]
         recommender = {"kind": "recommender", "user": "user_id", "item": "item_id"}
@@ -96,6 +102,33 @@ def prepare(name: str, file_format: str, folder: Path) -> None:
     file.write_text(json.dumps(job | {"admin": "off", "status_page": "off"}))
     run_trilith("train", file, "--no-report")
     pq.write_table(log[cut:], folder / "rest.parquet", use_dictionary=False)
+
+
+def torch_log(examples: int) -> pa.Table:
+    """Return a click log with a user, an item, eight further ID columns and the user's history."""
+    site = _site_log("feed", examples)
+    users, items = site["user_id"].to_numpy(), site["item_id"].to_numpy()
+    histories = items[(_HISTORY * users[:, None] + np.arange(_HISTORY)) % examples]
+    clicks = click_log(examples, ids=10, counts=0).drop_columns(["C9", "C10"])
+    columns: dict[str, Any] = {name: clicks[name] for name in clicks.column_names}
+    return pa.table(columns | {"user_id": users, "item_id": items, "history": list(histories)})
+
+
+def _torch_job(file_format: str) -> dict[str, Any]:
+    ids = ["user_id", "item_id", *(f"C{number}" for number in range(1, 9))]
+    history = {"name": "history", "kind": "sequence", "of": "item_id", "last": _HISTORY}
+    if file_format == "csv":
+        history["separator"] = "|"
+    module = "benchmarks.scaling.torch_ranker:Ranker"
+    return {
+        "job": "torch",
+        "source": {"format": file_format},
+        "event_time": {"column": TIME, "unit": "s"},
+        "label": {"column": LABEL},
+        "features": [*({"name": column, "kind": "categorical"} for column in ids), history],
+        "model": {"kind": "torch", "module": module, "dim": 32, "device": "cpu", "threads": 1},
+        "train": {"batch_size": 1_024},
+    }
 
 
 def write_measured_log(folder: Path, options: LogOptions, workers: int) -> int:

@@ -7,11 +7,11 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from benchmarks.scaling.assignments import Progress, assign, scan_log
-from benchmarks.scaling.hooks import TIMEOUT_S
 from benchmarks.scaling.jobs import LogOptions, write_measured_log
 from benchmarks.scaling.processes import Run
-from benchmarks.scaling.projection import project, trained_batches, with_even_reading
-from benchmarks.scaling.replay import TraceError, replay
+from benchmarks.scaling.projection import project, trained_batches
+from benchmarks.scaling.replay import Network, TraceError, replay
+from benchmarks.scaling.wrapping import TIMEOUT_S
 from trilith.job import load_job
 from trilith.job.model_spec import TrainedModel
 from trilith.job.opening.runtime import ProcessCounts
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 # A synthetic log stands in for the middle of a long one, where age limits neither batches nor workers.
 MATURE_EXAMPLES = 100_000_000
+# Current cloud machines with many cores have at least this link speed, and about this one-way latency within a zone.
+LINK_GBIT_S = 25.0
+LATENCY_S = 50e-6
 
 
 class Shape(NamedTuple):
@@ -66,7 +69,9 @@ class Subject:
             raise TraceError("the job needs a finite log and train.passes: 1")
         return plan
 
-    def measure(self, shape: Shape, slowdown: float | None) -> dict[str, Any]:
+    def measure(
+        self, shape: Shape, slowdown: float | None, link_gbit_s: float = LINK_GBIT_S
+    ) -> dict[str, Any]:
         """Run the job, and return the metrics of its replay. Raises TraceError."""
         written = self.log and write_measured_log(self.file.parent, self.log, shape.workers)
         prepared = open_location(str(self.store))
@@ -86,11 +91,16 @@ class Subject:
             )
             manifest = replace(manifest, at=at, shards=chains)
             assignments, idle_reason = assign(plan, manifest, self._progress)
-            trace, wall_s = Run(plan, store, manifest, self.added_age, slowdown).record(assignments)
+            run = Run(plan, store, manifest, self.added_age, slowdown)
+            recording = run.record(assignments)
+
+        trace = recording.trace
         if written not in (None, trained := sum(trained_batches(trace))):
             raise TraceError(f"the trace has {trained:,} examples, but the log has {written:,}")
-        metrics = shape._asdict() | project(with_even_reading(trace))._asdict()
+        network = Network(1e9 * link_gbit_s / 8, LATENCY_S)
+        metrics = shape._asdict() | project(recording, network)._asdict()
         metrics["takes_turns"] = assignments[0].members > 1
         if slowdown is not None:
-            metrics["slowed_vs_replay"] = slowdown * replay(trace) / wall_s
+            wall_s = recording.ended_s - recording.began_s
+            metrics["slowed_vs_replay"] = slowdown * replay(trace).elapsed_s / wall_s
         return metrics | {"idle_reason": idle_reason}

@@ -16,10 +16,12 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import pyarrow as pa
 
-from benchmarks.scaling.hooks import TIMEOUT_S, grow_batches, hook_shard, hook_worker
-from benchmarks.scaling.recorder import Recorder
+from benchmarks.scaling.hooks import grow_batches, hook_shard, hook_worker
+from benchmarks.scaling.recorder import Recorder, merge_recordings
 from benchmarks.scaling.replay import TraceError
+from benchmarks.scaling.wrapping import TIMEOUT_S
 from trilith.base.clock import SystemClock
+from trilith.base.system import libc_function
 from trilith.cluster.fleet.job_processes import make_worker
 from trilith.ps.net.data_server import ShardDataServer
 from trilith.ps.net.remote import RemoteShard
@@ -31,16 +33,24 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from multiprocessing.connection import Connection
 
-    from benchmarks.scaling.replay import Trace
+    from benchmarks.scaling.recorder import Recording
     from trilith.job.plan import Plan
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
-# Heartbeats are not part of the trace, so they are rare.
-_BEAT_S = 2.0
 # Page faults make the first batches of a fork several times slower.
 _WARM_UP_BATCHES = 2
+# A worker touches this many blocks of memory beforehand, for the batches that it reads ahead.
+_WARM_BLOCKS, _BLOCK_BYTES = 16, 4 << 20
+# The number of glibc's mallopt parameter.
+_M_ARENA_MAX = -8
+
+
+def use_one_heap() -> None:
+    """Make all later threads share a heap, so that a run's threads reuse the pages that its warm-up has touched."""
+    if mallopt := libc_function("mallopt"):
+        mallopt(_M_ARENA_MAX, 1)
 
 
 @dataclass(frozen=True)
@@ -54,8 +64,8 @@ class Run:
     slowdown: float | None
     token: str = field(default_factory=secrets.token_hex, init=False)
 
-    def record(self, assignments: Sequence[Assignment]) -> tuple[Trace, float]:
-        """Return the trace of all processes, and the wall time of training. Raises TraceError."""
+    def record(self, assignments: Sequence[Assignment]) -> Recording:
+        """Return the recording of all processes. Raises TraceError."""
         with ExitStack() as stack:
             workers = [_fork(stack, self._work, number) for number in range(len(assignments))]
             with ExitStack() as warm_up:
@@ -67,12 +77,14 @@ class Run:
             shards, routing = self._start_shards(stack, self.slowdown)
             began_s = time.monotonic()
             for worker, given in zip(workers, assignments, strict=True):
-                worker.send(DesiredWorkerState(routing, given, beat_s=_BEAT_S))
-            traces, ends_s = zip(*_gather(workers, watched=shards), strict=True)
-            for shard in shards:
-                shard.send("stop")
-            traces += tuple(_gather(shards))
-        return dict(item for trace in traces for item in trace.items()), max(ends_s) - began_s
+                # Heartbeats are measured on their own, so only urgent ones are sent.
+                worker.send(DesiredWorkerState(routing, given, beat_s=TIMEOUT_S))
+            _gather(workers, watched=shards)
+
+            for process in (*workers, *shards):
+                process.send("finish")
+            recording = merge_recordings(_gather([*workers, *shards]))
+        return recording._replace(began_s=began_s)
 
     def _start_shards(
         self, stack: ExitStack, slowdown: float | None
@@ -91,27 +103,33 @@ class Run:
         hook_shard(recorder)
         with ShardDataServer(server, token=self.token) as service:
             parent.send(Leader(shard, service.address, at.generation + 1))
-            if parent.poll(TIMEOUT_S):
-                parent.send(recorder.trace)
+            _hand_in(parent, recorder)
 
     def _work(self, parent: Connection, number: int) -> None:
         """Warm up on shards that are then discarded, and record the run."""
         grow_batches(self.added_age)
-        self._train(number, _gather([parent])[0], _WARM_UP_BATCHES)
+        self._train(number, _FixedCoordination(_gather([parent])[0]), _WARM_UP_BATCHES)
         gc.collect()  # so that the run reuses that worker's memory
+        blocks = [b"x" * _BLOCK_BYTES for _ in range(_WARM_BLOCKS)]
+        blocks.clear()
+
         recorder = Recorder(f"worker {number}", self.slowdown)
         hook_worker(recorder)
         parent.send("ready")
-        self._train(number, _gather([parent])[0], None)
-        parent.send((recorder.trace, recorder.ended_s))
 
-    def _train(self, number: int, desired: DesiredWorkerState, batches: int | None) -> None:
+        def on_finished() -> None:
+            parent.send("finished")
+            _hand_in(parent, recorder)
+
+        self._train(number, _FixedCoordination(_gather([parent])[0], on_finished), None)
+
+    def _train(self, number: int, coordination: _FixedCoordination, batches: int | None) -> None:
         def on_batch(*_: object) -> None:
             if next(trained) == batches:
                 coordination.ended.set()
 
         trained = count(1)
-        coordination, clock = _FixedCoordination(desired), SystemClock()
+        clock = SystemClock()
         worker = make_worker(
             self.plan,
             number,
@@ -131,10 +149,16 @@ class Run:
 
 
 class _FixedCoordination:
-    """Stands in for the coordinator, and stops a worker at the end of its assignment."""
+    """Stands in for the coordinator, and stops a worker at the end of its assignment.
 
-    def __init__(self, desired: DesiredWorkerState) -> None:
+    on_finished: Called before that stop, while the worker's connections are open.
+    """
+
+    def __init__(
+        self, desired: DesiredWorkerState, on_finished: Callable[[], None] = lambda: None
+    ) -> None:
         self._desired = desired
+        self._on_finished = on_finished
         self.ended = threading.Event()
         self.error: Exception | None = None
 
@@ -142,9 +166,18 @@ class _FixedCoordination:
         if heartbeat.suspects:
             self.error = TraceError(f"shards {heartbeat.suspects} do not respond")
         self.error = self.error or heartbeat.error
+        if heartbeat.phase == "finished":
+            self._on_finished()
         if self.error or heartbeat.phase == "finished":
             self.ended.set()
         return self._desired
+
+
+def _hand_in(parent: Connection, recorder: Recorder) -> None:
+    """Send the recording once the parent requests it, and then stay idle until the parent ends this process."""
+    _gather([parent])
+    parent.send(recorder.finish())
+    parent.poll(TIMEOUT_S)
 
 
 def _no_standbys(*_: object) -> NoReturn:

@@ -20,8 +20,10 @@ def describe(row: Row) -> str:
     """Return the metrics of one run."""
     text = (
         "{examples_per_s:,.0f} examples/s, limited by {bottleneck}; {active} active, batches of "
-        "{batch:,.0f}; µs per example: workers {workers_us:.1f} (reading {reading_us:.1f}), "
-        "shards {shards_us:.1f} (busiest {busiest_shard_us:.1f})"
+        "{batch:,.0f}; µs per example: workers {workers_us:.2f} (reading {reading_us:.2f}), "
+        "shards {shards_us:.2f} (busiest {busiest_shard_us:.2f}, {shard_skew:.2f} times the median); "
+        "{frames:.1f} frames per shard and batch, {bytes_per_example:,.0f} bytes per example, "
+        "{busiest_link_gbit_s:.2f} Gbit/s {busiest_link}"
     ).format_map(row)
     if row["takes_turns"]:
         text += "; the workers take turns"
