@@ -36,7 +36,7 @@ class ShardGroup(Protocol):
     def begin_pull(
         self, fids: Mapping[str, U64], *, dense: DensePull
     ) -> PendingCall[PulledWeights]:
-        """Start a pull. Without `dense`, only shards that own a requested ID are asked. Slices are not joined."""
+        """Start a pull. Without `dense`, only the shards that own a requested ID get a request. Slices are not joined."""
         ...
 
     def begin_push(

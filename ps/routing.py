@@ -53,7 +53,8 @@ def route_fids(fids: U64, shard_map: U16, shards: int) -> Route:
 class _MultiShardPull:
     """An in-flight pull from several shards. result() restores the requested order of the rows.
 
-    routes: By table. parts: The number and the pending call of each shard that was asked.
+    routes: The route of each table's IDs.
+    parts: The number and the pending call of each shard that got a request.
     """
 
     routes: Mapping[str, Route]

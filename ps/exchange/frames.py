@@ -144,6 +144,7 @@ class Layout:
             formats.append(fixed + per_label * len(labels))
             end = begin + struct.calcsize(formats[-1]) // 8
             layouts = tuple(map(_section_layout, sections))
+            _check_distinct(layouts)
             self.messages.append(MessageLayout(kind, labels, slice(begin, end), layouts))
             begin = end
         if not self.messages:
@@ -180,6 +181,18 @@ def _section_layout(entry: object) -> SectionLayout:
         else:
             arrays.append(ArrayLayout(name, dtype, (), dtype.itemsize))
     return SectionLayout(key, width, tuple(arrays))
+
+
+def _check_distinct(sections: Sequence[SectionLayout]) -> None:
+    """Raise CorruptMessageError if decoding a message would replace one of its arrays with another."""
+    seen = set()
+    for key, _, arrays in sections:
+        names = {array.name for array in arrays}
+        # A push may have both gradients and a state update for one table.
+        identity = key, "grads" in names
+        if identity in seen or len(names) < len(arrays):
+            raise CorruptMessageError(f"a message lists an array of table {key!r:.80} twice")
+        seen.add(identity)
 
 
 def _unpack_entries(packed: bytes | memoryview) -> tuple[Any, ...]:

@@ -80,7 +80,7 @@ class _Destination(NamedTuple):
 
 
 class _PendingRequest[T]:
-    """A request that waits in a bundle, until it becomes number `index` of a round."""
+    """A request that waits in a bundle, until it becomes number `index` of a round. It then loses `request`."""
 
     def __init__(
         self,
@@ -125,6 +125,7 @@ class _Bundle:
                 for index, pending in enumerate(members):
                     pending.index = index
                     pending.round = started
+                    del pending.request  # its large gradients must not outlive their copy
 
 
 _OPEN_BUNDLE = ContextVar[_Bundle | None]("open bundle", default=None)

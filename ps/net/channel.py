@@ -33,10 +33,20 @@ _WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 _CLOSED = "the other end closed the connection"
 
 
+def _clear_tls_errors() -> None:
+    """Empty this thread's queue of OpenSSL errors, which creating a TLS object does as a side effect.
+
+    Python leaves a failed system call in that queue. The thread's next call that would block, on any TLS connection,
+    would raise that error again.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
+
+
 class Channel:
     """One end of a connection, which one thread uses at a time. Any thread may call interrupt().
 
-    The ends alternate, so at most one frame is on its way. Calls raise OSError if the connection is lost or interrupted.
+    The ends alternate, so at most one frame is in flight. Calls raise OSError if the connection is lost or interrupted.
     """
 
     def __init__(
@@ -110,6 +120,9 @@ class Channel:
                     unsent[-1] = memoryview(piece)[sent:]
         except _WOULD_BLOCK:
             return False
+        except OSError:
+            _clear_tls_errors()
+            raise
         return True
 
     @property
@@ -138,6 +151,9 @@ class Channel:
             self._partial = buffer if received else None
             self._received = received
             return None
+        except OSError:
+            _clear_tls_errors()
+            raise
 
         if received > size:
             raise CorruptMessageError(f"a frame of {size:,} bytes is followed by further bytes")

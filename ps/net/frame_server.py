@@ -38,7 +38,8 @@ class _Connection:
         self.target = target
         self.ending = SimpleQueue[OSError]()
         self._selector = selector
-        # A client may send its next frame only after the response to its previous one, and none after an invalid size.
+        # A client may send its next frame only after the response to its previous one. After a frame with an invalid size,
+        # it may send no more.
         self._may_send = True
         self._is_responding = False
         self._has_ended = False
@@ -127,15 +128,22 @@ class FrameServer:
         is_open = True
         with closing(self._selector) as selector, self._wakeups:
             while is_open:
-                for key, _ in selector.select(service.end_overdue_waits()):
-                    if key.data is None:
-                        is_open = self._register_arrivals()
-                    else:
-                        key.data.on_ready(service)
+                try:
+                    for key, _ in selector.select(service.end_overdue_waits()):
+                        if key.data is None:
+                            is_open = self._register_arrivals()
+                        else:
+                            key.data.on_ready(service)
+                except Exception as error:
+                    # For example, there is no memory for a rejection. Some client may lack a response, so all reconnect.
+                    logger.exception("serving the training connections failed")
+                    self._end_connections(f"{type(error).__name__}: {error}")
+            self._end_connections(_STOPPED)
 
-            for key in list(selector.get_map().values()):
-                if key.data is not None:
-                    key.data.end(ConnectionError(_STOPPED))
+    def _end_connections(self, reason: str) -> None:
+        for key in list(self._selector.get_map().values()):
+            if key.data is not None:
+                key.data.end(ConnectionError(reason))
 
     def _register_arrivals(self) -> bool:
         """Start to serve the new connections, and return whether the server is still open."""
@@ -146,5 +154,8 @@ class FrameServer:
             is_open = not self._is_closed
 
         for connection in arrived:
-            self._selector.register(connection.channel, selectors.EVENT_READ, connection)
+            try:
+                self._selector.register(connection.channel, selectors.EVENT_READ, connection)
+            except OSError as error:  # the system's limit of watched sockets is reached
+                connection.ending.put(error)
         return is_open

@@ -78,7 +78,7 @@ class FrameService:
             self._resume_released()
 
     def end_overdue_waits(self) -> float | None:
-        """Respond to the requests whose time is up. Return the seconds until the next one's is, or None if none waits."""
+        """Respond to the overdue requests. Return the seconds until the next deadline, or None if no request is parked."""
         deadlines = self._deadlines
         while deadlines:
             due_s, _, exchange = deadlines[0]

@@ -55,7 +55,8 @@ class Link:
     deadline_s: The timeout for connecting, and for each round trip.
 
     `_pending` has the unanswered frames in order, of which only the first can be sent. Any thread may append to it. All
-    other work needs `_lock`, whose holder blocks for at most the deadline, or until close() interrupts it.
+    other work needs `_lock`, whose holder blocks for at most the deadline, or until close() interrupts it. A sender
+    does not wait for that lock. It sets `_has_new_frame`, which the holder checks after it has released the lock.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Link:
 
         self._lock = threading.RLock()
         self._pending: deque[PendingFrame] = deque()
+        self._has_new_frame = False
         self._channel: Channel | None = None
         self._due_s = clock.monotonic_s() + deadline_s
         self._error: PsError | None = None
@@ -88,12 +90,17 @@ class Link:
         """Send a frame, or queue it if the link is busy. The thread that reads the previous response then sends it."""
         pending = PendingFrame(self, frame)
         self._pending.append(pending)
-        if self._lock.acquire(blocking=False):
+        self._has_new_frame = True
+        self._send_unless_busy()
+        return pending
+
+    def _send_unless_busy(self) -> None:
+        while self._has_new_frame and self._lock.acquire(blocking=False):
             try:
+                self._has_new_frame = False
                 self._advance(receive=False)
             finally:
                 self._lock.release()
-        return pending
 
     def receive(self, awaited: PendingFrame) -> None:
         """Read the oldest response, unless another thread has given `awaited` its outcome meanwhile."""
@@ -104,6 +111,8 @@ class Link:
         with self._lock:
             if awaited.outcome is None:
                 self._advance(receive=True)
+        if self._has_new_frame:
+            self._send_unless_busy()
 
     def close(self, error: PsError) -> None:
         """End the link and fail its pending frames, which may have taken effect anyway. Idempotent."""
@@ -195,3 +204,4 @@ class Link:
             self._channel = channel
             self._has_connected_or_ended.set()
             self._advance(receive=False)  # this closes the channel if the link has ended
+        self._send_unless_busy()

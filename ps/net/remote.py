@@ -1,7 +1,8 @@
 """The client for a shard in another process.
 
-Most calls use gRPC. Pushes, pulls and window reports use plain TCP connections: the gRPC call Open returns a port and a single-use
-ticket, which the client sends first on that port. The call stays open as long as the connection, to detect a dead peer.
+Most calls use gRPC. Pushes, pulls and window reports use plain TCP connections: the gRPC call Open returns a port and a
+single-use ticket, which the client sends first on that port. The call stays open as long as the connection, to detect a
+dead peer.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.ps.net.frames import decoded, dense_part, described, received, round_trip, with_checksum
+from tests.ps.shards import make_push
 from trilith.base.errors import CorruptMessageError, ShapeError
 from trilith.ps.exchange import messages
 from trilith.ps.exchange.frames import Kind, write_frame
@@ -198,6 +199,7 @@ def pulled_with(width, count, names=("rows",), dense=b""):
         (1, 1),
         (3, 0, ["other"]),
         (3, 0, ["fids"]),
+        (3, 0, ["rows", "rows"]),
         (3, 0, ["rows"], dense_part([[0, "b", [1]]], b"")),
         (3, 0, ["rows"], dense_part([[1, "b", [0]]], b"")),
         (3, 0, ["rows"], dense_part([[0, 7, [0]]], b"")),
@@ -231,3 +233,9 @@ def test_a_push_with_a_missing_or_surplus_array_is_rejected(name):
         arrays[name] = ROWS.grads
     with pytest.raises(CorruptMessageError):
         messages.decode_push(message)
+
+
+def test_a_push_that_lists_a_table_twice_is_rejected():
+    push = messages.encode_push(make_push(1, 0, 10))
+    with pytest.raises(CorruptMessageError, match="twice"):
+        round_trip(push._replace(sections=[*push.sections, push.sections[0]]))
