@@ -20,7 +20,14 @@ if TYPE_CHECKING:
 
 # Sums of squares of larger values could overflow float32 (ps.kernels.optimize).
 GRADIENT_LIMIT = 1e15
-_LIMIT_BITS = int(np.float32(GRADIENT_LIMIT).view(np.int32))
+# Optimizer state and label statistics have such sums of squares. Merging larger ones into a variable could overflow too.
+_SQUARES_LIMIT = 1e37
+# A retention is a share. A larger one would multiply the stored values at every push, until they overflow.
+_RETENTION_LIMIT = 1.0
+_LIMIT_BITS = {
+    limit: int(np.float32(limit).view(np.int32))
+    for limit in (GRADIENT_LIMIT, _SQUARES_LIMIT, _RETENTION_LIMIT)
+}
 # NumPy would convert a scalar type to a dtype at every use.
 _FLOAT32 = np.dtype(np.float32)
 _INT32 = np.dtype(np.int32)
@@ -36,23 +43,27 @@ def check_gradient(where: str, grads: F32 | DeviceArray) -> None:
         raise NonFiniteGradientError(where, GRADIENT_LIMIT)
 
 
-def _exceeds_limit(values: F32) -> bool:
+def _exceeds_limit(values: F32, limit: float = GRADIENT_LIMIT) -> bool:
     flat = as_kernel_input(np.asarray(values, _FLOAT32).ravel())
     # Without the sign, float32 bit patterns sort like their magnitudes, and infinity and NaN sort last.
-    return bool(largest_magnitude(flat.view(_INT32)) > _LIMIT_BITS)
+    return bool(largest_magnitude(flat.view(_INT32)) > _LIMIT_BITS[limit])
 
 
 def check_row_values(key: str, gradients: RowGradients) -> None:
-    """Apply check_gradient() to the gradients under one key of a push, and to their retentions.
+    """Apply check_gradient() to the gradients under one key of a push, and check their retentions.
 
     Projections need no check, because delay compensation limits its factor, and ignores one that is NaN.
     """
-    is_invalid = _exceeds_limit(gradients.grads)
-    retentions = gradients.projections
-    if retentions is not None and key.endswith(WITH_STATE):
-        is_invalid |= _exceeds_limit(retentions)
-    if is_invalid:
+    if _exceeds_limit(gradients.grads):
         raise NonFiniteGradientError(f"table {key.removesuffix(WITH_STATE)!r}", GRADIENT_LIMIT)
+    if gradients.projections is not None and key.endswith(WITH_STATE):
+        _check_retentions(key, gradients.projections)
+
+
+def _check_retentions(key: str, retentions: F32) -> None:
+    if _exceeds_limit(retentions, _RETENTION_LIMIT):
+        where = f"the retentions of {key.removesuffix(WITH_STATE)!r}"
+        raise NonFiniteGradientError(where, _RETENTION_LIMIT)
 
 
 def check_summed_floats(table: str, updates: F32, floats: SummedFloats) -> None:
@@ -67,7 +78,9 @@ def check_push(rows: Mapping[str, RowGradients], dense: Mapping[str, F32]) -> No
     for key, gradients in rows.items():
         check_row_values(key, gradients)
     for key, grad in dense.items():
-        # Optimizer state and label statistics have sums of squares, so they only need to be finite.
-        has_squares = key.endswith(WITH_STATE) or key.startswith("labels.")
-        if not (has_squares and np.isfinite(grad).all()):
+        has_state = key.endswith(WITH_STATE)
+        has_squares = has_state or key.startswith("labels.")
+        if not has_squares or _exceeds_limit(grad, _SQUARES_LIMIT):
             check_gradient(f"dense variable {key.removesuffix(WITH_STATE)!r}", grad)
+        if has_state:
+            _check_retentions(key, grad[1:])  # the first row has the offsets

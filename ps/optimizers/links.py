@@ -97,5 +97,5 @@ class LinkLoss:
         label_sum = self.weights @ self._labels
         prediction_sum = self.weights @ self._predictions(logits)
         if self._link == "log":
-            return math.log((label_sum + _TINY) / (prediction_sum + _TINY))
+            return math.log((max(float(label_sum), 0.0) + _TINY) / (prediction_sum + _TINY))
         return float((label_sum - prediction_sum) / (self.weights.sum() or 1))

@@ -537,6 +537,8 @@ class _RegressionFit:
                 baseline = offsets
                 baseline_loss = shifted_loss
 
+        # Only labels outside the link's range have a negative loss, which would make the kept share a complex number.
+        baseline_loss = max(baseline_loss, 0.0)
         if corrected_loss <= baseline_loss + _CHANCE_LOSS:
             return 1.0, corrections
 

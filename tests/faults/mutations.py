@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 _TEXTS = ["", " ", "\0", "é😀", "x" * 300, "😀" * 3_000, "nan", "-1", "9" * 400, "../../etc", "p", "item_id", "user_id", "a;b|c d"]  # fmt: skip
 _WHOLE = [0, 1, 2, 7, 1_000, 1 << 31, (1 << 32) - 1, 1 << 48, 1 << 62, (1 << 63) - 1, 1 << 63, (1 << 64) - 1]  # fmt: skip
 _NUMBERS = [0.0, -0.0, 1.5, -1e308, 1e38, 5e-324, float("nan"), float("inf"), float("-inf")]
+_FLOATS = [0.0, 1e-45, 1e-20, 0.5, 1.0, 2.0, 1e3, 1e9, 1e15, 1e16, 3e38, float("nan"), float("inf")]
 _VARINTS = [b"\xff" * 10, b"\x80" * 9 + b"\x01", b"\xff\xff\xff\xff\x0f", b"\x00", b"\x7f"]
 _RANGES = {
     FieldDescriptor.CPPTYPE_INT32: (-(1 << 31), (1 << 31) - 1),
@@ -139,7 +140,9 @@ def mutate_frame(messages: list[Any], rng: random.Random) -> bytes:
     layout = Frame(whole).layout
     description = msgpack.unpackb(whole[PRELUDE.size :][: PRELUDE.unpack_from(whole)[2]])
     numbers = bytes(whole[len(layout.prefix) : layout.rows_at])
-    match rng.randrange(4):
+    match rng.randrange(7):
+        case 4 | 5 | 6 if len(whole) > layout.rows_at:
+            return with_checksum(_change_words(whole, layout.rows_at, rng))
         case 0:
             _change_fields(description, rng)
         case 1:
@@ -154,6 +157,47 @@ def mutate_frame(messages: list[Any], rng: random.Random) -> bytes:
         case _:
             return with_checksum(mutate_bytes(bytes(whole), rng))
     return described(description, numbers + whole[layout.rows_at :])
+
+
+def _change_words(frame: memoryview, begin: int, rng: random.Random) -> bytes:
+    """Overwrite a few values of a frame's arrays, which start at `begin`. The frame keeps its size."""
+    out = bytearray(frame)
+    for _ in range(rng.choice((1, 1, 2, 8))):
+        at = rng.randrange(begin, len(out), 4)
+        match rng.randrange(4):
+            case 0:
+                out[at + rng.randrange(4)] ^= 1 << rng.randrange(8)
+            case 1:  # this can repeat a feature ID
+                at &= -8
+                out[at : at + 8] = out[at - 8 : at]
+            case 2:
+                struct.pack_into("<I", out, at, rng.choice(_WHOLE) % (1 << 32))
+            case _:
+                struct.pack_into("<f", out, at, rng.choice(_FLOATS) * rng.choice((1, -1)))
+    return bytes(out)
+
+
+def damage_frame(frame: bytes, rng: random.Random) -> bytes:
+    """Return a frame as a faulty network or sender might deliver it. The result never begins with the intact frame."""
+    out = bytearray(frame)
+    match rng.randrange(6):
+        case 0:
+            for _ in range(rng.randint(1, 3)):
+                out[rng.randrange(len(out))] ^= 1 << rng.randrange(8)
+        case 1:
+            del out[rng.randrange(1, len(out)) :]
+        case 2:
+            out += rng.choice((frame, bytes(8), rng.randbytes(rng.randint(1, 64))))
+            struct.pack_into("<Q", out, 0, len(out))
+        case 3:
+            first, second = rng.sample(range(len(out)), 2)
+            out[first], out[second] = out[second], out[first]
+        case 4:  # the size of the frame, or that of its description
+            size = rng.choice((*_WHOLE, rng.randrange(2 * len(out))))
+            struct.pack_into("<Q", out, rng.choice((0, 0, 16)), size)
+        case _:
+            out[:] = mutate_bytes(frame, rng)
+    return damage_frame(frame, rng) if not out or out.startswith(frame) else bytes(out)
 
 
 def _change_fields(head: list[Any], rng: random.Random) -> None:

@@ -96,3 +96,12 @@ def test_an_extreme_change_leaves_a_valid_state(value):
     assert state[COUNT] >= 1
     assert 0 <= state[RATE] <= 1
     assert 0 < state[SLOPE] <= 1
+
+
+@pytest.mark.parametrize(("row", "value"), [(1, 0.5), (1, 2), (2, -1)], ids=str)
+def test_samples_with_an_invalid_label_or_weight_are_rejected(row, value):
+    samples = np.ones((4, 2), np.float32)
+    FloorMerger().check(FLOOR, (5,), samples)
+    samples[row, 1] = value
+    with pytest.raises(ShapeError, match="labels of 0 or 1"):
+        FloorMerger().check(FLOOR, (5,), samples)

@@ -132,3 +132,22 @@ def test_grouping_ids_equals_numpy_unique(numbers: list[int]) -> None:
     expected, expected_places = np.unique(fids, return_inverse=True)
     assert distinct[:count].tolist() == expected.tolist()
     assert places.tolist() == expected_places.tolist()
+
+
+def test_a_retention_above_one_is_rejected() -> None:
+    rows = {"t" + WITH_STATE: replace(TRAINED, projections=np.float32([1, 1, 1, -1.5]))}
+    assert_rejected(replace(PUSH, rows=rows), NonFiniteGradientError)
+
+
+@pytest.mark.parametrize(
+    ("key", "valid", "invalid"),
+    [
+        ("w" + WITH_STATE, [[1e30], [1]], [[1e30], [1.5]]),
+        ("w" + WITH_STATE, [[1e30], [1]], [[3e38], [1]]),
+        ("labels.mean", [1, 1e30], [1, -3e38]),
+    ],
+)
+def test_a_dense_update_whose_merge_could_overflow_is_rejected(key, valid, invalid) -> None:
+    check_push({}, {key: np.float32(valid)})
+    with pytest.raises(NonFiniteGradientError):
+        check_push({}, {key: np.float32(invalid)})

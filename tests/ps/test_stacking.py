@@ -92,6 +92,18 @@ def test_stacking_stays_finite_with_extreme_inputs_and_constant_labels(label):
     assert np.abs(found.weights[:, 0]).max() < 20
 
 
+@pytest.mark.parametrize("link", ["logit", "log"])
+@pytest.mark.parametrize("label", [-1e15, 1e15])
+def test_labels_outside_the_links_range_leave_the_weights_finite(link, label):
+    x, logits, _, labels = stream(5_000)
+    labels[300] = label
+    logits[300] = np.sign(label) * 1e-6  # so that the correction decides the sign of the loss
+    sampled = np.full(5_000, -1.5, np.float32)
+    spec = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=16, link=link)
+    weights, _ = merged(spec, pack_examples(x, COLUMNS, logits, labels, sampled))
+    assert np.isfinite(weights).all()
+
+
 @pytest.mark.parametrize("add", [add_terms_to_logits, add_terms_holding_gil])
 def test_the_kernel_equals_its_reference(add):
     x, logits, _, labels = stream(5_000)

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from trilith.base.errors import ShapeError
 from trilith.model.loss import LOGISTIC, sigmoid
 from trilith.model.model import DenseShape
 from trilith.model.stages.stage import OutputStage
@@ -37,8 +38,17 @@ class FloorMerger(SampleMerger):
         return _SAMPLE_ROWS
 
     def check(self, name: str, shape: tuple[int, ...], samples: F32) -> None:
-        if samples.shape != _CHANGE_SHAPE or samples.dtype != np.float32:
-            super().check(name, shape, samples)
+        if samples.shape == _CHANGE_SHAPE and samples.dtype == np.float32:
+            return
+        super().check(name, shape, samples)
+
+        # Such samples could make the state NaN. NaN itself passes, because ps.gradients reports it.
+        labels = samples[floor.LABEL]
+        is_binary = (labels == 0) | (labels == 1) | np.isnan(labels)
+        if not is_binary.all() or (samples[floor.WEIGHT] < 0).any():
+            raise ShapeError(
+                f"the examples for dense variable {name!r} need labels of 0 or 1, and no negative weights"
+            )
 
     def merge(self, weights: F32, _: F32, samples: F32, /) -> None:
         if samples.shape == _CHANGE_SHAPE:
