@@ -205,10 +205,12 @@ class StackedRegression(SampleMerger):
         This is a packed Summary, unless the sample is small or the regression may be doing harm. The shard then gets
         the examples themselves, and tests its current weights on them.
         """
-        if samples.shape[1] < _FEWEST_SUMMARIZED or weights[INFLUENCE] != 1:
+        is_doubtful = weights[INFLUENCE] != 1 or weights[_DEFICIT] > _CHANCE_LOSS
+        if samples.shape[1] < _FEWEST_SUMMARIZED or is_doubtful:
             return samples
 
         variable = weights.copy()
+        variable[_DEFICIT] = 0  # so that the summary has only the deficit of this sample
         terms = len(_term_layout(self).rows)
         fit = _RegressionFit(self, variable, np.zeros(_HEAD + terms + terms * terms, np.float32))
         is_held_out = np.arange(samples.shape[1]) % _HOLD_OUT_STRIDE == 0
@@ -239,6 +241,11 @@ class StackedRegression(SampleMerger):
         """Merge a summary's sums and held-out examples, and refine the weights once they stand for a full buffer."""
         fit = _RegressionFit(self, weights, state)
         fit.merge(summary)
+
+        # One sample is too small to show a slight harm, so the deficits of all workers add up.
+        buffers = summary.held_out.shape[1] / _HELD_OUT_PER_ROUND
+        deficit = _DEFICIT_DECAY**buffers * weights[_DEFICIT] + summary.variable[_DEFICIT]
+        weights[_DEFICIT] = min(deficit, 2 * _CHANCE_LOSS)
 
         filled = int(state[_FILLED]) % _HELD_OUT_PER_ROUND
         new_rounds = (filled + summary.held_out.shape[1]) // _HELD_OUT_PER_ROUND

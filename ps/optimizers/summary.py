@@ -46,8 +46,8 @@ class Summary(NamedTuple):
     """The sums of most examples of a sample, and the remaining examples. ps.optimizers.stacking defines the sums.
 
     examples: The number of examples in the stream that the sums stand for.
-    variable: The worker's copy of the variable. It has the stumps and the noise of the sums, and the means on which
-        they are centered.
+    variable: The worker's copy of the variable. It has the stumps and the noise of the sums, the means on which they
+        are centered, and the deficit of their examples.
     sums: The mass, the target, the target moments, and the upper triangle of the moments, row by row.
     held_out: The examples that are not in the sums, as pack_examples() returns them.
     """

@@ -14,6 +14,7 @@ from trilith.ps.optimizers.kernels import stacking as kernels
 from trilith.ps.optimizers.kernels.stacking import INPUT, MEAN, THRESHOLD, WEIGHT
 from trilith.ps.optimizers.stacking import (
     _AGE,
+    _DEFICIT,
     _NOISE,
     BUFFERED,
     INFLUENCE,
@@ -150,6 +151,25 @@ def test_the_shard_gets_the_examples_of_a_small_sample_or_a_doubtful_regression(
     reduced[INFLUENCE] = 0.5
     assert SPEC.summarize(harmful, samples) is samples
     assert SPEC.summarize(reduced, samples) is samples
+
+
+def test_slight_harm_in_many_summaries_makes_workers_push_their_examples():
+    weights, state = young()
+    weights[:, WEIGHT] *= 0.5
+    weights[_DEFICIT] = 0
+    # The labels are the model's own probabilities, so any correction is harmful, and the harm has no noise.
+    x, logits, _, _ = stream(7 * SAMPLE, seed=3)
+    samples = pack_examples(x, COLUMNS, logits, 1 / (1 + np.exp(-logits)), None)
+
+    updates = [SPEC.summarize(weights, sample.copy()) for sample in np.split(samples, 7, axis=1)]
+    for update in updates:
+        assert update.ndim == 1
+        SPEC.merge(weights, state, update)
+    harmless = packed(SAMPLE, seed=4)
+    assert SPEC.summarize(weights, harmless) is harmless
+
+    SPEC.merge(weights, state, packed(BUFFERED, seed=5))
+    assert SPEC.summarize(weights, harmless).ndim == 1
 
 
 def test_a_malformed_summary_is_rejected():
