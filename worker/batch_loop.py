@@ -134,10 +134,13 @@ class BatchLoop:
         outcomes = learner.collect()  # the batches that the shards have acknowledged
         stream.record_outcomes(outcomes)
 
-        # The worker counts as stalled since it last finished a batch or, with nothing in flight, was last idle.
+        # The worker counts as stalled since it last finished a batch. If it has nothing in flight, or waits for other
+        # workers, it counts as stalled only since it was last idle.
+        if learner.is_waiting:
+            self._stages.at = "push"
         if outcomes:
             self._stages.record_progress()
-        elif not learner.in_flight:
+        elif learner.is_waiting or not learner.in_flight:
             self._stages.record_progress(self._last_idle_s)
         stream.ledger.check_unusable_share()
         return True
@@ -384,8 +387,8 @@ def _hand_over(pacing: Pacing, ready: Ready) -> Ready:
 
 
 def _send_held_push(learner: StepRunner) -> None:
-    """Send the learner's held push, if it has one, once the other workers allow it."""
-    while learner.is_holding:
+    """Send the learner's held push, if it has one. The loop reads a batch only once that push may leave."""
+    if learner.is_holding:
         learner.flush()
 
 
@@ -394,6 +397,5 @@ def _drain_learner(stream: AssignedStream, learner: StepRunner) -> None:
     while learner.has_next:
         learner.train_next()
         stream.record_outcomes(learner.collect())
-    _send_held_push(learner)
     learner.flush()
     stream.record_outcomes(learner.collect())

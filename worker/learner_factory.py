@@ -289,6 +289,7 @@ class LearnerFactory:
     ) -> StepRunner:
         holds_pushes = isinstance(learner, SynchronousLearner) and learner.holds_pushes
         in_flight: deque[Ready] = deque()
+        queued: deque[Ready] = deque()
         context = StepContext(
             model=self._model,
             layout=self._layout,
@@ -299,8 +300,8 @@ class LearnerFactory:
             stages=self.stages,
             client=client,
             needs_lookups=learner.needs_lookups,
-            # A held push reaches each shard before the next batch's reads.
-            in_flight=() if holds_pushes else in_flight,
+            # Every computed push reaches a remote shard before the next batch's reads.
+            in_flight=queued if client.is_remote else in_flight,
             sampler=self._sampler,
             id_rules=self._id_rules,
             evicts=any(shard.evicts for shard in self._parts.shards),
@@ -320,6 +321,7 @@ class LearnerFactory:
             pacing,
             remote_client=client if client.is_remote else None,
             holds_pushes=holds_pushes,
+            queued=queued,
         )
 
     def _choose_learner(

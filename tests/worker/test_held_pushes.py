@@ -101,6 +101,23 @@ def test_a_pipelined_batch_reads_its_state_in_the_frame_of_its_weights(monkeypat
     assert pulls == [2] * BATCHES
 
 
+@pytest.mark.parametrize("changes", [{}, {"pairs": "auto"}, {"features": [*FEATURES, HISTORY]}])
+@pytest.mark.usefixtures("fast_reader")
+def test_a_pipelined_batch_sees_each_earlier_update_once(changes):
+    def inputs(staleness):
+        plan, batches = make_plan(changes, grain="batch"), []
+        plan = replace(plan, train=replace(plan.train, staleness=staleness))
+
+        def record(_records, batch, _predictions):
+            fids = [column.fids.tobytes() for column in batch.columns.values()]
+            batches.append((batch.dense.tobytes(), fids))
+
+        assert Worker(plan, on_batch=record).train(remote_shards(plan))
+        return batches
+
+    assert inputs(staleness=2) == inputs(staleness=0)
+
+
 def test_a_push_leaves_at_once_if_no_batch_is_ready(monkeypatch):
     def next_with_timeout(prefetcher, timeout_s):
         return next(prefetcher) if timeout_s else IDLE

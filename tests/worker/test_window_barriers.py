@@ -2,6 +2,7 @@
 
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -26,9 +27,11 @@ MAX_WAIT_S = 2
 class Job:
     """Three workers with dense partitions, and one that has records in few windows."""
 
-    def __init__(self, *, is_remote=True):
+    def __init__(self, *, is_remote=True, staleness=0):
         stream, self.seconds = shared_user([160, 160, 100, 4], "impression")
-        self.plan = stream.plan(16, workers=4, shards=2, max_wait=f"{MAX_WAIT_S}s")
+        grain = {"grain": "batch"} if staleness else {}
+        plan = stream.plan(16, workers=4, shards=2, max_wait=f"{MAX_WAIT_S}s", **grain)
+        self.plan = replace(plan, train=replace(plan.train, staleness=staleness))
         warm_up(self.plan)
         self.is_remote = is_remote
         self.inputs = Inputs(self.plan)
@@ -126,6 +129,30 @@ def test_a_slow_worker_reads_no_later_events(seed, is_remote):
     job.run(seed, slow_worker)
     # An example lacks at most the other workers' events of its own window and of the one before.
     assert job.missing_views().max() <= 2 * 3 * 16
+
+
+@pytest.mark.parametrize("staleness", [1, 2])
+def test_a_pipelined_worker_keeps_seeing_the_events_of_the_others(staleness):
+    job = Job(staleness=staleness)
+    job.run(0, slow_worker)
+    # The batches in the other workers' queues are missing too.
+    assert job.missing_views().max() <= (2 + staleness) * 3 * 16
+
+
+@pytest.mark.parametrize("is_remote", [True, False])
+def test_a_worker_that_waits_for_a_hung_one_is_not_stalled(monkeypatch, is_remote):
+    stalls_s = Counter()
+    step = batch_loop.BatchLoop._step
+
+    def record_stall(loop, stream, *arguments):
+        has_more = step(loop, stream, *arguments)
+        [partition] = stream.assignment.partitions
+        stalls_s[partition] = max(stalls_s[partition], loop.learners.stages.stalled_s)
+        return has_more
+
+    monkeypatch.setattr(batch_loop.BatchLoop, "_step", record_stall)
+    Job(is_remote=is_remote).run(0, hanging_once())
+    assert 0 < stalls_s["p2"] < MAX_WAIT_S / 2
 
 
 @pytest.mark.parametrize("seed", range(3))

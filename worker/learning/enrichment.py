@@ -75,6 +75,7 @@ class EnrichmentStep:
         self._in_flight = context.in_flight
         self._id_rules = context.id_rules
         self._evicts = context.evicts
+        self._stages = context.stages
 
         self._delayed: DelayedLabels | None = None
         if waiting is not None:
@@ -194,9 +195,10 @@ class EnrichmentStep:
             update = StateUpdate(result.fids[pushed], result.updates.take(pushed, axis=0))
             updates[enricher.table] = update
 
-            # Later batches must see this update, but cannot tell whether the shard has applied it yet. If applying it
-            # twice is harmless, they merge it into the rows that they pull. Otherwise they use the rows computed here.
-            if enricher.rule.is_idempotent:
+            # Later batches must see this update, so they merge it into the rows that they pull. With local shards, they
+            # cannot tell whether those rows have it. If applying it twice does harm, they use the rows computed here.
+            # Those lack any later events of other workers, but only a worker without others pipelines local shards.
+            if self._client.is_remote or enricher.rule.is_idempotent:
                 pending.append(PendingUpdate(enricher.table, update, enricher.rule))
             else:
                 new_rows = StateUpdate(result.fids, result.rows)
@@ -207,13 +209,16 @@ class EnrichmentStep:
 
     def _pull_state_rows(self, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows from the shards, and apply this worker's unacknowledged updates to them."""
-        return self._with_pending_updates(wanted, self._client.pull(wanted))
+        with self._stages.measure("pull"):
+            rows = self._client.pull(wanted)
+        return self._with_pending_updates(wanted, rows)
 
     def _pull_with_variables(self, examples: Examples, wanted: Mapping[str, U64]) -> dict[str, F32]:
         """Pull state rows. The first pull of a batch also fetches the small dense variables for its examples."""
         if examples.variables:
             return self._pull_state_rows(wanted)
-        pulled = self._client.begin_pull(wanted, dense="small").result()
+        with self._stages.measure("pull"):
+            pulled = self._client.begin_pull(wanted, dense="small").result()
         examples.variables = pulled.dense
         return self._with_pending_updates(wanted, dict(pulled.rows))
 

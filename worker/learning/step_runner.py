@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from trilith.worker.stream.pacing import ALONE
 
 if TYPE_CHECKING:
-    from collections import deque
     from collections.abc import Callable, Sequence
 
     from trilith.model.features import FeatureLayout
@@ -42,7 +42,8 @@ class StepContext(NamedTuple):
     client: The learner's client. It is not thread-safe, and a pipelined learner also uses it in a second thread.
         A step that may run with pipelining therefore needs a clone().
     needs_lookups: Whether the learner takes batches with deduplicated feature IDs.
-    in_flight: The earlier batches whose pushes a step's reads may lack, oldest first.
+    in_flight: The earlier batches whose pushes a step's reads may lack, oldest first. Remote shards serve requests in
+        order, so with them, these are exactly the batches that the reads lack.
     sampler: Computes recommendations for the top-k metrics. It is set for a supervised job with serve.recommend.
     id_rules: The job's admission rules and TTLs.
     evicts: Whether the shards evict rows at their memory limit.
@@ -82,11 +83,13 @@ class StepRunner:
         *,
         remote_client: RoutingClient | None = None,
         holds_pushes: bool = False,
+        queued: deque[Ready] | None = None,
     ) -> None:
         """Create the runner. It keeps the unacknowledged batches in `in_flight`, which must be empty.
 
         remote_client: The learner's client, if its shards are remote.
         holds_pushes: Whether the learner keeps each push until the next enqueue() or flush(). Requires `remote_client`.
+        queued: An empty deque, in which the runner keeps the batches that the learner has not begun to train on.
         """
         self.learner = learner
         self.needs_lookups = learner.needs_lookups
@@ -94,6 +97,9 @@ class StepRunner:
         self.holds_pushes = holds_pushes
         # Whether the learner has a computed push that it has not sent.
         self.is_holding = False
+        # Whether the last request for permission to push found that it must wait for the other workers.
+        self.is_waiting = False
+        self._queued = deque() if queued is None else queued
         self._steps = steps
         self._pacing = pacing
         self._remote_client = remote_client
@@ -128,6 +134,7 @@ class StepRunner:
                 self.learner.end_exchange()
 
         self.in_flight.append(ready)
+        self._queued.append(ready)
         self._pacing.advance("read")
         self.learner.enqueue(ready)
 
@@ -135,6 +142,7 @@ class StepRunner:
         """Train on the next batch, or return if that batch must still wait for the other workers."""
         if self.learner.has_next and (self.holds_pushes or self._may_push(self._started + 1)):
             self._started += 1
+            self._queued.popleft()
             self.learner.train_next()
             self.is_holding = self.holds_pushes
 
@@ -169,7 +177,8 @@ class StepRunner:
         """Return whether the pacing permits the pushes of this runner's first `batches` batches."""
         if self._permitted < batches and self._pacing.may_push():
             self._permitted += 1
-        return self._permitted >= batches
+        self.is_waiting = self._permitted < batches
+        return not self.is_waiting
 
     def _complete(self, outcomes: Sequence[BatchOutcome]) -> Sequence[BatchOutcome]:
         """Remove the outcomes' batches from those in flight, and add their top-k samples to the outcomes."""

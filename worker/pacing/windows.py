@@ -343,7 +343,8 @@ class Windows(Pacing):
             if self._has_permission():
                 self._permitted += 1
                 return True
-        self._is_over()  # records that the worker is waiting, and not stalled
+        if must_report:
+            self._is_over()  # records that the worker is waiting, and not stalled, as the reader does after its reports
         return False
 
     def _is_reader_reporting(self) -> bool:
