@@ -187,12 +187,14 @@ class _Round:
             self._outcome = error
             return
 
-        for shard, frame in zip(self._recipients, frames, strict=True):
-            detached = frame if len(frame) == 1 else _detach(frame)
-            try:
-                self._calls.append(destination.shards[shard].send_frame(detached))
-            except PsError as error:
-                self._calls.append(_FailedCall(error))
+        # If all workers began with shard 0, their frames would queue at one link after the other. So each round begins at
+        # an arbitrary shard, which a frame's size chooses.
+        first = len(frames[0][0]) // 8 % len(frames)
+        calls = {
+            index: _send(destination.shards[self._recipients[index]], frames[index])
+            for index in (*range(first, len(frames)), *range(first))
+        }
+        self._calls = [calls[index] for index in range(len(frames))]
 
     def _write_frames(self, destination: _Destination, requests: Sequence[Request]) -> list[Pieces]:
         """Choose the recipients, and return their frames. Raises ShapeError."""
@@ -228,6 +230,14 @@ class _Round:
                 f"a shard sent {len(responses)} responses to {self._request_count} requests"
             )
         return responses
+
+
+def _send(shard: LinkedShard, frame: Pieces) -> PendingCall[Frame]:
+    """Send a frame. An error waits for result(), so that the round's other frames are sent and collected."""
+    try:
+        return shard.send_frame(frame if len(frame) == 1 else _detach(frame))
+    except PsError as error:
+        return _FailedCall(error)
 
 
 def _detach(frame: Pieces) -> Pieces:

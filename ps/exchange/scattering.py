@@ -20,17 +20,16 @@ from trilith.ps.exchange.frames import (
     layout_of,
     seal,
 )
-from trilith.ps.exchange.kernels.copy import copy_byte_rows, copy_word_rows
-from trilith.ps.kernels.routing import group_by_shard
+from trilith.ps.exchange.kernels.copy import copy_byte_rows, copy_word_rows, find_owners
 from trilith.ps.shard.buckets import even_shard_map
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32, I64, U8
+    from trilith.base.arrays import F32, I64, U8, U16
     from trilith.ps.exchange.frames import Array, Frame, Layout, Pieces, Section
 
-_group_by_shard = bypass_dispatch(group_by_shard)
+_find_owners = bypass_dispatch(find_owners)
 _copy_word_rows = bypass_dispatch(copy_word_rows)
 _copy_byte_rows = bypass_dispatch(copy_byte_rows)
 
@@ -49,13 +48,6 @@ class Request(NamedTuple):
     is_for_all: bool
 
 
-class _Route(NamedTuple):
-    """The rows of one section by shard, as ps.exchange.kernels.copy takes them."""
-
-    order: I64
-    starts: I64
-
-
 class Scattering:
     """The rows of some requests, grouped by shard. Their arrays must not change until write_frames() has returned."""
 
@@ -63,17 +55,15 @@ class Scattering:
         self._requests = requests
         self._sections = [section for request in requests for section in request.message.sections]
 
-        # The kernel needs one spare entry after the shards + 1 bounds.
-        bounds = np.zeros((len(self._sections), shards + 2), np.int64)
+        # The number of rows by section and shard, and the shard of each row of each section.
+        self._counts: I64 = np.zeros((len(self._sections), shards), np.int64)
+        self._owners: list[U16] = []
         shard_map = even_shard_map(shards)
-        self._routes = []
-        for (_, _, arrays), starts in zip(self._sections, bounds, strict=True):
+        for (_, _, arrays), counts in zip(self._sections, self._counts, strict=True):
             fids = as_kernel_input(arrays["fids"])
-            order = np.empty(len(fids), np.int64)
-            _group_by_shard(fids, shard_map, order, np.empty_like(fids), starts)
-            self._routes.append(_Route(order, starts))
-        # The number of rows, by section and shard.
-        self._counts: I64 = bounds[:, 1:-1] - bounds[:, :-2]
+            owners = np.empty(len(fids), np.uint16)
+            _find_owners(fids, shard_map, owners, counts)
+            self._owners.append(owners)
 
     def recipients(self) -> Sequence[int]:
         """Return the shards that must get a frame. There is at least one, because a pull's result needs the widths."""
@@ -92,9 +82,9 @@ class Scattering:
         head_words = np.arange(layout.rows_at // 8)
         buffer.view(np.int64)[begins[:, None] // 8 + head_words] = self._heads(layout)
         cursors = begins + layout.rows_at
-        for (_, _, arrays), route in zip(self._sections, self._routes, strict=True):
+        for (_, _, arrays), owners in zip(self._sections, self._owners, strict=True):
             for array in arrays.values():
-                _copy_rows(buffer, cursors, as_kernel_input(array), route, to_frames=True)
+                _copy_rows(buffer, cursors, as_kernel_input(array), owners, to_frames=True)
 
         data = buffer.data
         bounds = [0, *ends.tolist()]
@@ -184,11 +174,11 @@ class Scattering:
 
         sections: list[Section] = []
         for (key, width, array_layouts), index in zip(layout.sections, pulled, strict=True):
-            route = self._routes[index]
+            owners = self._owners[index]
             arrays = {}
             for name, dtype, row_shape, _ in array_layouts:
-                arrays[name] = np.empty((len(route.order), *row_shape), dtype)
-                _copy_rows(buffer, cursors, arrays[name], route, to_frames=False)
+                arrays[name] = np.empty((len(owners), *row_shape), dtype)
+                _copy_rows(buffer, cursors, arrays[name], owners, to_frames=False)
             sections.append((key, width, arrays))
         return sections
 
@@ -205,16 +195,16 @@ def _row_bytes(layout: Layout, counts: I64) -> I64:
     return padded
 
 
-def _copy_rows(buffer: U8, cursors: I64, array: Array, route: _Route, *, to_frames: bool) -> None:
+def _copy_rows(buffer: U8, cursors: I64, array: Array, owners: U16, *, to_frames: bool) -> None:
     """Copy a contiguous array to or from the frames in `buffer`, and advance the cursors."""
     if not array.size:
         return
     if array.itemsize == 1:
-        _copy_byte_rows(buffer, cursors, array, *route, to_frames)
+        _copy_byte_rows(buffer, cursors, array, owners, to_frames)
         return
     words: Any = array.reshape(-1).view(np.float32)
     width = len(words) // len(array)
-    _copy_word_rows(buffer.view(np.float32), cursors, words, width, *route, to_frames)
+    _copy_word_rows(buffer.view(np.float32), cursors, words, width, owners, to_frames)
 
 
 def warm_up_scattering() -> None:
