@@ -56,6 +56,8 @@ class Pacing:
     cuts_batches = False
     # Whether select() leaves some batches to other workers, which must all cut the same batches.
     skips_batches = False
+    # Whether each piece from cut() must remain one batch. A second one would read its state after the others have pushed.
+    is_strict = False
 
     def run(self, client: RoutingClient, train: Train, _interruption: IsInterrupted, /) -> bool:
         """Call `train` with the client that must send the pushes. Return whether the stream has ended."""

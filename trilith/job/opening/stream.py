@@ -277,7 +277,7 @@ def _make_stream_reader(
         make = partial(DelayedReader, delay=train.delay, folder=folder)
 
     batches_at_once = 1
-    if not pacing.skips_batches and _can_merge_batches(plan, stage):
+    if not (pacing.skips_batches or pacing.is_strict) and _can_merge_batches(plan, stage):
         batches_at_once = batches_per_read(batch_size, features.layout.values_per_example)
 
     return make(
