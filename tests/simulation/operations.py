@@ -81,8 +81,8 @@ class Operator:
         self._schedule([self._promote, *self._random.choices(self._kinds(), k=others)], within_s)
 
     def schedule_removals(self, within_s: float) -> None:
-        """Schedule withdrawals and deletions, each followed by an operation that might undo it."""
-        removals = self._random.choices([self._withdraw, self._forget], k=2)
+        """Schedule a withdrawal and a deletion, each followed by an operation that might undo it."""
+        removals = self._random.sample([self._withdraw, self._forget], k=2)
         pairs = ((removal, self._random.choice(self._kinds())) for removal in removals)
         self._schedule([operation for pair in pairs for operation in pair], within_s)
 
