@@ -8,7 +8,7 @@ import socket
 import ssl
 import threading
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -19,6 +19,8 @@ from trilith.ps.net.connection import CONNECT_MS
 from trilith.ps.recycling import RecycledMemory
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.base.rpc.tls import Tls
     from trilith.ps.exchange.frames import Pieces
 
@@ -33,14 +35,25 @@ _WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 _CLOSED = "the other end closed the connection"
 
 
-def _clear_tls_errors() -> None:
-    """Empty this thread's queue of OpenSSL errors, which creating a TLS object does as a side effect.
+def _ignoring_stale_errors(call: Callable[[Any], int]) -> Callable[[Any], int]:
+    """Wrap a TLS socket's method, so that it raises only the errors of its own connection.
 
-    Python leaves a failed system call in that queue. The thread's next call that would block, on any TLS connection,
-    would raise that error again.
+    Python leaves a failed system call in the thread's queue of OpenSSL errors. The thread's next call that would block, on
+    any TLS connection, then raises that error. A broken connection fails again after the queue is emptied.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
+
+    def call_again_after_error(buffer: Any) -> int:
+        try:
+            return call(buffer)
+        except _WOULD_BLOCK:
+            raise
+        except OSError:
+            # Creating a TLS object empties the queue as a side effect.
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
+            return call(buffer)
+
+    return call_again_after_error
 
 
 class Channel:
@@ -85,6 +98,12 @@ class Channel:
             self.close()
             raise
 
+        self._send: Callable[[Any], int] = self._socket.send
+        self._receive_into: Callable[[Any], int] = self._socket.recv_into
+        if tls is not None:
+            self._send = _ignoring_stale_errors(self._send)
+            self._receive_into = _ignoring_stale_errors(self._receive_into)
+
     def _authenticate(self, token: bytes, *, is_server: bool) -> None:
         if not is_server:
             self._socket.sendall(token)
@@ -113,16 +132,13 @@ class Channel:
         try:
             while unsent:
                 piece = unsent[-1]
-                sent = self._socket.send(piece)
+                sent = self._send(piece)
                 if sent == len(piece):
                     unsent.pop()
                 else:
                     unsent[-1] = memoryview(piece)[sent:]
         except _WOULD_BLOCK:
             return False
-        except OSError:
-            _clear_tls_errors()
-            raise
         return True
 
     @property
@@ -136,7 +152,7 @@ class Channel:
         received = self._received
         try:
             while True:
-                count = self._socket.recv_into(buffer[received:])
+                count = self._receive_into(buffer[received:])
                 if not count:
                     raise ConnectionError(_CLOSED)
                 received += count
@@ -151,9 +167,6 @@ class Channel:
             self._partial = buffer if received else None
             self._received = received
             return None
-        except OSError:
-            _clear_tls_errors()
-            raise
 
         if received > size:
             raise CorruptMessageError(f"a frame of {size:,} bytes is followed by further bytes")

@@ -240,7 +240,9 @@ def test_a_broken_tls_connection_does_not_fail_the_other_connections_of_its_thre
     exchange(intact, pull)
 
     broken.interrupt()
-    with pytest.raises((ConnectionError, ssl.SSLError)):
-        broken.send([pull])
-    assert intact.receive() is None
+    # The first send() stands for any other user of TLS in this thread.
+    for send in (broken._socket.send, lambda data: broken.send([data])):
+        with pytest.raises((ConnectionError, ssl.SSLError)):
+            send(pull)
+        assert intact.receive() is None
     assert messages.open_response(exchange(intact, pull))
