@@ -193,6 +193,9 @@ def test_stop_saves_the_remaining_shards_if_one_never_returns(started):
     world = started()
     checkpoint_at(world, 10)
     world.train_to(20)
+    world.scheduler.sleep(
+        0.01
+    )  # without the last receipts, the stop would also wait for their metrics
     world.leader(1).kill()
     began_us = world.scheduler.now_us()
     manifest = world.coordinator.stop()
