@@ -11,7 +11,7 @@ from trilith.base.errors import NoCheckpointError, PsError
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.names import BASES, DELETIONS, MANIFESTS, WITHDRAWALS
 from trilith.ps.store.records.serving_record import read_serving_record
-from trilith.ps.store.removals.ranges import subtract_ranges
+from trilith.ps.store.removals.ranges import subtract_ranges, union_ranges
 from trilith.ps.stream import EVENT_TIME
 
 if TYPE_CHECKING:
@@ -57,6 +57,8 @@ class Operator:
         self._snapshots: list[str] = []
         # The skipped ranges that the job must have; None after a rollback whose outcome is unknown.
         self._skips: Skips | None = {}
+        # The ranges that were lifted and not skipped again. A checkpoint that has left them out still lists them.
+        self._lifted: Skips = {}
         self._rollbacks = self._running_rollbacks = 0
 
     @property
@@ -206,8 +208,11 @@ class Operator:
         lifts = number % 3 != 2
         is_alone = self._active == 1
         report = target.rollback(checkpoint.epoch, skips, dry_run=False, lifts=lifts)
+        required = subtract_ranges(earlier or {}, self._lifted)
+        lifted = union_ranges(self._lifted, report.learned_again) if lifts else self._lifted
+        self._lifted = subtract_ranges(lifted, skips)
         if number == self._rollbacks and is_alone:
-            if not lifts and subtract_ranges(earlier or {}, report.skips):
+            if not lifts and subtract_ranges(required, report.skips):
                 self._cluster.scheduler.fail(DURABLE, f"a rollback forgot the ranges {earlier}")
             self._skips = dict(report.skips)
 
