@@ -157,30 +157,24 @@ class Table:
 
         An ID without a row gets its initial value, or zeros if its feature limits which IDs get a row.
         """
-        return self._pull(fids, self.rows.layout, self.rows.policies, NO_KINDS)[0]
-
-    def pull_with_miss_count(self, fids: U64) -> tuple[F32, int]:
-        """Return the weights like pull(), and the number of feature IDs that have no row."""
         return self._pull(fids, self.rows.layout, self.rows.policies, NO_KINDS)
 
     def pull_with_kinds(self, fids: U64) -> tuple[F32, U8]:
         """Return the weights like pull(), and the kind of each row (ps.kernels.pull), uint8[n]."""
         kinds = np.zeros(fids.size, UINT8)  # STORED_ROW
-        return self._pull(fids, self.rows.layout, self.rows.policies, kinds)[0], kinds
+        return self._pull(fids, self.rows.layout, self.rows.policies, kinds), kinds
 
     def pull_with_state(self, fids: U64) -> F32:
         """Return each row from after its key to the end of its state (ps.kernels.layout). Missing rows are zeros."""
-        return self._pull(fids, self._whole_layout, self._zero_policies, NO_KINDS)[0]
+        return self._pull(fids, self._whole_layout, self._zero_policies, NO_KINDS)
 
-    def _pull(
-        self, fids: U64, layout: RowLayout, policies: SlotPolicies, kinds: U8
-    ) -> tuple[F32, int]:
-        """Return the words that are the weights in `layout`, and the number of IDs that have no row."""
+    def _pull(self, fids: U64, layout: RowLayout, policies: SlotPolicies, kinds: U8) -> F32:
+        """Return the words that are the weights in `layout`."""
         fids = as_fids(fids)
         out = np.empty((fids.size, layout.width), FLOAT32)
         mixed, found = scratch()
-        misses = _pull(self.rows.reading, layout, policies, fids, out.ravel(), kinds, mixed, found)
-        return out, int(misses)
+        _pull(self.rows.reading, layout, policies, fids, out.ravel(), kinds, mixed, found)
+        return out
 
     def evidence(self, fids: U64) -> F32:
         """Return Optimizer.evidence() for uint64[n] feature IDs as float32[n], with 0 for a missing row."""
@@ -190,7 +184,7 @@ class Table:
         # Pull one column of the optimizer state as if it were the weights.
         column = rows.layout.state_at + optimizer.evidence_column(self.spec.state_width)
         layout = rows.layout._replace(weights_at=column, width=1)
-        state, _ = self._pull(fids[present], layout, rows.policies, NO_KINDS)
+        state = self._pull(fids[present], layout, rows.policies, NO_KINDS)
         evidence = np.zeros(len(fids), np.float32)
         evidence[present] = optimizer.evidence(state)
         return evidence

@@ -15,6 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from tests.ps.fids import fids_of, gradients, same_bucket, same_line_and_tag, same_lines
 from trilith.base.errors import TableFullError
 from trilith.ps.kernels.index import REMOVED
+from trilith.ps.kernels.pull import STORED_ROW
 from trilith.ps.optimizers import Sgd
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
@@ -141,9 +142,9 @@ class TableMachine(RuleBasedStateMachine):
         for i, fid in enumerate(chosen):
             if self.has(fid):
                 expected[i] = self.rows[fid].weights
-        weights, missing = self.table.pull_with_miss_count(fids)
+        weights, kinds = self.table.pull_with_kinds(fids)
         np.testing.assert_array_equal(weights, expected)
-        assert missing == sum(not self.has(fid) for fid in chosen)
+        assert (kinds == STORED_ROW).tolist() == [self.has(fid) for fid in chosen]
         assert self.table.contains(fids).tolist() == [self.has(fid) for fid in chosen]
         assert [self.table.inspect(fid) is not None for fid in chosen[:5]] == [
             self.has(fid) for fid in chosen[:5]

@@ -106,9 +106,8 @@ def test_row_store_matches_the_shard_after_any_writes_and_removals(seed: int, st
         shard.set_clock(step)
         assert len(store) == len(shard)
         found, missing = store.read(ALL_FIDS)
-        expected, expected_missing = shard.pull_with_miss_count(ALL_FIDS)
-        np.testing.assert_array_equal(found, expected)
-        assert missing == expected_missing
+        np.testing.assert_array_equal(found, shard.pull(ALL_FIDS))
+        assert missing == np.count_nonzero(~shard.contains(ALL_FIDS))
 
 
 def test_full_store_rejects_new_rows_but_updates_existing_rows() -> None:
