@@ -32,6 +32,9 @@ _TRANSITIONS_LAG_S = 4.0
 # the difference between day and night stays within that factor.
 _TOLERANCE = 1.15
 _MEAN_OVER_S = 3 * 86_400.0
+# That mean needs hours to follow a surge of traffic, so the job always gets the workers for this share of the current
+# rate. They keep up if a batch takes under 0.8 s, and no usual daily peak is high enough to start them.
+_SURGE_SHARE = 1 / 8
 # Each sample of the event rate spans this many batches. Shorter ones are noisy, as workers report at different times.
 _SAMPLE_BATCHES = 64
 _OVERRIDE = "or with train.active_workers: all, which can lower quality and slows a young model"
@@ -75,6 +78,8 @@ class Parallelism:
         self._sampled_rates: deque[float] = deque(maxlen=3)
         self._recent_examples = self._recent_s = 0.0
         self._rate = inf
+        # This replaces `_rate` while it is higher. It never exceeds the current rate, so the lag stays within its limit.
+        self._surge_rate = 0.0
 
     def observe(self, examples: int, event_ts_us: int) -> None:
         """Record the number of examples trained on, and their latest event time, or 0 if it is unknown."""
@@ -125,10 +130,11 @@ class Parallelism:
             self._add_sample(examples, elapsed_s)
 
     def _add_sample(self, examples: int, elapsed_s: float) -> None:
-        """Update `_rate` with a sample of `examples` that span `elapsed_s` of event time."""
+        """Update the rates with a sample of `examples` that span `elapsed_s` of event time."""
         # Give the sample the duration that it would have at the median of the latest rates, which discards an outlier.
         self._sampled_rates.append(examples / max(elapsed_s, 1e-6))
-        duration_s = examples / median_low(self._sampled_rates)
+        current_rate = median_low(self._sampled_rates)
+        duration_s = examples / current_rate
 
         # The mean rate is the ratio of two sums that decay exponentially in event time.
         kept = exp(-duration_s / _MEAN_OVER_S)
@@ -137,6 +143,10 @@ class Parallelism:
         mean = self._recent_examples / self._recent_s
         # Keep the previous rate as long as it lies between the mean and _TOLERANCE times the mean.
         self._rate = min(max(self._rate, mean), _TOLERANCE * mean)
+
+        # A surge counts once all the latest samples show it. Its workers then stay for as long as the lag allows.
+        least_rate = _SURGE_SHARE * min(self._sampled_rates)
+        self._surge_rate = min(max(self._surge_rate, least_rate), current_rate)
 
     def worker_limit(self, workers: int, *, takes_turns: bool = False) -> WorkerLimit:
         """Return how many of the job's workers should train now, on their own partitions or in turns."""
@@ -173,9 +183,10 @@ class Parallelism:
             # assume that the batches have reached their largest size by then.
             batch = train.growth.largest_size(train.batch_size)
 
-        if (workers - 1) * batch <= max_lag_s * self._rate:
+        rate = max(self._rate, self._surge_rate)
+        if (workers - 1) * batch <= max_lag_s * rate:
             return WorkerLimit(workers)
-        active = _floor_power_of_two(1 + max_lag_s * self._rate / batch)
+        active = _floor_power_of_two(1 + max_lag_s * rate / batch)
         # Solve the same inequality for the rate at which the number of workers next increases.
         next_workers = min(2 * active, workers)
         needed_rate = ceil((next_workers - 1) * batch / max_lag_s)

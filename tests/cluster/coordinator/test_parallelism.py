@@ -95,6 +95,22 @@ def test_day_and_night_do_not_change_the_worker_count(mean):
     assert len(set(active[len(active) // 3 :])) == 1
 
 
+@pytest.mark.parametrize("surge", [1_500, 3_000, 10_000])
+def test_surge_soon_gets_enough_workers_to_keep_up_and_loses_them_when_it_ends(surge):
+    worker_examples_per_s = BATCH / 0.8
+    training = Training()
+    assert training.active_after(*[50] * 1_000)[-1] == 1
+    assert training.active_after(surge, surge, surge)[-1] * worker_examples_per_s >= surge
+    assert training.active_after(50, 50)[-1] == 1
+
+
+def test_uneven_surge_does_not_change_the_worker_count():
+    training = Training()
+    training.active_after(*[50] * 1_000)
+    active = training.active_after(*([2_500] * 3 + [1_000] * 3) * 5)
+    assert active == [1, 1] + [4] * 28
+
+
 def test_single_gap_in_a_log_does_not_change_the_worker_count():
     assert Training().active_after(900, 900, 0.01, 900, 900, 0.01, 0.01) == [8] * 6 + [1]
 
