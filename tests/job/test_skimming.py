@@ -27,6 +27,7 @@ from trilith.model.fids import column_fids
 from trilith.worker.stream.pacing import ALONE
 from trilith.worker.stream.reader import StreamRequest
 
+BATCH = 16
 NAMES = ["user", "item", "page", "price", "unused", "click", "ts"]
 QUOTED = ['"a,b"', '"a\nb"', '"a""b"', '""', '""""', '"a\r\nb"', '"7"', "", "é"]
 MALFORMED = ['"', '"a', 'a"b', '"a" ', '"\\""', "a,b", "a\nb", "a\rb", "\0", "\udcff", "\ufeff1"]
@@ -57,20 +58,16 @@ def _small_chunks(monkeypatch):
     monkeypatch.setattr(stream, "batches_per_read", lambda *_: 1)
 
 
-def plan_of(folder, *, source=(), train=(), **sections):
+def plan_of(folder, file_format="csv", *, source=(), train=(), **sections):
+    options = {"newlines_in_values": True} if file_format == "csv" else {}
     job = {
         "job": "skim",
-        "source": {
-            "format": "csv",
-            "path": str(folder),
-            "newlines_in_values": True,
-            **dict(source),
-        },
+        "source": {"format": file_format, "path": str(folder), **options, **dict(source)},
         "event_time": {"column": "ts", "unit": "s"},
         "label": {"column": "click"},
         "features": [*FEATURES, PRICE],
         "model": {"kind": "logistic"},
-        "train": {"batch_size": 16, **dict(train)},
+        "train": {"batch_size": BATCH, **dict(train)},
     }
     if "stages" in sections:
         sections["stages"] = {"history": job["source"], **sections["stages"]}

@@ -2,7 +2,6 @@
 
 import gzip
 import json
-import random
 from contextlib import closing
 
 import psutil
@@ -11,21 +10,27 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.job.passes import iter_passes
-from tests.job.test_skimming import FEATURES, PRICE, assert_same_batches, describe, read_passes
+from tests.job.test_skimming import (
+    BATCH,
+    FEATURES,
+    PRICE,
+    assert_same_batches,
+    describe,
+    make_rng,
+    plan_of,
+    read_passes,
+)
 from tests.seeds import seed_of
 from tests.worker.pacing import EveryNth
 from trilith.ingest.errors import SourceError
 from trilith.ingest.sources.formats import columnar
 from trilith.ingest.sources.formats.json_records import ObjectParser
 from trilith.ingest.sources.formats.jsonl import JsonLinesReader
-from trilith.job import parse_job
 from trilith.job.opening import stream
-from trilith.job.planner import resolve_plan
 from trilith.worker.stream.merge import MOST_OPEN
 from trilith.worker.stream.pacing import ALONE
 from trilith.worker.stream.reader import StreamRequest
 
-BATCH = 16
 CHUNK = 23
 SECTIONS = {
     "plain": {},
@@ -75,27 +80,6 @@ def _small_chunks(monkeypatch):
     monkeypatch.setattr(columnar, "_SKIMMED_CHUNK_FACTOR", 1)
     monkeypatch.setattr("trilith.worker.stream.reader._PARSED_AT_ONCE", 30)
     monkeypatch.setattr(stream, "batches_per_read", lambda *_: 1)
-
-
-def plan_of(folder, file_format, *, source=(), train=(), **sections):
-    job = {
-        "job": "skim",
-        "source": {"format": file_format, "path": str(folder), **dict(source)},
-        "event_time": {"column": "ts", "unit": "s"},
-        "label": {"column": "click"},
-        "features": [*FEATURES, PRICE],
-        "model": {"kind": "logistic"},
-        "train": {"batch_size": BATCH, **dict(train)},
-    }
-    if "stages" in sections:
-        sections["stages"] = {"history": job["source"], **sections["stages"]}
-    job = {key: value for key, value in (job | sections).items() if value}
-    return resolve_plan(parse_job(json.dumps(job)), only_trains=True)
-
-
-def make_rng(seed):
-    print("seed", seed)
-    return random.Random(seed)  # noqa: S311
 
 
 def make_records(rng, count, user=str):
