@@ -6,9 +6,10 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from tests.ps.net.loopback import LoopbackShard
 from tests.simulation.environment import simulation
 from tests.worker.counted import Page, Stream
-from tests.worker.framed import FramedShard, Worker
+from tests.worker.framed import Worker
 from trilith.base.errors import ShardUnavailableError
 from trilith.ingest.stream.prefetch import IDLE, Prefetcher
 from trilith.ps.shard.shard import Shard
@@ -44,7 +45,7 @@ def make_plan(changes=(), **train):
 
 
 def remote_shards(plan):
-    return [FramedShard(Shard(spec)) for spec in plan.shards]
+    return [LoopbackShard(Shard(spec), len(plan.shards)) for spec in plan.shards]
 
 
 def digests(handles):
@@ -85,7 +86,7 @@ def test_a_batch_takes_one_frame_for_each_level_of_dependent_reads(
     assert Worker(plan).train(shards)
     assert digests(shards) == local_digests(plan)
     for shard in shards:
-        assert shard.frames[len(frames) :] == [*frames * (BATCHES - 1), ["push"]]
+        assert shard.request_kinds[len(frames) :] == [*frames * (BATCHES - 1), ["push"]]
 
 
 @pytest.mark.usefixtures("fast_reader")
@@ -97,7 +98,7 @@ def test_a_pipelined_batch_reads_its_state_in_the_frame_of_its_weights(monkeypat
     with simulation(0):  # its scheduler runs the collecting thread only during waits
         assert Worker(plan).train(shards)
     assert digests(shards) == local_digests(plan)
-    pulls = [frame.count("pull") for frame in shards[0].frames if "pull" in frame]
+    pulls = [frame.count("pull") for frame in shards[0].request_kinds if "pull" in frame]
     assert pulls == [2] * BATCHES
 
 
@@ -127,7 +128,7 @@ def test_a_push_leaves_at_once_if_no_batch_is_ready(monkeypatch):
     plan = make_plan()
     shards = remote_shards(plan)
     assert Worker(plan).train(shards)
-    assert shards[0].frames == [["pull", "pull"], ["push"]] * BATCHES
+    assert shards[0].request_kinds == [["pull", "pull"], ["push"]] * BATCHES
 
 
 @pytest.mark.usefixtures("fast_reader")
@@ -202,7 +203,7 @@ def test_a_push_that_was_never_sent_is_not_in_doubt(monkeypatch):
     monkeypatch.setattr("trilith.worker.stream.pacing.Pacing.may_push", lambda _: False)
     reasons = iter([None, None, None, "land"])
     assert not worker.train(shards, lambda: next(reasons))
-    assert not any("push" in frame for frame in shards[0].frames)
+    assert not any("push" in frame for frame in shards[0].request_kinds)
     assert (worker.stream.batches, worker.stream.are_shards_aligned) == (0, True)
 
 

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 from tests.e2e.training.test_many_workers import Inputs, shared_user
+from tests.ps.net.loopback import LoopbackShard
 from tests.simulation.environment import simulation
-from tests.worker.framed import FramedShard, Worker
+from tests.worker.framed import Worker
 from trilith.base.errors import ShardUnavailableError
 from trilith.job.warmup import warm_up
 from trilith.ps.server.alignment import SharedAligner
@@ -60,7 +61,8 @@ class Job:
                         raise ShardUnavailableError("shard 0", "it was replaced")
                     return call(*arguments)
 
-                handles = [*map(FramedShard if self.is_remote else LocalHandle, shards)]
+                remote = partial(LoopbackShard, shards=len(shards))
+                handles = [*map(remote if self.is_remote else LocalHandle, shards)]
                 if self.is_remote:
                     handles[0].send_frame = partial(if_leading, handles[0].send_frame)
                 handles[0].align = partial(if_leading, align, aligner)
@@ -190,4 +192,4 @@ def test_a_batch_takes_about_one_report_and_its_push_rarely_leaves_alone():
     batches = sum(worker.stream.batches for worker in job.workers)
     # The exceptions are the batches whose worker has no record in the next window.
     assert job.reports.total() < 1.25 * batches
-    assert sum(handle.frames.count(["push"]) for handle in job.handles) < 0.25 * batches
+    assert sum(handle.request_kinds.count(["push"]) for handle in job.handles) < 0.25 * batches

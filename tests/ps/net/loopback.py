@@ -2,9 +2,10 @@
 
 from types import SimpleNamespace
 
-from tests.ps.net.frames import received
+from tests.ps.net.frames import decoded, received
 from tests.ps.net.served import ConcurrentShard
 from trilith.base.clock import ManualClock
+from trilith.ps.exchange.frames import Kind
 from trilith.ps.exchange.messages import open_response
 from trilith.ps.exchange.rounds import LinkedShard
 from trilith.ps.net.frame_service import FrameService
@@ -20,6 +21,12 @@ class LoopbackShard(LinkedShard):
         self.change = lambda response: response
         self._target = TargetShard(shard.spec.shard, shards)
         self._service = FrameService(ConcurrentShard(shard, shards), ManualClock())
+
+    @property
+    def request_kinds(self):
+        """The kinds of requests in each frame that was sent."""
+        frames = map(decoded, self.frames)
+        return [[Kind(request.kind).name.lower() for request in frame] for frame in frames]
 
     def send_frame(self, frame):
         self.frames.append(frame)

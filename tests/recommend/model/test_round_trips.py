@@ -7,7 +7,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.worker.framed import FramedShard, Worker
+from tests.ps.net.loopback import LoopbackShard
+from tests.worker.framed import Worker
 from trilith.ingest.stream.prefetch import Prefetcher
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
@@ -48,12 +49,12 @@ def test_prefetching_saves_round_trips_and_changes_no_weight(
     }
     plan = resolve_plan(parse_job(json.dumps(job | keys)))
     local = [*map(Shard, plan.shards)]
-    remote = [FramedShard(Shard(spec)) for spec in plan.shards]
+    remote = [LoopbackShard(Shard(spec), len(plan.shards)) for spec in plan.shards]
     # The next batch is always ready.
     monkeypatch.setattr(Prefetcher, "next_with_timeout", lambda prefetcher, _: next(prefetcher))
     assert Worker(plan).train(local)
     assert Worker(plan).train(remote)
 
     assert [handle.shard.digest() for handle in remote] == [shard.digest() for shard in local]
-    pushes = np.flatnonzero(["push" in frame for frame in remote[0].frames])
+    pushes = np.flatnonzero(["push" in frame for frame in remote[0].request_kinds])
     assert np.diff(pushes).tolist() == [trips] * (BATCHES - 1)
