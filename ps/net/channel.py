@@ -35,23 +35,31 @@ _WOULD_BLOCK = BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError
 _CLOSED = "the other end closed the connection"
 
 
+def _clear_tls_errors() -> None:
+    """Empty this thread's queue of OpenSSL errors, which creating a TLS object does as a side effect."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
+
+
 def _ignoring_stale_errors(call: Callable[[Any], int]) -> Callable[[Any], int]:
-    """Wrap a TLS socket's method, so that it raises only the errors of its own connection.
+    """Wrap a TLS socket's method, so that it raises only the errors of its own connection, and leaves none behind.
 
     Python leaves a failed system call in the thread's queue of OpenSSL errors. The thread's next call that would block, on
     any TLS connection, then raises that error. A broken connection fails again after the queue is emptied.
     """
 
     def call_again_after_error(buffer: Any) -> int:
-        try:
-            return call(buffer)
-        except _WOULD_BLOCK:
-            raise
-        except OSError:
-            # Creating a TLS object empties the queue as a side effect.
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), server_side=True)
-            return call(buffer)
+        is_retry = False
+        while True:
+            try:
+                return call(buffer)
+            except _WOULD_BLOCK:
+                raise
+            except OSError:
+                _clear_tls_errors()
+                if is_retry:
+                    raise
+                is_retry = True
 
     return call_again_after_error
 

@@ -246,3 +246,9 @@ def test_a_broken_tls_connection_does_not_fail_the_other_connections_of_its_thre
             send(pull)
         assert intact.receive() is None
     assert messages.open_response(exchange(intact, pull))
+
+    # Nor does the channel's own failure reach other users of TLS.
+    with pytest.raises((ConnectionError, ssl.SSLError)):
+        broken.send([pull])
+    with pytest.raises(ssl.SSLWantReadError):
+        intact._socket.recv(1)
