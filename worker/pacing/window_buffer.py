@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import pyarrow as pa
 
 from trilith.ingest.record_sizes import CHUNK_BYTES
 from trilith.ps.kernels.counters import MOST_TICK, TICK_S
@@ -13,6 +15,10 @@ from trilith.worker.stream.micro_batch import concat_micro_batches, cumulative_b
 from trilith.worker.stream.slates import slate_boundaries
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from numpy.typing import NDArray
+
     from trilith.base.arrays import F64, I64
     from trilith.ps.shard.alignment import Window
     from trilith.worker.stream.micro_batch import MicroBatch
@@ -21,6 +27,7 @@ if TYPE_CHECKING:
 # Event time is measured in ticks of TICK_S seconds. Each pass over the data adds this offset, so that its ticks come
 # after those of the previous pass.
 _TICKS_PER_PASS = 1 << 32
+_NO_COLUMNS = pa.RecordBatch.from_pydict({})
 
 
 class WindowBuffer:
@@ -32,7 +39,11 @@ class WindowBuffer:
 
     def __init__(self, rules: BatchingRules) -> None:
         self._rules = rules
-        self._held: MicroBatch | None = None
+        # The buffered records: any earlier ones, and the latest piece. They stay apart, so that only a batch with records
+        # of both is copied.
+        self._pieces: list[MicroBatch] = []
+        # The positions, times and slates of these pieces as of the latest add(), without their columns.
+        self._outline: MicroBatch | None = None
         # The ascending ticks of the buffered records, including the rejected and skipped ones.
         self._ticks: I64 = np.empty(0, np.int64)
         # For each buffered record, the number of examples before it and the index of its slate's first record. Both
@@ -56,22 +67,27 @@ class WindowBuffer:
 
     def add(self, piece: MicroBatch) -> None:
         """Append the next records of the stream, and compute the arrays again for the whole buffer."""
-        held = piece if self._held is None else concat_micro_batches([self._held, piece])
-        self._held = held
+        pieces = [piece] if self.is_empty else [concat_micro_batches(self._pieces), piece]
+        held = concat_micro_batches([replace(part, columns=_NO_COLUMNS) for part in pieces])
+        self._pieces = pieces
+        self._outline = held
 
         rows = held.places - held.begin  # the index of each valid record
         count = held.end - held.begin
         ticks = np.full(count, self._latest_tick)
+        times_us = np.concatenate([self._rules.times(part) for part in pieces])
         # Ticks count from 1, as in ps.kernels.counters.
-        row_ticks = np.clip(self._rules.times(held) // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
+        row_ticks = np.clip(times_us // (TICK_S * 1_000_000) + 1, 0, MOST_TICK)
         ticks[rows] = np.maximum(row_ticks + self._first_tick, self._latest_tick)
         ticks = np.maximum.accumulate(ticks)
         if len(rows):
             # Rejected or skipped records have no time. Those at the start get the tick of the first row.
             ticks[: rows[0]] = ticks[rows[0]]
 
-        self._examples_before = cumulative_examples(held, self._rules.sizes)
-        self._bytes_before = cumulative_bytes(held, CHUNK_BYTES)
+        self._examples_before = _join_sums(
+            [cumulative_examples(part, self._rules.sizes) for part in pieces]
+        )
+        self._bytes_before = _cumulative_bytes_of(pieces)
         self._slate_begins = np.arange(count + 1)
         if held.slates is not None:
             # For example, the edges [0, 2, 3] turn the ticks [5, 6, 7] into [6, 6, 7], with the begins [0, 0, 2].
@@ -97,7 +113,6 @@ class WindowBuffer:
 
     def take(self, window: Window) -> MicroBatch:
         """Remove and return up to one batch of the records that fall within a time window."""
-        assert self._held is not None  # noqa: S101  # the caller has checked
         # The window's end, the batch size and the window's own size limit each bound the number of records.
         in_window = int(np.searchsorted(self._ticks, window.end, "right"))
         limit = min(in_window, self._records_that_fit(self._current_batch_size()))
@@ -109,7 +124,7 @@ class WindowBuffer:
         # If even the first slate exceeds a limit, take that whole slate, because slates are never split.
         count = count or int(np.searchsorted(self._slate_begins, self._slate_begins[0], "right"))
 
-        piece, self._held = self._held.split_at(self._held.begin + count)
+        piece = self._remove_records(count)
         self._latest_tick = int(self._ticks[count - 1])
         self._ticks = self._ticks[count:]
         self._examples_before = self._examples_before[count:]
@@ -118,18 +133,30 @@ class WindowBuffer:
             self._bytes_before = self._bytes_before[count:]
         return piece
 
+    def _remove_records(self, count: int) -> MicroBatch:
+        """Remove the first `count` records from the pieces, and return them as one batch."""
+        first = self._pieces[0]
+        end = first.begin + count
+        if end <= first.end:
+            taken, self._pieces[0] = first.split_at(end)
+            return taken
+
+        head, rest = self._pieces[1].split_at(end)
+        self._pieces = [rest]
+        return concat_micro_batches([first, head])
+
     def _current_batch_size(self) -> int:
         """Return the next batch's size in examples, which is below the largest size if the stream is sparse."""
         most = self._largest_batch_size()
         density = self._rules.density
-        held = self._held
+        held = self._outline
         if density is None or held is None:
             return most
-        cuts = np.arange(held.begin, held.end + 1)
+        cuts = np.arange(self._pieces[0].begin, held.end + 1)
         return density.limit_size(most, held, cuts, self._examples_before)
 
     def _largest_batch_size(self) -> int:
-        return self._rules.size_at(0 if self._held is None else self._held.begin)
+        return self._rules.size_at(self._pieces[0].begin if self._pieces else 0)
 
     def _records_that_fit(self, examples: int) -> int:
         """Return how many of the next records fit within `examples` examples and CHUNK_BYTES, but at least one."""
@@ -139,3 +166,23 @@ class WindowBuffer:
             most_bytes = self._bytes_before[0] + CHUNK_BYTES
             count = min(count, int(np.searchsorted(self._bytes_before, most_bytes, "right")) - 1)
         return max(count, 1)
+
+
+def _cumulative_bytes_of(pieces: Sequence[MicroBatch]) -> I64 | None:
+    """Return cumulative_bytes() of consecutive pieces, or None if together they clearly fit into a batch."""
+    if all(cumulative_bytes(piece, CHUNK_BYTES // len(pieces)) is None for piece in pieces):
+        return None
+
+    sums = []
+    for piece in pieces:
+        before = cumulative_bytes(piece, 0)  # this is None if the piece has no strings or lists
+        sums.append(np.zeros(piece.end - piece.begin + 1, np.int64) if before is None else before)
+    return _join_sums(sums)
+
+
+def _join_sums(sums: Sequence[NDArray[Any]]) -> NDArray[Any]:
+    """Join the cumulative sums of consecutive pieces, each of which begins with 0."""
+    joined = sums[0]
+    for later in sums[1:]:
+        joined = np.concatenate([joined, joined[-1] + later[1:]])
+    return joined

@@ -63,6 +63,9 @@ _TRAINER_WAIT_S = 0.05
 # A training worker reports to shard 0 at least this often, so that the others keep waiting for it. This must not exceed
 # the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
+# A job that is not strict uses a window's size limit for this many batches. The limit grows with the model's age, and
+# about doubles meanwhile if the model is new.
+_BATCHES_PER_LIMIT = 8
 
 
 class LeftBehindError(WorkerError, OperationalError):
@@ -237,15 +240,9 @@ class Windows(Pacing):
         """
         # Use the current window again without a report, if it includes the next record.
         window = self._window
-        if window is not None and ticks[0] <= window.end and self._has_reported_recently():
-            is_left_behind = self.is_strict and window.is_behind
-            # Shard 0 grants barriers and size limits batch by batch, and only it can tell that a worker has caught up.
-            is_reusable = (
-                not window.has_barrier and not is_left_behind and window.batch_size is None
-            )
-            if is_reusable:
-                self._is_preparing = True
-                return window
+        if window is not None and ticks[0] <= window.end and self._is_reusable(window):
+            self._is_preparing = True
+            return window
 
         report = Report(self._reader, "waiting", tuple(ticks), fits_until, is_live=self._is_live)
         self._is_requesting = True
@@ -255,6 +252,16 @@ class Windows(Pacing):
             with self._changed:
                 self._is_requesting = False
                 self._changed.notify_all()
+
+    def _is_reusable(self, window: Window) -> bool:
+        """Return whether the latest window is valid for a further batch."""
+        if not self._has_reported_recently():
+            return False
+        if not self.is_strict:
+            batches = self._counts["prepared"] - self._before_window
+            return window.batch_size is None or batches < _BATCHES_PER_LIMIT
+        # Shard 0 grants barriers and size limits batch by batch, and only it can tell that a worker has caught up.
+        return not window.has_barrier and not window.is_behind and window.batch_size is None
 
     def _request_window(self, report: Report) -> Window | None:
         """Repeat a "waiting" report until it gets a window. Return None when stopping."""
