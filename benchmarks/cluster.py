@@ -2,8 +2,9 @@
 
     python -m benchmarks.cluster [--quick] [--json FILE]
 
-The job trains a default DeepFM with a store on 26 ID columns and 13 numbers. Its batches have a fixed size, and all its
-workers are active. Ray has one node on this machine, and stays up during the runs in one process.
+The job trains a default DeepFM with a store on 26 ID columns and 13 numbers. All its workers are active, and share a
+fixed number of examples in flight, so that each of two workers has batches of half the size.
+Ray has one node on this machine, and stays up during the runs in one process.
 
 SETUP_examples_per_s: The wall-clock speed, without the start and the end of a run. local_2x1 is two workers and one
 shard in one process, and ray_2x2 is two workers and two shards on Ray.
@@ -59,7 +60,9 @@ class SpeedMeter:
     reports: list[tuple[float, int]] = field(default_factory=list)
 
     def add(self, progress: RunProgress) -> None:
-        if FROM_SHARE <= progress.examples / self.records <= TO_SHARE:
+        # Ray's reports are more frequent than the workers' counts. A repeated count would add time without examples.
+        is_repeated = bool(self.reports) and progress.examples == self.reports[-1][1]
+        if not is_repeated and FROM_SHARE <= progress.examples / self.records <= TO_SHARE:
             self.reports.append((time.perf_counter(), progress.examples))
 
     def examples_per_s(self) -> float:
