@@ -18,7 +18,7 @@ GAP_ADVICE = "to keep them, raise the ttl and continue from a model that was sav
 
 @status_record
 class ShardStatus:
-    """The status of one shard. Only shard 0, which keeps the workers in step, knows how far they are apart.
+    """The status of one shard. Only the last shard, which keeps the workers in step, knows how far they are apart.
 
     standby_epoch: The newest model version that the shard's standby has received, or None if there is no standby.
     gradient_delay: The moving average of the number of pushes between a batch's pull and its push.

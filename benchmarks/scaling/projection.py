@@ -9,7 +9,7 @@ The recording differs from a long run with one core per process in these ways, e
   progress reports and heartbeats, and the polls of idle threads, are measured on their own (timers.py), and run at
   their intervals in the replay.
 - **Repeated window reports.** A worker repeats a report if it waits long, or has sent none for a second. The run
-  prevents that. A first replay counts these reports, and a second one charges the worker and shard 0 for them.
+  prevents that. A first replay counts these reports, and a second one charges the worker and the shard for them.
 - **The start and the end** do not count (steady_state.py).
 - **The network.** Each frame occupies the sender's and the receiver's link, and each message has a latency.
 
@@ -53,8 +53,6 @@ _NETWORK_BOUND = 0.8
 _LONGEST_INTERVAL_S = 0.5
 # The multiples of the golden ratio spread any number of timers evenly over their intervals.
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
-# The shard that keeps the windows.
-_WINDOW_SHARD = "shard 0"
 
 
 class Projection(NamedTuple):
@@ -211,7 +209,8 @@ def _repeated_reports(trace: Trace, schedule: Schedule, report_s: dict[str, floa
         for earlier, later in pairwise(sorted(spans)):
             repeats[worker] += max(int((later.waiting_s - earlier.ready_s) / KEEP_ALIVE_S), 0)
 
-    repeats[_WINDOW_SHARD] = repeats.total()
+    # The only process that has served reports, and not sent them, is the shard that keeps the windows.
+    repeats.update(dict.fromkeys(report_s.keys() - reports.keys(), repeats.total()))
     return [
         Timer(process, report_s[process], schedule.elapsed_s / number)
         for process, number in repeats.items()

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 class SharedAligner:
-    """A thread-safe Aligner, which keeps workers in step by event time. Workers use the one on shard 0."""
+    """A thread-safe Aligner, which keeps workers in step by event time. Workers use the one on the last shard."""
 
     def __init__(self) -> None:
         self._aligner = Aligner()

@@ -58,23 +58,23 @@ class Job:
 
                 def if_leading(call, *arguments):
                     if aligner is not aligners[-1]:
-                        raise ShardUnavailableError("shard 0", "it was replaced")
+                        raise ShardUnavailableError("the last shard", "it was replaced")
                     return call(*arguments)
 
                 remote = partial(LoopbackShard, shards=len(shards))
                 handles = [*map(remote if self.is_remote else LocalHandle, shards)]
                 if self.is_remote:
-                    handles[0].send_frame = partial(if_leading, handles[0].send_frame)
-                handles[0].align = partial(if_leading, align, aligner)
-                handles[0].meet = NotImplemented
-                self.handles.append(handles[0])
+                    handles[-1].send_frame = partial(if_leading, handles[-1].send_frame)
+                handles[-1].align = partial(if_leading, align, aligner)
+                handles[-1].meet = NotImplemented
+                self.handles.append(handles[-1])
                 return handles
 
             def align(aligner, report, wait_s):
                 if is_failover():
                     aligners.append(SharedAligner())
                 scheduler.sleep(0.002 * scheduler.timing.random())
-                window = aligner.report(report, wait_s, scheduler, shards[0].trained)
+                window = aligner.report(report, wait_s, scheduler, shards[-1].trained)
                 self.reports[report.state] += window is not None
                 scheduler.sleep(0.002 * scheduler.timing.random())
                 return window

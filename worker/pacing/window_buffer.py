@@ -97,7 +97,7 @@ class WindowBuffer:
         self._ticks = ticks
 
     def upcoming_time_buckets(self) -> tuple[list[int], int]:
-        """Return the ticks that shard 0 needs to choose the next window.
+        """Return the ticks that the shard needs to choose the next window.
 
         The list has the ticks of the next batch's 1st, 2nd, 4th, 8th, ... example. The integer is the latest tick at
         which a window could end without holding more than one batch of the buffered records.

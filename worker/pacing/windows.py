@@ -1,13 +1,13 @@
 """Keep this worker close to the other workers in event time, by waiting for time windows (ps.shard.alignment).
 
-The worker sends three kinds of report to shard 0, which responds with a Window, or with None if the worker must wait:
+The worker sends three kinds of report to one shard, which responds with a Window, or with None if the worker must wait:
 
 - "waiting" asks for a window that includes the next record. Times are in *ticks* of TICK_S seconds.
 - "read" asks for permission to push, if the reader cannot ask for the next window yet. It also shows that the worker is
   alive.
 - "idle" says that the worker has no records, so the others need not wait for it.
 
-A job is *strict* if it reads state, which must not include later events. Shard 0 keeps these promises:
+A job is *strict* if it reads state, which must not include later events. The shard keeps these promises:
 
 - It opens a new window only once every worker has sent "waiting" or "idle", or has been skipped after a timeout.
 - If a window has a *barrier*, it responds with None until all workers of that window have sent "waiting" or "read". In
@@ -60,7 +60,7 @@ _DEFAULT_MAX_DRIFT_S = 60.0
 # also respond to checkpoint requests.
 _READER_WAIT_S = 0.25
 _TRAINER_WAIT_S = 0.05
-# A training worker reports to shard 0 at least this often, so that the others keep waiting for it. This must not exceed
+# A training worker reports to the shard at least this often, so that the others keep waiting for it. This must not exceed
 # the shortest train.max_wait.
 _REPORT_EVERY_S = 1.0
 # A job that is not strict uses a window's size limit for this many batches. The limit grows with the model's age, and
@@ -84,7 +84,8 @@ def start_windows(
     is_over: Callable[[], bool],
 ) -> Pacing:
     """Return the pacing of a worker that reads some of the job's partitions."""
-    shard = client.shards[0]
+    # The names of the most common dense variables hash to the first shards, so the last one has the least other work.
+    shard = client.shards[-1]
     partitions = assignment.partitions
     if not isinstance(shard, AligningShard):
         return Pacing(len(partitions) / assignment.partitions_in_job)
@@ -114,7 +115,7 @@ class Windows(Pacing):
     except for `_membership`, which the first report clears before may_push() can send one.
 
     In a strict job, only one of the two threads reports at a time. Otherwise, a "read" for one batch could arrive after
-    the next window has opened, and shard 0 would take it for the report of a batch that has not read its state.
+    the next window has opened, and the shard would take it for the report of a batch that has not read its state.
 
     is_over: Returns whether the worker is stopping. It is called during waits, and also records that the worker is
         waiting rather than stalled.
@@ -136,7 +137,7 @@ class Windows(Pacing):
         self.is_strict = membership.drift_ticks is None
         self._is_remote = is_remote
         self._shard = shard
-        # The key by which shard 0 knows this worker.
+        # The key by which the shard knows this worker.
         self._reader = (generation, membership.partitions[0])
         # Only the first report carries the membership.
         self._membership: Membership | None = membership
@@ -150,7 +151,7 @@ class Windows(Pacing):
         self._is_idle = False
         # Whether the worker has ever caught up with a live stream.
         self._is_live = False
-        # Whether shard 0 has skipped the worker while some batch still needed permission for its push.
+        # Whether the shard has skipped the worker while some batch still needed permission for its push.
         self._is_left_behind = False
 
         self._changed = threading.Condition()
@@ -178,7 +179,7 @@ class Windows(Pacing):
         """Return the function that gives the batch size at each position in this worker's stream.
 
         Batches grow with the number of records that all workers have read. That total is estimated from this worker's
-        own count and its share of the partitions. Shard 0 may limit early batches further (Window.batch_size).
+        own count and its share of the partitions. The shard may limit early batches further (Window.batch_size).
 
         first: The number of records that all workers had trained on when the stream was opened. The worker's own
             records are numbered from there on, so only those beyond it are scaled.
@@ -260,7 +261,7 @@ class Windows(Pacing):
         if not self.is_strict:
             batches = self._counts["prepared"] - self._before_window
             return window.batch_size is None or batches < _BATCHES_PER_LIMIT
-        # Shard 0 grants barriers and size limits batch by batch, and only it can tell that a worker has caught up.
+        # The shard grants barriers and size limits batch by batch, and only it can tell that a worker has caught up.
         return not window.has_barrier and not window.is_behind and window.batch_size is None
 
     def _request_window(self, report: Report) -> Window | None:
@@ -371,7 +372,7 @@ class Windows(Pacing):
         return self._clock.monotonic_s() - self._reported_s < _REPORT_EVERY_S
 
     def _report_progress(self, report: Report, wait_s: float) -> Window | None:
-        """Send a report to shard 0. Return its response, or None if the worker must still wait after `wait_s`."""
+        """Send a report to the shard. Return its response, or None if the worker must still wait after `wait_s`."""
         began_s = self._clock.monotonic_s()
         read = self._counts["read"]
         if self._membership is not None:
