@@ -8,7 +8,7 @@ retention is the share of other workers' changes that would have survived traini
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
@@ -50,6 +50,13 @@ step_rows = bypass_dispatch(placed.step_rows)
 subtract_retained = bypass_dispatch(placed.subtract_retained)
 
 
+class UnpackedRows(NamedTuple):
+    """The weights and state of pulled rows, as float32[n, width + state_width], and their kinds (ps.kernels.pull)."""
+
+    rows: F32
+    kinds: U8
+
+
 class WorkingCopy:
     """The rows of one batch, as a plain array. It needs the Kalman optimizer, and is not thread-safe."""
 
@@ -86,21 +93,11 @@ class WorkingCopy:
         self._rows: F32 = np.empty((0, self._layout.stride), np.float32)
         self._row_indexes: I64 = np.empty(0, np.int64)
 
-    def unpack_pulled(self, fids: U64, pulled: F32) -> F32:
+    def unpack_pulled(self, fids: U64, pulled: F32) -> UnpackedRows:
         """Return the weights and state in a result of Table.pull_with_state(). Missing rows get initial values.
 
         The shards decide on admission and eviction when they get the trained rows.
         """
-        rows = np.empty((len(fids), self._layout.stride), np.float32)
-        self._unpack(fids, pulled, rows)
-        return rows
-
-    def row_kinds(self, fids: U64, pulled: F32) -> U8:
-        """Return the kind (ps.kernels.pull) of each row that unpack_pulled() returns for these arguments."""
-        return self._unpack(fids, pulled, _NO_ROWS)
-
-    def _unpack(self, fids: U64, pulled: F32, rows: F32) -> U8:
-        """Write the unpacked rows to `rows`, unless that is empty, and return their kinds."""
         if pulled.shape != (len(fids), self._pulled_layout.stride) or pulled.dtype != np.float32:
             raise ShapeError(
                 f"table {self.spec.name!r}: the shard and the worker run different jobs"
@@ -110,9 +107,10 @@ class WorkingCopy:
         empty = self._empty
         words = as_kernel_input(pulled).ravel()
         arrays = empty.arrays._replace(words=words, meta=words.view(np.uint32))
+        rows = np.empty((len(fids), self._layout.stride), np.float32)
         kinds = np.empty(len(fids), np.uint8)
         copy_rows(arrays, self._pulled_layout, empty.policies, as_fids(fids), rows.ravel(), kinds)
-        return kinds
+        return UnpackedRows(rows, kinds)
 
     def train(
         self,
@@ -122,12 +120,14 @@ class WorkingCopy:
         places: I64,
         weights: PulledWeights,
         occurrences: U32 | None = None,
+        unpacked: UnpackedRows | None = None,
     ) -> tuple[F32, Push]:
         """Train a copy of the pulled rows, and return the predictions and the push.
 
         fids, counts: The batch's unique IDs, and how often each occurs.
         places: The index in `fids` of each of the examples' IDs.
         occurrences: See RowGradients.
+        unpacked: The result of unpack_pulled() for these weights, if the caller has it. Training may overwrite it.
 
         The push has the rows' offsets in place of gradients, and their retentions in place of projections. A dense
         variable's update is [offsets, retentions]. Examples without an origin come from the job's only worker, so all
@@ -142,8 +142,9 @@ class WorkingCopy:
             now_s -= examples.covered_us // _US_PER_S
         self._empty.advance_clock(now_s)
         pulled = weights.rows[examples.table + WITH_STATE]
-        rows = np.empty((len(fids), self._layout.stride), np.float32)
-        row_kinds = self._unpack(fids, pulled, rows)
+        if unpacked is None or self.spec.has_ttl:  # with a TTL, further rows may have expired
+            unpacked = self.unpack_pulled(fids, pulled)
+        rows, row_kinds = unpacked
         self._rows = rows
         self._row_indexes = places
 

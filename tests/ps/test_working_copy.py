@@ -64,10 +64,10 @@ def test_offsets_and_retentions_follow_their_formulas(width: int, ttl_s: int | N
     ids = fids % 1_000
     is_stored = (ids < 30) & (ids >= (10 if ttl_s else 0))
     assert (shared.rows[KEY].row_kinds == np.where(is_stored, STORED_ROW, INITIAL_ROW)).all()
-    assert (copy.row_kinds(fids, pulled.rows[KEY]) == shared.rows[KEY].row_kinds).all()
+    before, kinds = copy.unpack_pulled(fids, pulled.rows[KEY])
+    assert (kinds == shared.rows[KEY].row_kinds).all()
     assert not alone.rows[KEY].projections.any()
 
-    before = copy.unpack_pulled(fids, pulled.rows[KEY])
     trained = alone.rows[KEY].grads
     gains = 1 + alone.dense[GAINS + WITH_STATE][0, 2::2]
     errors = np.square(predictions - examples.labels).mean()
