@@ -315,7 +315,11 @@ class TableRows:
         """Return the array of removed feature IDs, grown to hold `more` further entries."""
         needed = self.counters[index.REMOVED] + int(more)
         if needed > self.removed.size:
-            self.removed = np.resize(self.removed, max(needed, 2 * self.removed.size))
+            # The new part stays untouched, because most of a reservation is never used.
+            used = self.removed[: self.counters[index.REMOVED]]
+            grown = np.empty(max(needed, 2 * self.removed.size), dtype=np.uint64)
+            grown[: used.size] = used
+            self.removed = grown
         return self.removed
 
     def removed_fids(self) -> U64:
