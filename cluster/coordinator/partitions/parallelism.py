@@ -32,9 +32,10 @@ _TRANSITIONS_LAG_S = 4.0
 # the difference between day and night stays within that factor.
 _TOLERANCE = 1.15
 _MEAN_OVER_S = 3 * 86_400.0
-# That mean needs hours to follow a surge of traffic, so the job always gets the workers for this share of the current
-# rate. They keep up if a batch takes under 0.8 s, and no usual daily peak is high enough to start them.
-_SURGE_SHARE = 1 / 8
+# That mean needs hours to follow a surge of traffic, and days to follow a collapse. So the rate that decides stays within
+# this factor of the current one, which no usual day or night reaches. In a surge, the workers then keep up if a batch
+# takes under 0.8 s.
+_MOST_RATE_FACTOR = 8
 # Each sample of the event rate spans this many batches. Shorter ones are noisy, as workers report at different times.
 _SAMPLE_BATCHES = 64
 _OVERRIDE = "or with train.active_workers: all, which can lower quality and slows a young model"
@@ -140,12 +141,15 @@ class Parallelism:
         kept = exp(-duration_s / _MEAN_OVER_S)
         self._recent_examples = kept * self._recent_examples + examples
         self._recent_s = kept * self._recent_s + duration_s
+        # A collapse counts once all the latest samples show it. The mean then forgets the earlier traffic.
+        most_rate = _MOST_RATE_FACTOR * max(self._sampled_rates)
+        self._recent_examples = min(self._recent_examples, most_rate * self._recent_s)
         mean = self._recent_examples / self._recent_s
         # Keep the previous rate as long as it lies between the mean and _TOLERANCE times the mean.
         self._rate = min(max(self._rate, mean), _TOLERANCE * mean)
 
         # A surge counts once all the latest samples show it. Its workers then stay for as long as the lag allows.
-        least_rate = _SURGE_SHARE * min(self._sampled_rates)
+        least_rate = min(self._sampled_rates) / _MOST_RATE_FACTOR
         self._surge_rate = min(max(self._surge_rate, least_rate), current_rate)
 
     def worker_limit(self, workers: int, *, takes_turns: bool = False) -> WorkerLimit:
