@@ -530,9 +530,9 @@ class ShardStatus(_message.Message):
     gradient_delay: _builtins.float
     """The recent mean number of other pushes applied between a batch's pull and its push."""
     event_time_spread_s: _builtins.float
-    """Shard 0 only: the recent mean gap in event time between the slowest and the fastest worker."""
+    """Last shard only: the recent mean gap in event time between the slowest and the fastest worker."""
     batches_behind: _builtins.int
-    """Shard 0 only: batches that got no statistics or histories, because their worker was behind the others."""
+    """Last shard only: batches that got no statistics or histories, because their worker was behind the others."""
     memory_limit_bytes: _builtins.int
     """The memory limit for the shard's rows, the share of it in use, and the time left if the shard grows."""
     memory_fill: _builtins.float
