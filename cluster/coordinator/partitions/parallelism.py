@@ -81,6 +81,8 @@ class Parallelism:
         self._rate = inf
         # This replaces `_rate` while it is higher. It never exceeds the current rate, so the lag stays within its limit.
         self._surge_rate = 0.0
+        # This replaces `_rate` while it is lower. It is at least the current rate, so the workers return with the traffic.
+        self._collapse_rate = inf
 
     def observe(self, examples: int, event_ts_us: int) -> None:
         """Record the number of examples trained on, and their latest event time, or 0 if it is unknown."""
@@ -141,9 +143,6 @@ class Parallelism:
         kept = exp(-duration_s / _MEAN_OVER_S)
         self._recent_examples = kept * self._recent_examples + examples
         self._recent_s = kept * self._recent_s + duration_s
-        # A collapse counts once all the latest samples show it. The mean then forgets the earlier traffic.
-        most_rate = _MOST_RATE_FACTOR * max(self._sampled_rates)
-        self._recent_examples = min(self._recent_examples, most_rate * self._recent_s)
         mean = self._recent_examples / self._recent_s
         # Keep the previous rate as long as it lies between the mean and _TOLERANCE times the mean.
         self._rate = min(max(self._rate, mean), _TOLERANCE * mean)
@@ -151,6 +150,9 @@ class Parallelism:
         # A surge counts once all the latest samples show it. Its workers then stay for as long as the lag allows.
         least_rate = min(self._sampled_rates) / _MOST_RATE_FACTOR
         self._surge_rate = min(max(self._surge_rate, least_rate), current_rate)
+        # The same holds for a collapse, in the other direction.
+        most_rate = _MOST_RATE_FACTOR * max(self._sampled_rates)
+        self._collapse_rate = max(min(self._collapse_rate, most_rate), current_rate)
 
     def worker_limit(self, workers: int, *, takes_turns: bool = False) -> WorkerLimit:
         """Return how many of the job's workers should train now, on their own partitions or in turns."""
@@ -187,7 +189,7 @@ class Parallelism:
             # assume that the batches have reached their largest size by then.
             batch = train.growth.largest_size(train.batch_size)
 
-        rate = max(self._rate, self._surge_rate)
+        rate = min(max(self._rate, self._surge_rate), self._collapse_rate)
         if (workers - 1) * batch <= max_lag_s * rate:
             return WorkerLimit(workers)
         active = _floor_power_of_two(1 + max_lag_s * rate / batch)

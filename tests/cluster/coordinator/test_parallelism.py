@@ -104,10 +104,11 @@ def test_surge_soon_gets_enough_workers_to_keep_up_and_loses_them_when_it_ends(s
     assert training.active_after(50, 50)[-1] == 1
 
 
-def test_collapse_of_traffic_soon_removes_the_workers():
+def test_collapse_of_traffic_removes_the_workers_until_it_ends():
     training = Training()
     assert training.active_after(*[900] * 10_000)[-1] == 8
-    assert training.active_after(10, 10, 10) == [8, 8, 2]  # as for a mean of 80
+    assert training.active_after(10, 10, 10) == [8, 8, 2]  # as for a rate of 80
+    assert training.active_after(900, 900) == [2, 8]
 
 
 def test_uneven_surge_does_not_change_the_worker_count():
