@@ -177,14 +177,14 @@ def hook_server(recorder: Recorder) -> None:
     _hook_windows(recorder, served)
 
     @wraps(FrameService)
-    def serve(call: Call, service: FrameService, sender: _Connection, data: memoryview) -> None:
+    def serve(call: Call, service: FrameService, sender: _Connection, data: memoryview) -> Any:
         if (traffic := connections.get(sender)) is None:
             socket = sender.channel._socket
             traffic = connections[sender] = _Traffic(socket.getpeername(), socket.getsockname())
             recorder.restart_background()
         traffic.requests += 1
         recorder.frame_bytes[traffic.request(traffic.requests)] = len(data)
-        call(service, sender, data)
+        return call(service, sender, data)
 
     @wraps(FrameService)
     def _run(call: Call, service: FrameService, exchange: Any) -> None:

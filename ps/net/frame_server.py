@@ -38,8 +38,8 @@ class _Connection:
         self.target = target
         self.ending = SimpleQueue[OSError]()
         self._selector = selector
-        # A client may send its next frame only after the response to its previous one. After a frame with an invalid size,
-        # it may send no more.
+        # A client may send its next frame only after the response to its previous one. After a damaged frame, it may
+        # send no more, because the size may have been wrong, so that the next bytes do not begin a frame.
         self._may_send = True
         self._is_responding = False
         self._has_ended = False
@@ -55,7 +55,8 @@ class _Connection:
                 self.end(ConnectionError("the client has left, or has sent unexpected bytes"))
             elif (frame := self.channel.receive()) is not None:
                 self._may_send = False
-                service.serve(self, frame)
+                if not service.serve(self, frame):
+                    self._may_send = False
         except CorruptMessageError as error:
             reject(self, "push", error)
             self._may_send = False

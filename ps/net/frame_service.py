@@ -66,16 +66,20 @@ class FrameService:
         self._order = count()
         self._alignment_version = -1
 
-    def serve(self, sender: Sender, data: memoryview) -> None:
-        """Apply a frame's requests in order. If one fails, its error is the only response, and the later ones do not run."""
+    def serve(self, sender: Sender, data: memoryview) -> bool:
+        """Apply a frame's requests in order, and return whether the frame was intact.
+
+        If a request fails, its error is the only response, and the later ones do not run.
+        """
         try:
             requests = Frame(data).messages()
         except PsError as error:
             reject(sender, "push", error)
-            return
+            return False
         self._run(_Exchange(sender, requests, []))
         if self._happened:
             self._resume_released()
+        return True
 
     def end_overdue_waits(self) -> float | None:
         """Respond to the overdue requests. Return the seconds until the next deadline, or None if no request is parked."""

@@ -16,7 +16,7 @@ from tests.ps.net.leading import report_of, start_leader
 from tests.ps.net.served import DEADLINE_S, TOKEN, exchange, remote, ticketed_connection
 from tests.ps.shards import SPEC, make_push, make_shard
 from trilith.base.clock import ManualClock, SystemClock
-from trilith.base.errors import ShardUnavailableError
+from trilith.base.errors import CorruptMessageError, ShardUnavailableError
 from trilith.ps.client import RoutingClient
 from trilith.ps.exchange import messages
 from trilith.ps.exchange.frames import write_frame
@@ -142,6 +142,16 @@ def test_a_client_that_sends_a_frame_in_pieces_holds_up_nobody(served):
 
     [receipt] = messages.open_response(exchange(slow, frame[-1:])).messages()
     assert messages.decode_receipts(receipt)[0].applied
+
+
+def test_no_frame_is_read_after_a_damaged_one(served):
+    frame = bytes(received(write_frame([messages.encode_push(make_push(1, 0, 10))])))
+    channel = served.channel()
+    with pytest.raises(CorruptMessageError):
+        messages.open_response(exchange(channel, frame[:-1] + bytes([frame[-1] ^ 1])))
+    with pytest.raises(OSError):  # noqa: PT011  # the error depends on TLS
+        exchange(channel, frame)
+    assert served.handle().positions() == {}
 
 
 def test_a_client_that_does_not_read_its_large_response_holds_up_nobody(served):
