@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 
     from trilith.cluster.coordinator.mover import Mover
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
+    from trilith.ps.net.access import DataAccess
     from trilith.ps.server.port import ShardPort
     from trilith.ps.store.merging.tasks import RunTasks
 
@@ -94,6 +95,11 @@ class Fleet(Protocol):
     @property
     def replicas(self) -> int:
         """The desired number of replicas."""
+        ...
+
+    @property
+    def data_access(self) -> DataAccess | None:
+        """The credentials of the shards' data services, or None if the shards do not listen on the network."""
         ...
 
     @property

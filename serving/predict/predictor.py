@@ -35,6 +35,7 @@ from trilith.model.features.enricher import Examples
 from trilith.model.features.lookup import LookupBuilder
 from trilith.model.labeling.heads import SingleHeadView
 from trilith.model.loss import Loss, finite_predictions
+from trilith.model.models.external import External
 from trilith.model.pipeline import Pipeline
 from trilith.model.stages.platt import log_odds
 from trilith.ps.optimizers.kernels.floor import SLOPE
@@ -118,6 +119,7 @@ class Predictor:
         self.fields: Mapping[str, InputField] = input_fields(spec)
         self.spec = spec
         self.make_model = make_model
+        self.has_model = make_model is not External
         self.withdrawals = ServedWithdrawals()
 
         self._clock = clock

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from trilith.base.allocator import keep_freed_memory
 from trilith.base.rpc.undecodable import parse_message
 from trilith.base.section import NO_KEYS
+from trilith.model.models.external import NO_MODEL
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.errors import (
     BadRequestError,
@@ -141,7 +142,8 @@ class ModelHandlers:
         self.recommender = build_recommender(
             predictor, recommend, clock, max_candidates, random_share
         )
-        self.calls = ("Predict",) if self.recommender is None else self.recommender.calls
+        own_calls = ("Predict",) if predictor.has_model else ()
+        self.calls = own_calls if self.recommender is None else self.recommender.calls
 
     def start(self, *, wait: bool = False) -> None:
         """Start background work once the replica is ready. With `wait`, block until retrieval works."""
@@ -250,6 +252,9 @@ class ModelHandlers:
         Raises the same errors as Predictor.warm_up_model().
         """
         predictor = self._predictor
+        if not predictor.has_model:
+            return
+
         bodies = self._fast_path.warm_up_requests() if self._fast_path else []
         wanted = SlateRequest(Explore(predictor.default_policy), "")
         if once and self._warm_up_fast_path(predictor, bodies[:1], wanted):
@@ -387,6 +392,7 @@ class ModelHandlers:
     ) -> pb.RecommendResponse:
         self._check_model(request.model)
         if self.recommender is None:
+            self._check_has_model()
             raise BadRequestError(
                 f"model {self.name!r} is not configured for recommendations; add serve: "
                 f"{{recommend: {{item: FEATURE}}}} to its job file, or send candidates to Predict"
@@ -479,8 +485,15 @@ class ModelHandlers:
     def _check_can_predict(self, requested: str) -> None:
         if "Predict" not in self.calls:
             self._check_model(requested)  # a wrong name is reported first
+            self._check_has_model()
             raise BadRequestError(
                 f"model {self.name!r} is a recommender, which scores no given candidates; use Recommend"
+            )
+
+    def _check_has_model(self) -> None:
+        if not self._predictor.has_model:
+            raise BadRequestError(
+                f"{self.name!r} makes no predictions: {NO_MODEL}; read its embeddings with Lookup"
             )
 
     def _check_model(self, requested: str) -> None:

@@ -35,6 +35,7 @@ class Fleet:
         self._seen = cluster.changes
         self.workers, self.replicas = cluster.size
         self.shared_cpu_count = None
+        self.data_access = None
         self.mover = None if cluster.drains is None else cluster.drains.mover()
         self.stops_at_checkpoints = cluster.setup.is_local
 

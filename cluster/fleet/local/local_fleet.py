@@ -13,6 +13,7 @@ from trilith.base.errors import ShardUnavailableError, SpecError
 from trilith.base.machine import available_cpus, memory_limit_bytes
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.fleet.job_processes import make_replica, make_worker, stop_replicas
+from trilith.ps.net.access import DataAccess
 from trilith.ps.server.concurrent_shard import ShardServerLimits
 from trilith.ps.server.local_shard import LocalShard
 from trilith.ps.server.shard_server import ShardServer
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.fleet.job_processes import AppendRecords
     from trilith.job.plan import Plan
+    from trilith.ps.net.data_server import ShardDataServer
     from trilith.ps.net.receiver import Connect
     from trilith.ps.net.routing_table import Leader
     from trilith.ps.store.merging.tasks import RunTasks
@@ -152,7 +154,13 @@ class LocalFleet:
 
         self._changed = threading.Condition()
         self._instances: list[tuple[LocalInstance, ...]] = []
+        # The servers by their addresses, and the data services of those that listen.
         self._servers: dict[str, ShardServer] = {}
+        self._listeners: dict[str, ShardDataServer] = {}
+        # Only a training loop outside the job needs to reach the shards over the network.
+        self.data_access = (
+            None if plan.task.has_model else DataAccess.generate(clock, encrypt=False)
+        )
         self.replicas = replicas
         self.stops_at_checkpoints = True
         self.run_store_tasks: RunTasks = run_tasks_serially
@@ -187,8 +195,8 @@ class LocalFleet:
         del self._instances[shards:]
         for instances in retired:
             for instance in instances:
-                self._servers.pop(instance.name, None)
                 instance.port.close()
+                self._remove_server(instance.port.address)
 
     def scaling(self, *_: object, **__: object) -> NoReturn:
         raise SpecError(
@@ -248,8 +256,6 @@ class LocalFleet:
 
     def start_replicas(self, coordinator: Coordinator) -> None:
         """Start the replicas and wait a limited time for their first weights. Raises ServerStartError."""
-        from trilith.ps.net.access import DataAccess
-
         plan = coordinator.plan
         access = DataAccess.generate(self._clock, encrypt=False) if plan.serve.parts > 1 else None
         for number in range(self.replicas):
@@ -310,6 +316,7 @@ class LocalFleet:
 
     def restart(self, instance: LocalInstance) -> None:
         """Replace a killed shard server with an empty one, which the coordinator then restores."""
+        self._remove_server(instance.port.address)
         instance.port = self._create_server(instance.name)
         self.request_heartbeat()
 
@@ -324,6 +331,8 @@ class LocalFleet:
         for instances in self._instances:
             for instance in instances:
                 instance.port.close()
+        for listener in self._listeners.values():
+            listener.stop()
 
     def _create_server(self, name: str) -> ShardServer:
         store = self._plan.store
@@ -337,16 +346,32 @@ class LocalFleet:
             # The code that runs the job compiles the kernels and reports that step.
             prepare=lambda _: None,
         )
-        server.address = name
-        self._servers[name] = server
+        server.address = (
+            name if self.data_access is None else self._listen(server, self.data_access)
+        )
+        self._servers[server.address] = server
         return server
+
+    def _listen(self, server: ShardServer, access: DataAccess) -> str:
+        """Start a server's data service on a free loopback port, and return its address."""
+        from trilith.ps.net.data_server import ShardDataServer
+
+        listener = ShardDataServer(server, token=access.token)
+        listener.start()
+        self._listeners[listener.address] = listener
+        return listener.address
+
+    def _remove_server(self, address: str) -> None:
+        self._servers.pop(address, None)
+        if listener := self._listeners.pop(address, None):
+            listener.stop()
 
     def _connect_to_shard(
         self, address: str, shard: int, shards: int, generation: int | None = None
     ) -> LocalShard:
         server = self._servers.get(address)
         if server is None:
-            raise ShardUnavailableError(address, "it was retired")
+            raise ShardUnavailableError(address, "it was retired or replaced")
         return LocalShard(server, shard, shards, generation)
 
 

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from trilith.cluster.fleet.ray.spreading import Spreader
     from trilith.ingest.joiner.status import JoinStatus
     from trilith.job.schema.operator_sections import ClusterSection, ResourcesSection
+    from trilith.ps.net.access import DataAccess
     from trilith.serving.heartbeat import ReplicaHeartbeat
 
 # A short deadline for the joiner's status, because the status page polls again soon.
@@ -266,6 +267,10 @@ class RayFleet:
     @property
     def replicas(self) -> int:
         return len(self._replicas)
+
+    @property
+    def data_access(self) -> DataAccess:
+        return self._factory.access
 
     @property
     def shared_cpu_count(self) -> None:

@@ -23,6 +23,7 @@ from trilith.ingest.sources.datasets.synthetic import (
     WideStreamSpec,
     WideSyntheticClicks,
 )
+from trilith.ingest.sources.external import ExternalRecords
 from trilith.ingest.sources.file_access.constant_columns import ConstantColumnsReader
 from trilith.ingest.sources.file_access.files import would_include
 from trilith.ingest.sources.file_source import FileSource
@@ -55,6 +56,7 @@ from trilith.job.schema.sources import (
     MovieTweetingsSource,
     ParquetSource,
 )
+from trilith.job.schema.tables_alone import ExternalSource
 from trilith.job.tasks import task_of
 from trilith.model.assembly.catalog_updates import CLEARED, MARK
 from trilith.model.assembly.event_time import OffsetClock
@@ -76,6 +78,7 @@ if TYPE_CHECKING:
     from trilith.ingest.stream.source import Source
     from trilith.job.schema.event_source import FilesSource
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.job.schema.sources import SourceSection
 
 # The columns with which a joiner marks its records. Logs and Kafka topics are always read with them.
 _JOINER_MARKS = (COUNTER, ACTION_DELAY, FINAL_LABEL)
@@ -100,13 +103,15 @@ def open_source(
     ids: The columns that the reader may hash directly to feature IDs, without creating strings.
     shuffle: How to shuffle files.
     """
-    section = job.settings.source
+    section: SourceSection | ExternalSource = job.settings.source
     order_by = getattr(section, "order_by", None)
     wanted = [*columns, order_by] if order_by else list(columns)
 
     with job.located_at("source"):
         path = source_path(job) or ""
         match section:
+            case ExternalSource():
+                return ExternalRecords()
             case MovieLensSource():
                 return open_movielens(path, order_by=order_by)
             case MovieTweetingsSource():

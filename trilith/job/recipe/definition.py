@@ -77,13 +77,14 @@ def model_definition(job: LoadedJob, recipe: ModelRecipe | None = None) -> dict[
     root = job.document.root
     settings = job.settings
     definition: dict[str, Any] = {"job": job.name}
-    definition["source"] = {"format": "parquet", "path": DATA_FOLDER}
+    task = task_of(job)
+    if task.has_model:
+        definition["source"] = {"format": "parquet", "path": DATA_FOLDER}
 
     # The job's source may imply the time and label columns. The placeholder source does not, so state them explicitly.
     time = resolve_event_time(job)
     if isinstance(time, EventTimeSpec):
         definition["event_time"] = {"column": time.column, "unit": time.format}
-    task = task_of(job)
     definition |= task.implied_keys()
 
     definition |= {name: root[name] for name in MODEL_KEYS if root.get(name) is not None}

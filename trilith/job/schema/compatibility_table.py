@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from trilith.job.schema.events import EVENT_TIMES
+from trilith.model.features import KINDS
 from trilith.model.loss import LOSSES
 from trilith.model.models import MODELS
 
@@ -24,10 +25,13 @@ _NUMERIC = "|".join(name for name, loss in LOSSES.items() if loss.of_numbers)
 _FAKE = "fake_negative_weighted|fake_negative_calibration"
 _HEADLESS = "|".join(name for name, kind in MODELS.items() if not kind.has_heads)
 _MIXED_DIMS = "|".join(name for name, kind in MODELS.items() if kind.mixes_dims)
+_DERIVED_KINDS = "|".join(kind for kind in KINDS if kind != "categorical")
 _BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example)
 
 # A trait is a named fact that the job file shows. It is defined by other terms, or by a key and a test of its value.
 TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
+    # Any other job without these keys fails validation. The first term locates the trait at `tables`.
+    "tables alone": "tables and no source and no model and no bandit and no label and no labels",
     "recommender": "model.kind: recommender, candidates",
     "feed": "label, labels and recommender",
     "single-label model": f"model.kind: {_HEADLESS} and no candidates",
@@ -109,12 +113,17 @@ USES = (
     *("loss with items", "loss without items"),
 )
 
+_ALONE = "a job without source and model consists of tables alone"
 _ADD_TIME = "add event_time: {column: ..., unit: s}"
 _IN_ORDER = "its state depends on the order of events, so examples must not repeat"
 _ONE_SHARD = "without kalman, per-example updates need a single shard in the same process"
 
 # The first rule that matches gives the error.
 REJECTED = {
+    "tables alone": {
+        "features.*.kind: "
+        + _DERIVED_KINDS: f"{_ALONE}, and your loop computes their IDs; use categorical",
+    },
     "bandit": {
         "model.kind: fm|deepfm, batch-only model": "a bandit has its own model; leave the model out, or to explore "
         "with this one, replace bandit with serve: {uncertainty: true}",
@@ -204,7 +213,7 @@ REJECTED = {
         "single-label model": "this model kind supports only one label; use deepfm for several labels",
         "train.grain: example": "models with several labels train on batches",
     },
-    f"no model.kind: {_MIXED_DIMS}": {
+    f"no model.kind: {_MIXED_DIMS} and no tables alone": {
         "tables.*.dim": "fm and deepfm multiply embeddings, which needs one size, and linear models have none; "
         "set model.dim instead, or use dcn or torch",
     },
@@ -261,7 +270,7 @@ REJECTED = {
         "stages, label delay, features.*.kind: hour_of_day|day_of_week, "
         "guard alarms": f"this needs timestamps, but events have no time of day; {_ADD_TIME}, or leave it out",
     },
-    "no event time": {
+    "no event time and no tables alone": {
         "stateful feature, features.*.ttl, tables.*.admission_window, source.unique.within": "this needs event "
         f"time, but events have no time; {_ADD_TIME}, or {{records_per_s: 1000}} to count records",
     },

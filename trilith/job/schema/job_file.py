@@ -18,6 +18,7 @@ from trilith.job.errors import JobFileError
 from trilith.job.schema.document import Document, parse_document, read_document
 from trilith.job.schema.problems import validation_problems
 from trilith.job.schema.settings import JobSettings
+from trilith.job.schema.tables_alone import is_tables_alone, with_external_loop
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -117,9 +118,11 @@ def validate_job(document: Document, environment: Mapping[str, str]) -> LoadedJo
     """Expand the feature ranges of a document, and validate each key. Raises JobFileError."""
     document = _with_ranges_expanded(document)
     root = document.root
+    # The schema requires a model and a source. These placeholders are replaced below.
     if root.get("bandit") is not None:
-        # The schema requires a model, which with_bandit() replaces below.
         root = {"model": {"kind": "logistic"}, **root}
+    elif is_tables_alone(root):
+        root = {"model": {"kind": "logistic"}, "source": {"format": "synthetic"}, **root}
     try:
         # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
         settings = JobSettings.model_validate_json(json.dumps(root), strict=True)
@@ -130,6 +133,8 @@ def validate_job(document: Document, environment: Mapping[str, str]) -> LoadedJo
         from trilith.job.schema.bandit import with_bandit
 
         settings = with_bandit(settings, settings.bandit, document)
+    elif is_tables_alone(document.root):
+        settings = with_external_loop(settings)
     return LoadedJob(settings, document, environment)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, cast
 
 from trilith.base.hooks import Hook
+from trilith.job.schema.tables_alone import is_tables_alone
 from trilith.job.tasks.task import Task
 
 if TYPE_CHECKING:
@@ -25,6 +26,10 @@ def task_of(job: LoadedJob) -> Task:
 def task_type(keys: Mapping[str, Any]) -> type[Task]:
     """Return the task that a job's keys describe, even if they are still incomplete."""
     kind = (keys.get("model") or {}).get("kind")
+    if is_tables_alone(keys):
+        from trilith.job.tasks.tables_alone import TablesAlone
+
+        return TablesAlone
     if keys.get("bandit"):
         from trilith.job.tasks.bandit import Bandit
 

@@ -84,6 +84,7 @@ class Task:
     takes_context: Whether trilith.Model accepts the argument `context`, which lists the features of a request.
     shuffles_updates: Whether trilith.Model shuffles by default when it continues training on more data.
     blas_threads: 1 if the Python API should limit matrix products to one thread, or None for no limit.
+    has_model: Whether the job runs a model. If not, the user's own loop trains the tables over the network.
     has_stages: Whether stages such as calibration run before and after the core model.
     plans_pushes: Whether the steps of a batch compute its whole push, so that no learner computes gradients.
     compensates: Whether a push may be corrected for weights that changed since its pull. Only gradients allow this.
@@ -98,6 +99,7 @@ class Task:
     takes_context: ClassVar[bool] = False
     shuffles_updates: ClassVar[bool] = True
     blas_threads: ClassVar[int | None] = None
+    has_model: ClassVar[bool] = True
     has_stages: ClassVar[bool] = True
     plans_pushes: ClassVar[bool] = False
     compensates: ClassVar[bool] = True
