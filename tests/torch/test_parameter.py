@@ -16,7 +16,7 @@ from torch.optim import swa_utils  # noqa: E402
 
 from tests.torch.test_embedding import IDS, SGD, Pair, plain_step, train  # noqa: E402
 from trilith.base.errors import SpecError  # noqa: E402
-from trilith.torch import Embedding, gradients  # noqa: E402
+from trilith.torch import Embedding  # noqa: E402
 
 CLIPS = {
     "value": partial(nn.utils.clip_grad_value_, clip_value=0.1),
@@ -87,7 +87,7 @@ def test_gradient_hook_that_reads_the_weights_matches_pytorch():
 
 
 def test_weight_decay_warns_if_it_is_slow_or_ignored(monkeypatch):
-    monkeypatch.setattr(gradients, "_MOST_DECAYED_ROWS", 1)
+    monkeypatch.setattr("trilith.torch.storage._MOST_DECAYED_ROWS", 1)
     for module, effect in ((Embedding(2), "slows"), (Embedding(2, optimizer="sgd"), "ignored")):
         with pytest.warns(UserWarning, match=f"weight decay .* {effect}"):
             train(module, [1, 2], [1], optimizer=optim.AdamW(module.parameters()))

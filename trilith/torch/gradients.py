@@ -23,28 +23,26 @@ import torch
 from trilith.base.arrays import as_kernel_input
 from trilith.base.errors import SpecError
 from trilith.ps.gradients import check_gradient
+from trilith.torch.base_storage import select_strings
 from trilith.torch.hinted import (
     GradientTotal,
     add_gradient_totals,
     subtract_gradient_total,
     sum_gradients,
 )
-from trilith.torch.optimizers import clamp_rate, matching_optimizer
 from trilith.torch.stand_ins import valid_gradient, valid_total
-from trilith.torch.storage import Step
 from trilith.torch.torch_private import as_plain_tensors, clear_grad, was_modified
 from trilith.torch.watched import LocalGradient, WatchedGradient, has_other_ranks
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, U32, U64, Bool
+    from trilith.torch.base_storage import BaseStorage, Step, Version
     from trilith.torch.stand_ins import TrainingLookup
-    from trilith.torch.storage import Storage, Version
 
 # Warn about a table that was never updated after this many backward passes, or after this many of them were
 # followed by a step of an optimizer that lacks the handle. The margins allow for accumulation and for GANs.
 _MOST_PASSES = 256
 _MOST_MISSED_STEPS = 8
-_MOST_DECAYED_ROWS = 100_000  # above this, weight decay dominates the time of a typical step
 _CPU = torch.device("cpu")
 
 # The number of steps that all PyTorch optimizers of this process have begun.
@@ -94,7 +92,7 @@ class _NoGradient(torch.Tensor):
 class Accumulator:
     """The gradient of one table since its last step. Like a parameter's gradient, it is left out of copies and pickles."""
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: BaseStorage) -> None:
         self.storage = storage
         self.grad: torch.Tensor | None = None  # _total.grads as PyTorch sees and changes it
         self.hooks: OrderedDict[int, Any] = OrderedDict()  # the user's, from Handle.register_hook()
@@ -225,7 +223,7 @@ class Accumulator:
 
         if self._shared is not None:
             local = subtract_gradient_total(local, self._shared)
-        strings = {key: self._strings[key] for key in local.keys.tolist()} if self._strings else {}
+        strings = select_strings(self._strings, local.keys)
         return PartialGradient(local.keys, local.grads, local.counts, local.hints >= 0, strings)
 
     def replace_local_gradient(
@@ -310,7 +308,7 @@ class Accumulator:
 
         The parameter reads as its embeddings sorted by key. With equal shapes, user code may combine the two row by row.
         """
-        if total.keys.size != len(self.storage.table):
+        if total.keys.size != self.storage.local_rows:
             return total
         return _sort_by_key(total)
 
@@ -336,7 +334,6 @@ class Accumulator:
         self._sync_from_grad()
         self.advance_to(None)
         total = self._total
-        storage = self.storage
         dropped = self._dropped_in_eval
         self._dropped_in_eval = False
         if total is None and dropped:
@@ -357,27 +354,7 @@ class Accumulator:
         if factor != 1.0:
             total = total._replace(grads=_grad_to_rows(torch.from_numpy(total.grads) * factor))
         check_gradient("a trilith.torch embedding", total.grads)
-        total = storage.check_step(total, self.time_s)
-
-        lr = float(group["lr"] if storage.lr is None else storage.lr)
-        decay = float(group.get("weight_decay") or 0.0)
-        if decay and (storage.optimizer or len(storage.table) > _MOST_DECAYED_ROWS):
-            effect = "is ignored because of optimizer=" if storage.optimizer else "slows every step"
-            _warn(
-                f"the weight decay of a trilith.torch embedding {effect}; put its parameters() in "
-                "a parameter group with weight_decay=0"
-            )
-
-        if storage.optimizer is not None:
-            optimizer = storage.optimizer.with_learning_rate(clamp_rate(lr))
-            return Step(total, self._strings, self.time_s, optimizer)
-        optimizer = matching_optimizer(source, group, lr, storage.steps + 1)
-        if optimizer.kind != storage.table.spec.optimizer.kind:
-            # Each kind of optimizer counts its own steps.
-            optimizer = matching_optimizer(source, group, lr, storage.steps_of(optimizer.kind) + 1)
-        if group.get("decoupled_weight_decay"):
-            return Step(total, self._strings, self.time_s, optimizer, shrink=lr * decay)
-        return Step(total, self._strings, self.time_s, optimizer, l2=decay)
+        return self.storage.prepare_step(total, self._strings, self.time_s, source, group)
 
     def step(self, prepared: Step | None) -> None:
         """Apply a prepared step. Clear the handle's gradient, so that the PyTorch optimizer skips the handle."""

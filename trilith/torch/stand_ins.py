@@ -19,8 +19,8 @@ from trilith.torch.hinted import GradientTotal
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32, I64, U64, Bool
+    from trilith.torch.base_storage import BaseStorage, Version
     from trilith.torch.ids import Ids
-    from trilith.torch.storage import Storage, Version
 
 
 class TrainingLookup(NamedTuple):
@@ -29,22 +29,25 @@ class TrainingLookup(NamedTuple):
     ids: Ids
     kept: Bool | None  # [n] false at padding, or None if there is no padding
     hints: I64  # [n] see trilith.torch.hinted
+    stand_ins: (
+        Bool | None
+    )  # [n] true at zeros that stand in for a row, or None if there can be none
     expiries: I64 | None  # [n] the last clock at which each row is unexpired, if there is a TTL
     time_s: int | None  # from set_time()
     version: Version
 
 
 def valid_gradient(
-    lookup: TrainingLookup, grads: F32, storage: Storage, version: Version
+    lookup: TrainingLookup, grads: F32, storage: BaseStorage, version: Version
 ) -> tuple[U64, I64, F32]:
     """Return the keys, hints and gradients of a lookup without its padding, for a step of this version of the table."""
     keys = lookup.ids.keys
     hints = lookup.hints
-    if storage.settings.has_stand_ins:
-        grads = _zero_where(hints < 0, grads)
+    if lookup.stand_ins is not None:
+        grads = _zero_where(lookup.stand_ins, grads)
 
     if lookup.version != version:
-        has_row = storage.table.rows.contains(keys, version.clock)
+        has_row = storage.has_rows(keys, version)
         had_row = hints >= 0
         is_replaced = had_row != has_row
         if lookup.version.steps != version.steps:
@@ -60,9 +63,9 @@ def valid_gradient(
     return keys[lookup.kept], hints[lookup.kept], grads[lookup.kept]
 
 
-def valid_total(total: GradientTotal, storage: Storage, version: Version) -> GradientTotal:
+def valid_total(total: GradientTotal, storage: BaseStorage, version: Version) -> GradientTotal:
     """Drop the gradients of the keys that have lost or gained a row. No step may have run since they were summed."""
-    has_row = storage.table.rows.contains(total.keys, version.clock)
+    has_row = storage.has_rows(total.keys, version)
     grads = _zero_where((total.hints >= 0) != has_row, total.grads)
     return GradientTotal(total.keys, _match_hints(total.hints, has_row), grads, total.counts)
 

@@ -11,7 +11,7 @@ import json
 import warnings
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -24,9 +24,10 @@ from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.optimizers.initializers import Initializer
 from trilith.ps.table import SlotPolicy, Table, TableSpec
 from trilith.torch import hinted
+from trilith.torch.base_storage import BaseStorage, Step, Version, select_strings
 from trilith.torch.event_clock import EventClock
 from trilith.torch.ids import common_id_type
-from trilith.torch.optimizers import optimizer_settings
+from trilith.torch.optimizers import clamp_rate, matching_optimizer, optimizer_settings
 from trilith.torch.spare_state import SpareState
 from trilith.torch.stand_ins import TrainingLookup
 
@@ -48,6 +49,7 @@ _STEPS_BETWEEN_CLEANUPS = 64
 # The rows that a step scans for expiry, per ID in the step. Above 1, freeing outpaces insertion.
 _SCANNED_PER_ID = 4
 _LINE_NUMBER_BYTES = 4
+_MOST_DECAYED_ROWS = 100_000  # above this, weight decay dominates the time of a typical step
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,41 +92,16 @@ class Settings:
         return Table(spec, seed=self.seed, one_feature=True)
 
 
-class Version(NamedTuple):
-    """Identifies the rows that a table has. Two lookups of the same version read the same row for each key."""
+class Storage(BaseStorage):
+    """Embeddings in this process. The table's clock counts steps, or seconds if `ttl_s` is set.
 
-    steps: int
-    edits: int
-    clock: int
-
-
-class Step(NamedTuple):
-    """A validated step.
-
-    strings: The string IDs of the step, by key, or nothing for integer IDs.
-    time_s: The latest time of its lookups, if they had one.
-    l2, shrink: Weight decay adds l2 * weights to the gradient, or subtracts shrink * weights after the step, as AdamW does.
-    """
-
-    total: hinted.GradientTotal
-    strings: dict[int, str]
-    time_s: int | None
-    optimizer: Optimizer
-    l2: float = 0.0
-    shrink: float = 0.0
-
-
-class Storage:
-    """The embeddings of one module. The table's clock counts steps, or seconds if `ttl_s` is set.
-
-    optimizer: The optimizer that the module names, or None.
-    lr: Its fixed learning rate, or None.
     steps: The number of steps since the table's optimizer state was created.
     spares: The state of the other kinds of optimizer that have stepped the table, by kind.
     event_clock: The times from set_time(), or None without `ttl_s`.
     """
 
-    first_lr: float | None = None  # the first fixed learning rate
+    state_keys = STATE_KEYS
+
     # Whether anything but a step may have changed the table since it was last known to equal those of the other ranks.
     was_edited = True
     # These only tell versions apart, so they are not saved.
@@ -137,13 +114,13 @@ class Storage:
     ) -> None:
         self.settings = settings
         self.optimizer = optimizer
-        self.lr: float | None = None
+        self.lr = None
         self.id_type = id_type
         self.table = settings.new_table(optimizer or Sgd())
         self.steps = 0
         self.spares: dict[int, SpareState] = {}
         self.event_clock = None if settings.ttl_s is None else EventClock(settings.ttl_s)
-        # If the IDs are strings, this has the string of every key that has a row.
+        # The string IDs of the keys that have a row. Among fids, only the hashed ones have a string.
         self._strings: dict[int, str] = {}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -157,14 +134,20 @@ class Storage:
         return len(self.table) - self.table.count_expired(now_s=0)
 
     @property
+    def embedding_dim(self) -> int:
+        return self.settings.embedding_dim
+
+    @property
+    def local_rows(self) -> int:
+        return len(self.table)
+
+    @property
     def last_step_clock(self) -> int:
-        """The table's clock during its latest step."""
         if self.event_clock is None:
             return self.table.clock_s - 1
         return self.event_clock.clock_at(self.table, None)
 
     def version_at(self, time_s: int | None) -> Version:
-        """Return the version of the table that a step at this time would change."""
         if self.event_clock is None:
             return self._version(self.table.clock_s)
         return self._version(self.event_clock.clock_at(self.table, time_s))
@@ -172,7 +155,14 @@ class Storage:
     def _version(self, clock: int) -> Version:
         return Version(self._step_count, self._edit_count, clock)
 
-    def steps_of(self, kind: int) -> int:
+    def has_rows(self, keys: U64, version: Version) -> Bool:
+        return self.table.rows.contains(keys, version.clock)
+
+    def with_own_hints(self, total: hinted.GradientTotal, version: Version) -> hinted.GradientTotal:
+        self.table.set_clock(version.clock)
+        return total._replace(hints=hinted.pull_with_hints(self.table, total.keys)[1])
+
+    def _steps_of(self, kind: int) -> int:
         """Return the number of steps that a kind of optimizer has taken."""
         if kind == self.table.spec.optimizer.kind:
             return self.steps
@@ -186,18 +176,15 @@ class Storage:
             self.preview(self.event_clock.batch_s)
 
     def preview(self, time_s: int | None) -> None:
-        """Hide the rows that a step at this time would find expired. None shows the table as it was last written."""
         if self.event_clock is not None:
             self.table.set_clock(self.event_clock.clock_at(self.table, time_s))
 
     def read(self, keys: U64) -> F32:
-        """Return the weights for a lookup outside training."""
         if self.event_clock is not None:
             self.event_clock.forget_evaluation_time()
         return hinted.pull_with_hints(self.table, keys)[0]
 
     def read_for_training(self, ids: Ids, kept: Bool | None) -> tuple[F32, TrainingLookup]:
-        """Return the weights at the batch's time, and a record of the rows that they came from."""
         time_s = None
         if self.event_clock is not None:
             time_s = self.event_clock.batch_s
@@ -209,9 +196,40 @@ class Storage:
         ttl = self.settings.ttl
         expiries = None if ttl is None else hinted.read_last_seen(table, hints) + ttl
         version = self._version(table.clock_s)
-        return weights, TrainingLookup(ids, kept, hints, expiries, time_s, version)
+        stand_ins = hints < 0 if self.settings.has_stand_ins else None
+        return weights, TrainingLookup(ids, kept, hints, stand_ins, expiries, time_s, version)
 
-    def check_step(self, total: hinted.GradientTotal, time_s: int | None) -> hinted.GradientTotal:
+    def prepare_step(
+        self,
+        total: hinted.GradientTotal,
+        strings: dict[int, str],
+        time_s: int | None,
+        source: Any,
+        group: Mapping[str, Any],
+    ) -> Step:
+        total = self._check_step(total, time_s)
+
+        lr = float(group["lr"] if self.lr is None else self.lr)
+        decay = float(group.get("weight_decay") or 0.0)
+        if decay and (self.optimizer or len(self.table) > _MOST_DECAYED_ROWS):
+            effect = "is ignored because of optimizer=" if self.optimizer else "slows every step"
+            warnings.warn(
+                f"the weight decay of a trilith.torch embedding {effect}; put its parameters() in "
+                "a parameter group with weight_decay=0",
+                stacklevel=4,
+            )
+
+        if self.optimizer is not None:
+            return Step(total, strings, time_s, self.optimizer.with_learning_rate(clamp_rate(lr)))
+        optimizer = matching_optimizer(source, group, lr, self.steps + 1)
+        if optimizer.kind != self.table.spec.optimizer.kind:
+            # Each kind of optimizer counts its own steps.
+            optimizer = matching_optimizer(source, group, lr, self._steps_of(optimizer.kind) + 1)
+        if group.get("decoupled_weight_decay"):
+            return Step(total, strings, time_s, optimizer, shrink=lr * decay)
+        return Step(total, strings, time_s, optimizer, l2=decay)
+
+    def _check_step(self, total: hinted.GradientTotal, time_s: int | None) -> hinted.GradientTotal:
         """Return the part of a gradient that a step at this time applies. Raises an error if the step cannot run."""
         if self.event_clock is not None:
             self.event_clock.check(self.table, time_s)
@@ -235,7 +253,7 @@ class Storage:
         return total.select(has_row)
 
     def step(self, step: Step) -> None:
-        """Apply one optimizer step, then free some expired rows. Call check_step() first."""
+        """Apply one optimizer step, then free some expired rows."""
         self._step_count += 1
         if self.event_clock is not None:
             self.event_clock.advance(self.table, step.time_s)
@@ -249,8 +267,7 @@ class Storage:
         else:
             created_rows = self._push_at(step.time_s, step, spare)
         if created_rows and step.strings:
-            stored_keys = keys[table.contains(keys)].tolist()
-            self._strings.update((key, step.strings[key]) for key in stored_keys)
+            self._strings.update(select_strings(step.strings, keys[table.contains(keys)]))
 
         now = table.clock_s + 1 if self.event_clock is None else table.clock_s
         table.expire(now_s=now, budget_rows=_SCANNED_PER_ID * keys.size)
@@ -372,18 +389,22 @@ class Storage:
         live = table.contains(keys) | source.table.contains(keys)
         table.upsert(keys[live], weights[live], state[live], seen[live])
         if strings := self._strings | source._strings:
-            self._strings = {key: strings[key] for key in keys.tolist()}
+            self._strings = select_strings(strings, keys)
 
     def export(self) -> tuple[npt.NDArray[Any], F32]:
         """Return all unexpired IDs in ascending order, and their weights."""
         rows = self.table.export()
         ids: npt.NDArray[Any] = rows.fids
         if self.id_type == "string":
-            ids = np.array([self._strings[key] for key in ids.tolist()], dtype=object)
-        elif self.id_type != "uint64":
+            ids = np.array(self.names(ids), dtype=object)
+        elif self.id_type not in ("uint64", "fid"):
             ids = ids.view(np.int64)
         order = np.argsort(ids)
         return ids[order], rows.weights[order]
+
+    def names(self, keys: U64) -> list[str | None]:
+        """Return the string ID of each key that has a row, or None if it has no string."""
+        return [self._strings.get(key) for key in keys.tolist()]
 
     def state(self) -> dict[str, npt.NDArray[Any]]:
         """Return a copy of the state as the arrays STATE_KEYS. Equal states give equal arrays."""
@@ -422,7 +443,7 @@ class Storage:
             scalars = ("wide", "total_lines", "period", "keys", "period_start_s", "now_s")
             metadata["filter"] = {name: getattr(counts, name) for name in scalars}
 
-        strings = [self._strings[key] for key in keys.tolist()] if self._strings else []
+        strings = self.names(keys) if self._strings else []
         return {
             "ids": keys.view(np.int64),
             "weights": weights,
@@ -441,7 +462,6 @@ class Storage:
         ]
 
     def load(self, state: Mapping[str, npt.NDArray[Any]]) -> None:
-        """Replace the state. Raises PsError, TypeError or ValueError, and then changes nothing."""
         metadata = migrate_metadata(_decode_json(state["metadata"]))
         saved = Settings(**metadata["settings"])
         if saved.embedding_dim != self.settings.embedding_dim:
@@ -485,9 +505,11 @@ class Storage:
                     f"the checkpoint has min_count={saved.min_count} and filter_size="
                     f"{saved.filter_size}; create the embedding with the same values"
                 ) from None
+        names = _decode_json(state["strings"])
         strings = {}
-        if metadata["id_type"] == "string":
-            strings = dict(zip(keys.tolist(), _decode_json(state["strings"]), strict=True))
+        if names or metadata["id_type"] == "string":
+            pairs = zip(keys.tolist(), names, strict=True)
+            strings = {key: name for key, name in pairs if name is not None}
 
         self.settings = settings
         self.table = table
@@ -555,7 +577,7 @@ class Storage:
             table.admission.apply(counts, replace=True)
 
         if self._strings:
-            self._strings = {key: self._strings[key] for key in rows.fids.tolist()}
+            self._strings = select_strings(self._strings, rows.fids)
         self.table = table
         self.steps = 0
 

@@ -117,8 +117,7 @@ def _mean(
     total = hinted.add_gradient_totals(valid_total(total, storage, version))
 
     # A key can be in another row on each rank, so hints are never sent.
-    storage.table.set_clock(version.clock)
-    return total._replace(hints=hinted.pull_with_hints(storage.table, total.keys)[1])
+    return storage.with_own_hints(total, version)
 
 
 def _check_same_options(tables: Tables, ranks: Ranks) -> None:
