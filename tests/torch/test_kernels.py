@@ -105,3 +105,38 @@ def test_step_applies_to_a_state_loaded_after_the_lookup():
     module.load_state_dict(other.state_dict())
     optimizer.step()
     assert module([0, 1, 2]).tolist() == [[10.0], [30.0], [18.0]]
+
+
+@pytest.mark.parametrize(("n", "distinct"), [(0, 1), (1, 1), (9, 1), (500, 40), (500, 5_000)])
+def test_deduplication_matches_a_dict_reference(n, distinct):
+    keys = np.random.default_rng(0).choice(random_keys(distinct), n)
+    unique, places = hinted.deduplicate(keys)
+    assert unique.tolist() == list(dict.fromkeys(keys.tolist()))
+    assert unique[places].tolist() == keys.tolist()
+
+
+@WIDTHS
+@pytest.mark.parametrize("sizes", [[0], [0, 7], [60, 0, 90]])
+def test_sums_of_totals_match_a_dict_reference(width, sizes):
+    random = np.random.default_rng(0)
+    totals = []
+    for size in sizes:
+        keys = random.choice(random_keys(50), size)
+        counts = random.integers(1 << 25, size=size, dtype=np.uint32)
+        hints = random.integers(-1, 100, size)
+        totals.append(hinted.GradientTotal(keys, hints, gradients(keys, width).grads, counts))
+
+    rows_by_key = {}
+    for total in totals:
+        for key, hint, grad, count in zip(*total, strict=True):
+            first_hint, grads, counts = rows_by_key.get(key, (hint, 0, 0))
+            rows_by_key[key] = first_hint, grads + grad, counts + count
+
+    for summed, keys, scale in [
+        (hinted.add_gradient_totals(*totals), list(rows_by_key), 1),
+        (hinted.merge_totals(totals, 0.5), sorted(rows_by_key), 0.5),
+    ]:
+        assert summed.keys.tolist() == keys
+        assert summed.hints.tolist() == [rows_by_key[key][0] for key in keys]
+        assert summed.grads.tolist() == [(rows_by_key[key][1] * scale).tolist() for key in keys]
+        assert summed.counts.tolist() == [rows_by_key[key][2] for key in keys]

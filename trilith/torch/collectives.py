@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pickle
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -11,10 +11,19 @@ import torch
 import torch.distributed as dist
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import numpy.typing as npt
+
+    from trilith.base.arrays import U8
 
 # A table can be larger than a GPU's memory, so it passes through the device in pieces of this size.
 _PIECE_BYTES = 1 << 26
+# A gathered message starts with its size. Its first round has space for at least a small value.
+_SIZE_BYTES = 8
+_FEWEST_FIRST_BYTES = 1 << 10
+# The sizes of a topic's messages vary with the batches, and padding is cheaper than a second round.
+_GROWTH_MARGIN = 1.0625
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +35,8 @@ class Ranks:
 
     group: dist.ProcessGroup
     device: torch.device
+    # The size of the first round of each topic's next message. All ranks compute the same sizes.
+    _first_bytes: dict[str, int] = field(default_factory=dict, init=False, compare=False)
 
     @classmethod
     def of(cls, group: dist.ProcessGroup, model_device: torch.device) -> Ranks:
@@ -38,18 +49,33 @@ class Ranks:
         """Whether this process has rank 0 within the group."""
         return self.group.rank() == 0
 
-    def gather[T](self, value: T) -> list[T]:
-        """Return the value of every rank, in the order of the ranks.
+    def gather[T](self, value: T, topic: str | None = None) -> list[T]:
+        """Return the value of every rank, in the order of the ranks. This rank's own value is not copied.
 
-        PyTorch's all_gather_object() is not used, because it takes the current GPU, which may not be the model's.
+        All ranks must send the same number of bytes, which they cannot know in advance. They send a first round of an
+        agreed size, and a second round only if a value did not fit. PyTorch's all_gather_object() always takes two rounds,
+        and uses the current GPU, which may not be the model's.
+
+        topic: Names a recurring message, whose first round then has the size that the previous one needed.
         """
-        data = np.frombuffer(pickle.dumps(value, pickle.HIGHEST_PROTOCOL), np.uint8)
-        sizes = self._gather_arrays(np.array([data.size], np.int64))
+        data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+        first_bytes = self._first_bytes.get(topic or "", _FEWEST_FIRST_BYTES)
+        header = len(data).to_bytes(_SIZE_BYTES, "little")
+        first_data = memoryview(data)[:first_bytes]
+        parts = self._gather_bytes([header, first_data], _SIZE_BYTES + first_bytes)
 
-        # All ranks must send the same number of bytes. Unpickling ignores the padding.
-        padded = np.zeros(np.max(sizes), np.uint8)
-        padded[: data.size] = data
-        return [pickle.loads(part.data) for part in self._gather_arrays(padded)]  # noqa: S301
+        most_bytes = max(int.from_bytes(part[:_SIZE_BYTES].data, "little") for part in parts)
+        if most_bytes > first_bytes:
+            rests = self._gather_bytes([memoryview(data)[first_bytes:]], most_bytes - first_bytes)
+            parts = np.hstack([parts, rests])
+        if topic:
+            self._first_bytes[topic] = max(int(most_bytes * _GROWTH_MARGIN), _FEWEST_FIRST_BYTES)
+
+        # Unpickling ignores the padding.
+        return [
+            value if rank == self.group.rank() else pickle.loads(part[_SIZE_BYTES:].data)  # noqa: S301
+            for rank, part in enumerate(parts)
+        ]
 
     def broadcast(self, arrays: dict[str, npt.NDArray[Any]]) -> dict[str, npt.NDArray[Any]]:
         """Return the first rank's arrays. The other ranks pass an empty dict."""
@@ -62,11 +88,13 @@ class Ranks:
             received[name] = array
         return received
 
-    def _gather_arrays(self, array: npt.NDArray[Any]) -> list[npt.NDArray[Any]]:
-        sent = torch.from_numpy(array).to(self.device)
-        parts = [torch.empty_like(sent) for _ in range(self.group.size())]
-        dist.all_gather(parts, sent, self.group)
-        return [part.numpy(force=True) for part in parts]
+    def _gather_bytes(self, pieces: Sequence[bytes | memoryview], size: int) -> U8:
+        """Return uint8[ranks, size], in which each rank's pieces are joined and padded with zeros."""
+        padding = bytes(size - sum(map(len, pieces)))
+        sent = torch.frombuffer(bytearray().join([*pieces, padding]), dtype=torch.uint8)
+        parts = torch.empty((self.group.size(), size), dtype=torch.uint8, device=self.device)
+        dist.all_gather(list(parts), sent.to(self.device), self.group)
+        return parts.numpy(force=True)
 
     def _broadcast_in_place(self, data: npt.NDArray[np.uint8]) -> None:
         source = dist.get_global_rank(self.group, 0)

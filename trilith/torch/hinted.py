@@ -9,15 +9,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.base.arrays import as_kernel_input
 from trilith.base.jit.direct import compiled_for
 from trilith.ps.kernels.optimize import SGD
 from trilith.ps.messages import RowGradients
 from trilith.torch.kernels.rows import apply_sgd_to_rows, read_rows, sum_by_key
+from trilith.torch.kernels.totals import add_at_places, number_keys
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from trilith.base.arrays import F32, I64, U32, U64, Bool
+    from trilith.base.arrays import F32, I32, I64, U32, U64, Bool
     from trilith.ps.table import Table
 
 # A sparse hash table avoids mispredicted branches, as long as it fits in the CPU's cache.
@@ -82,6 +84,22 @@ def _view_words(table: Table) -> F32:
     return rows.arrays.words[: rows.used_rows * rows.layout.stride].reshape(-1, rows.layout.stride)
 
 
+def _new_buckets(key_count: int) -> I32:
+    """Return an empty hash table that this many keys fill at most to half. Its size is a power of two."""
+    size = max(2 * key_count, min(_BUCKETS_PER_KEY * key_count, _MOST_SPARSE_BUCKETS))
+    return np.zeros(1 << (size - 1).bit_length(), np.int32)
+
+
+def deduplicate(keys: U64) -> tuple[U64, I64]:
+    """Return the distinct keys of a flat array in order of first occurrence, and each key's index among them."""
+    unique = np.empty(keys.size, np.uint64)
+    places = np.empty(keys.size, np.int64)
+    n_unique = _call_without_dispatch(
+        number_keys, as_kernel_input(keys), _new_buckets(keys.size), unique, places
+    )
+    return unique[:n_unique], places
+
+
 def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     """Sum the gradients of equal keys into new arrays, in order of first occurrence.
 
@@ -89,9 +107,7 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     """
     n = sum(part[0].size for part in parts)
     width = parts[0][2].shape[1]
-    # The hash table is at most half full, and its size is rounded up to a power of two.
-    size = max(2 * n, min(_BUCKETS_PER_KEY * n, _MOST_SPARSE_BUCKETS))
-    buckets = np.zeros(1 << (size - 1).bit_length(), np.int32)
+    buckets = _new_buckets(n)
 
     unique = np.empty(n, np.uint64)
     first_hints = np.empty(n, np.int64)
@@ -111,13 +127,41 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
 
 def add_gradient_totals(*totals: GradientTotal) -> GradientTotal:
     """Return the sum of some totals, with its keys in order of first occurrence. A total may repeat a key."""
-    summed = sum_gradients([(total.keys, total.hints, total.grads) for total in totals])
+    keys, places = deduplicate(np.concatenate([total.keys for total in totals]))
+    return _add_at_places(totals, keys, places, scale=1.0)
 
-    # Add the counts by treating them as gradients of width 1.
-    counts = sum_gradients(
-        [(total.keys, total.hints, total.counts[:, None].astype(np.float32)) for total in totals]
-    )
-    return summed._replace(counts=counts.grads[:, 0].astype(np.uint32))
+
+def merge_totals(totals: Sequence[GradientTotal], scale: float) -> GradientTotal:
+    """Return the sum of some totals like add_gradient_totals(), but sorted by key and with scaled gradients."""
+    keys, places = deduplicate(np.concatenate([total.keys for total in totals]))
+
+    order = np.argsort(keys)
+    sorted_places = np.empty_like(order)
+    sorted_places[order] = np.arange(order.size)
+    return _add_at_places(totals, keys[order], sorted_places[places], scale)
+
+
+def _add_at_places(
+    totals: Sequence[GradientTotal], keys: U64, places: I64, scale: float
+) -> GradientTotal:
+    """Sum some totals by key. `places` has the index in `keys` of each row of each total."""
+    width = totals[0].grads.shape[1]
+    grads = np.zeros((keys.size, width), np.float32)
+    counts = np.zeros(keys.size, np.uint32)
+
+    begin = 0
+    for total in totals:
+        end = begin + total.keys.size
+        rows = as_kernel_input(total.grads).ravel(), as_kernel_input(total.counts)
+        _call_without_dispatch(
+            add_at_places, places[begin:end], *rows, width, np.float32(scale), grads.ravel(), counts
+        )
+        begin = end
+
+    # A key keeps its first hint, which the reversed order writes last.
+    hints = np.empty(keys.size, np.int64)
+    hints[places[::-1]] = np.concatenate([total.hints for total in totals])[::-1]
+    return GradientTotal(keys, hints, grads, counts)
 
 
 def subtract_gradient_total(total: GradientTotal, part: GradientTotal) -> GradientTotal:

@@ -9,16 +9,20 @@ import torch
 from xxhash import xxh3_64_intdigest
 
 if TYPE_CHECKING:
+    import numpy.typing as npt
+
     from trilith.base.arrays import U64
 
-# "integer" IDs are from 0 to 2^63 - 1, so both int64 and uint64 can hold them.
-IdType = Literal["integer", "int64", "uint64", "string"]
+# "integer" IDs are from 0 to 2^63 - 1, so both int64 and uint64 can hold them. The keys of type "fid" are
+# feature IDs, which cover integers and strings alike (trilith.torch.fids).
+IdType = Literal["integer", "int64", "uint64", "string", "fid"]
 
 _DESCRIPTIONS = {
     "integer": "integers",
     "int64": "negative integers",
     "uint64": "integers of 2**63 or more",
     "string": "strings",
+    "fid": "the values of several features",
 }
 
 
@@ -27,7 +31,7 @@ class Ids(NamedTuple):
 
     keys: A flat array that the caller does not share. An integer is its own key, and a string is hashed.
     id_type: None for an empty batch.
-    strings: The original IDs by key, if they are strings.
+    strings: The original IDs by key, if they are strings. Of feature IDs, only some keys may have one.
     """
 
     keys: U64
@@ -37,7 +41,31 @@ class Ids(NamedTuple):
 
 
 def parse_ids(ids: Any) -> Ids:
-    """Convert a tensor, an array, nested lists or a single ID. Raises TypeError or ValueError."""
+    """Convert a tensor, an array, nested lists or a single ID. Raises TypeError or ValueError.
+
+    IDs that are already converted are returned as they are.
+    """
+    if isinstance(ids, Ids):
+        return ids
+    array = as_id_array(ids)
+    if array.size == 0:
+        return Ids(np.empty(0, np.uint64), array.shape, None, {})
+    if array.dtype == object:
+        strings = array.reshape(-1).tolist()
+        hashes = [xxh3_64_intdigest(string.encode("utf-8", "surrogatepass")) for string in strings]
+        strings_by_key = dict(zip(hashes, strings, strict=True))
+        return Ids(np.array(hashes, np.uint64), array.shape, "string", strings_by_key)
+
+    # A negative ID wraps around to a key of 2**63 or more, so -1 and 2**64 - 1 would share a key.
+    keys = array.astype(np.uint64, order="C").reshape(-1)
+    fits_both_types = keys.item(keys.argmax()) < 1 << 63
+    if fits_both_types:
+        return Ids(keys, array.shape, "integer", {})
+    return Ids(keys, array.shape, "int64" if array.dtype.kind == "i" else "uint64", {})
+
+
+def as_id_array(ids: Any) -> npt.NDArray[Any]:
+    """Return IDs as an array of integers, or of str objects. It may share the argument's memory."""
     if isinstance(ids, torch.Tensor):
         if ids.is_nested or ids.layout != torch.strided:
             raise TypeError("IDs must be a dense tensor; pass bags of different sizes with offsets")
@@ -49,7 +77,7 @@ def parse_ids(ids: Any) -> Ids:
         array = np.asarray(ids, dtype=None if hasattr(ids, "__array__") else object)
 
     if array.size == 0:
-        return Ids(np.empty(0, np.uint64), array.shape, None, {})
+        return np.empty(array.shape, np.int64)
     if array.dtype.kind in "OUST":  # Python objects, or one of NumPy's string types
         values = array.reshape(-1).tolist()
         types = set(map(type, values))
@@ -57,24 +85,18 @@ def parse_ids(ids: Any) -> Ids:
             values = [_unwrap_scalar(value) for value in values]
             types = set(map(type, values))
         if all(issubclass(kind, (str, bytes)) for kind in types):
-            return _from_strings(values, array.shape)
+            return _as_strings(values).reshape(array.shape)
         array = _as_integers(values, types).reshape(array.shape)
     if array.dtype.kind not in "iu":
         raise TypeError(f"IDs must be integers or strings, not {array.dtype}")
-
-    # A negative ID wraps around to a key of 2**63 or more, so -1 and 2**64 - 1 would share a key.
-    keys = array.astype(np.uint64, order="C").reshape(-1)
-    fits_both_types = keys.item(keys.argmax()) < 1 << 63
-    if fits_both_types:
-        return Ids(keys, array.shape, "integer", {})
-    return Ids(keys, array.shape, "int64" if array.dtype.kind == "i" else "uint64", {})
+    return array
 
 
 def common_id_type(known: IdType | None, new: IdType | None) -> IdType | None:
     """Return the type that covers both. Raises TypeError if their IDs could share a key."""
     if known is None or new is None or known == new:
         return known or new
-    if "integer" in (known, new) and "string" not in (known, new):
+    if "integer" in (known, new) and {known, new}.isdisjoint({"string", "fid"}):
         return new if known == "integer" else known
     raise TypeError(
         f"this embedding has {_DESCRIPTIONS[known]} as IDs, but got {_DESCRIPTIONS[new]}; convert all "
@@ -86,10 +108,9 @@ def _unwrap_scalar(value: object) -> object:
     return value.item() if isinstance(value, torch.Tensor) and not value.ndim else value
 
 
-def _from_strings(values: list[str | bytes], shape: tuple[int, ...]) -> Ids:
+def _as_strings(values: list[str | bytes]) -> npt.NDArray[Any]:
     strings = [v.decode("utf-8", "surrogateescape") if isinstance(v, bytes) else v for v in values]
-    keys = [xxh3_64_intdigest(string.encode("utf-8", "surrogatepass")) for string in strings]
-    return Ids(np.array(keys, np.uint64), shape, "string", dict(zip(keys, strings, strict=True)))
+    return np.array(strings, object)
 
 
 def _as_integers(values: list[Any], types: set[type]) -> np.ndarray[Any, Any]:
