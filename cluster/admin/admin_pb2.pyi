@@ -158,6 +158,7 @@ class JobStatus(_message.Message):
     IDLE_WORKERS_REASON_FIELD_NUMBER: _builtins.int
     CODE_HASH_FIELD_NUMBER: _builtins.int
     BALANCES_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
     version: _builtins.str
@@ -177,6 +178,8 @@ class JobStatus(_message.Message):
     idle_workers_reason: _builtins.str
     code_hash: _builtins.str
     """The hash of the job's own Python files, or empty if it has none."""
+    steps: _builtins.int
+    """The steps of the user's own loop that all shards have applied. Only a job of tables alone has them."""
     @_builtins.property
     def paused(self) -> _containers.RepeatedScalarFieldContainer[Global___Pausable.ValueType]: ...
     @_builtins.property
@@ -248,12 +251,15 @@ class JobStatus(_message.Message):
         idle_workers_reason: _builtins.str = ...,
         code_hash: _builtins.str = ...,
         balances: _abc.Iterable[Global___Balance] | None = ...,
+        steps: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["guard", b"guard", "store", b"store"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_steps", b"_steps", "guard", b"guard", "steps", b"steps", "store", b"store"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_workers", b"active_workers", "balances", b"balances", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "store", b"store", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_steps", b"_steps", "active_workers", b"active_workers", "balances", b"balances", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "steps", b"steps", "store", b"store", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__steps: _TypeAlias = _typing.Literal["steps"]  # noqa: Y015
+    _WhichOneofArgType__steps: _TypeAlias = _typing.Literal["_steps", b"_steps"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__steps) -> _WhichOneofReturnType__steps | None: ...
 
 Global___JobStatus: _TypeAlias = JobStatus  # noqa: Y015
 

@@ -77,6 +77,7 @@ from trilith.job.opening.removals import (
     source_removals,
 )
 from trilith.job.recipe.delay import delayed_examples_folder
+from trilith.ps.loop import LOOP
 from trilith.ps.shard.layer_sync import keepable_layers
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.records.retired import load_retired_offsets
@@ -655,8 +656,13 @@ class Coordinator:
             job.notify(RoutineMessage(f"took over at {where} from {url}"))
             return
 
-        examples = 0 if state is None else state.examples
         without = f", and reset {', '.join(reset)}" if reset else ""
+        if not self.plan.task.has_model:
+            step = positions.get(LOOP, 0)
+            job.notify(RoutineMessage(f"resumed at {where}, step {step:,}, from {url}{without}"))
+            return
+
+        examples = 0 if state is None else state.examples
         job.notify(
             RoutineMessage(f"resumed at {where}, {examples:,} examples, from {url}{without}")
         )

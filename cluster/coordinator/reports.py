@@ -118,6 +118,7 @@ class JobStatus:
     metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
     code_hash: The hash of the job's own Python files, or "" if it has none.
     balances: The records that the joiners have accepted and that training has read, by kind, with their outcomes.
+    steps: The steps of the user's own loop that all shards have applied, or None if the job has a model.
     `models` lists the live model first. `problems` lists the worst first, and causes before their effects.
     """
 
@@ -156,6 +157,11 @@ class JobStatus:
     idle_workers_reason: str = ""
     code_hash: str = ""
     balances: Sequence[Balance] = ()
+    steps: int | None = gauge(
+        "training_step",
+        "The step of your own training loop that all shards have reached.",
+        default=None,
+    )
 
     @property
     def phase(self) -> str:

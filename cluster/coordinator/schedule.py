@@ -94,6 +94,9 @@ class _IdleDetector:
     def is_idle(self, now_s: float) -> bool:
         """Record any activity since the last call, and return whether the job is idle."""
         job = self._job
+        if not job.fleet.workers:
+            return False  # the user's own loop sends no heartbeat when it resumes training
+
         activity = job.members.changes, job.leaders.routing_table.version
         if activity != self._last_activity:
             self._last_activity = activity

@@ -49,6 +49,13 @@ def job_status(
         state = str(coordinator.history or state)
     is_learning = doing is None and "training" not in paused and not job.lifecycle.stopped.is_set()
 
+    examples = 0 if worker_state is None else worker_state.examples
+    examples_per_s = sum(report.examples_per_s for report in reports)
+    loop = coordinator.supervisor.loop_progress
+    if loop is not None:
+        examples = loop.examples
+        examples_per_s = loop.examples_per_s
+
     return JobStatus(
         job=job.plan.name,
         model=job.layout.specs[0].model,
@@ -61,8 +68,9 @@ def job_status(
         paused=tuple(paused),
         generation=job.store.generation,
         epoch=max((shard.epoch for shard in shards), default=0),
-        examples=0 if worker_state is None else worker_state.examples,
-        examples_per_s=sum(report.examples_per_s for report in reports) if is_learning else 0.0,
+        examples=examples,
+        examples_per_s=examples_per_s if is_learning else 0.0,
+        steps=None if loop is None else loop.steps,
         event_ts_us=max(
             [*(shard.event_ts_us for shard in shards), *(report.event_ts_us for report in reports)],
             default=0,

@@ -11,15 +11,18 @@ from trilith.base.errors import PsError, error_signature
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.checkpointing.layer_schedule import ReplayTracker
 from trilith.cluster.coordinator.checkpointing.unsaved_changes import UnsavedChanges
+from trilith.cluster.coordinator.loop_progress import LoopMeter
 from trilith.cluster.coordinator.pace import shard_poll_interval_s
 from trilith.cluster.coordinator.shards.memory import MemoryForecast
 from trilith.cluster.coordinator.state.leaders import live_processes
 from trilith.cluster.coordinator.stream_state import misaligned_partitions
+from trilith.ps.loop import LOOP
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
     from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.loop_progress import LoopProgress
     from trilith.cluster.coordinator.partitions.parallelism import WorkerLimit
     from trilith.cluster.coordinator.shards.leadership import LeaderElector
     from trilith.cluster.coordinator.shards.standbys import Standbys
@@ -69,6 +72,13 @@ class Supervisor:
         self.memory = MemoryForecast(job.notify, evicts=job.plan.shards[0].evicts)
         self.replay = ReplayTracker()
         self.seen: dict[str, ShardServerStatus] = {}
+        # A job with a model counts its progress in the workers' heartbeats instead.
+        self._loop_meter = None if job.plan.task.has_model else LoopMeter(_saved_steps(job))
+
+    @property
+    def loop_progress(self) -> LoopProgress | None:
+        """The progress of the user's own training loop, or None if the job has a model."""
+        return None if self._loop_meter is None else self._loop_meter.progress
 
     def report_unresponsive(self, shards: Iterable[int]) -> None:
         """Report that the leaders of these shards do not respond."""
@@ -212,6 +222,8 @@ class Supervisor:
         with self._lock:
             self._has_final_statuses = True
             self.seen = {**self.seen, **statuses}
+            if self._loop_meter is not None and len(statuses) == self._job.shard_count:
+                self._loop_meter.observe(statuses.values(), self._job.clock.monotonic_s())
 
     def _with_memory_forecast(self, server: ShardServerStatus) -> ShardServerStatus:
         """Add the time until its memory is full to a leader's status. Any other status is returned unchanged."""
@@ -237,6 +249,9 @@ class Supervisor:
         if len(leaders) == self._job.shard_count:
             self._job.members.record_applied(max(status.examples for status in leaders), polled_s)
             self.replay.observe(routing_version, leaders)
+            with self._lock:
+                if self._loop_meter is not None and not self._has_final_statuses:
+                    self._loop_meter.observe(leaders, polled_s)
             reached = [status.positions for status in leaders]
             reached += [
                 status.positions | status.layer_lag for status in leaders if status.layer_lag
@@ -306,6 +321,11 @@ class Supervisor:
         if switched_replicas >= job.fleet.replicas or job.clock.monotonic_s() > by_s:
             self._retire_by_s = None
             job.fleet.retire(job.shard_count)
+
+
+def _saved_steps(job: CoordinatorContext) -> int:
+    newest = job.store.newest
+    return 0 if newest is None else newest.positions.get(LOOP, 0)
 
 
 def _has_generation_of(status: ShardServerStatus, leader: ShardLeader) -> bool:

@@ -204,7 +204,8 @@ class RunningJob:
         job = self.coordinator.job
         idle_due_s, last_activity = self._last_refresh
         now_s = job.clock.monotonic_s()
-        activity = job.members.changes, job.leaders.routing_table.version
+        loop = self.coordinator.supervisor.loop_progress
+        activity = job.members.changes, loop, job.leaders.routing_table.version
         may_be_stale = activity != last_activity or now_s >= idle_due_s
         if may_be_stale and now_s >= self._tables_due_s:
             self._last_refresh = now_s + _IDLE_TABLES_S, activity
@@ -383,6 +384,7 @@ class RunningJob:
 
         _add_metrics(progress, metrics)
         self._add_workers(progress, is_final=is_final)
+        self._add_loop(progress)
         self._add_shards(progress, shards)
         self._add_store(progress)
         self._add_publishing(progress)
@@ -421,6 +423,14 @@ class RunningJob:
         if not is_final:
             stalls = stall_problems(progress.state, heartbeats, self._joining())
             progress.stall = next((problem.text for problem in stalls), "")
+
+    def _add_loop(self, progress: RunProgress) -> None:
+        """Fill in the progress of the user's own loop, if it trains the tables. `progress.state` must be set."""
+        loop = self.coordinator.supervisor.loop_progress
+        if loop is not None:
+            progress.steps = loop.steps
+            progress.examples = loop.examples
+            progress.examples_per_s = loop.examples_per_s if progress.state == "training" else None
 
     def _add_shards(self, progress: RunProgress, shards: Sequence[ShardStatus]) -> None:
         progress.event_ts_us = max((shard.event_ts_us for shard in shards), default=0)

@@ -51,6 +51,7 @@ def status_json(
         "operations": [asdict(operation) for operation in status.operations],
         "problems": [asdict(problem) for problem in find_problems(job)],
         "examples": status.examples,
+        "steps": status.steps,
         "event_ts_us": status.event_ts_us,
         "epoch": status.epoch,
         "generation": status.generation,

@@ -27,6 +27,7 @@ from trilith.cluster.fleet.local.run import LocalRun
 from trilith.job import load_job
 from trilith.job.plan import with_cli_overrides
 from trilith.job.planner import resolve_plan
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import parse_document, read_document
 from trilith.job.warmup import warm_up
 from trilith.ps.block.codec import encode_block
@@ -52,6 +53,7 @@ class Job:
     Args:
         job: The path of a job file, or a mapping with the same keys. In a mapping, a computed column's `function` may
             be the function itself. `source` is optional if you pass events to train() or serve().
+            A job without `source` and `model` consists of tables alone, which your own loop trains inside serve().
 
     Examples:
         >>> job = trilith.Job({
@@ -161,7 +163,9 @@ class Job:
         The first `limit` records of an iterable are written to a temporary event log, which `stack` deletes.
         """
         if events is None:
-            return resolve_plan(self._load_and_validate(log=None))
+            job = self._load_and_validate(log=None)
+            require_compatible(job.document, "Job.train")
+            return resolve_plan(job)
         if is_table(events) or isinstance(events, str | os.PathLike):
             return plan_for_data(events, *self._read_job_keys())
 

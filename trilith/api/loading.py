@@ -15,6 +15,7 @@ from trilith.api.model_keys import job_from_keys
 from trilith.base.clock import SystemClock
 from trilith.engine.storing import restore_engine
 from trilith.job.opening.checkpoint import open_checkpoint
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.spec_builder import build_spec
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ def load(
     """
     saved = saved_model.find_model(os.fspath(path), None if job is None else os.fspath(job))
     loaded = job_from_keys(saved.keys, saved.folder, os.fspath(path))
+    require_compatible(loaded.document, "trilith.load")
     if not allow_code:
         saved_model.reject_custom_code(loaded)
 

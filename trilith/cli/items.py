@@ -207,8 +207,10 @@ class _ServedJob:
         from trilith.ingest.events_service.item_records import ItemRecords
         from trilith.job import load_job
         from trilith.job.planner import resolve_job_config
+        from trilith.job.schema.compatibility import require_compatible
 
         self.job = load_job(file)
+        require_compatible(self.job.document, "items")
         self._config = resolve_job_config(self.job, follow=True)
         self.items = ItemRecords(self._config.examples)
         self.status = make_console(stderr=True).status("calling the job", spinner="line")

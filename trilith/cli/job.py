@@ -62,10 +62,12 @@ def validate(
     from trilith.job.plan import Plan
     from trilith.job.planner import resolve_job_config, resolve_plan
     from trilith.job.replica_memory import check_replica_memory
+    from trilith.job.tasks import task_of
     from trilith.ps.store.resume import ResumeSpec
 
     with exit_on_error(str(job_file), as_json=as_json):
         job = load_job(job_file)
+        data = data and task_of(job).has_model
         has_data = data and not is_awaiting_first_events(job)
         source_error = None
         try:
@@ -132,9 +134,15 @@ def schema() -> None:
       # yaml-language-server: $schema=trilith-job.schema.json
     """
     from trilith.job import job_schema
+    from trilith.job.schema.tables_alone import MODEL_JOB_KEYS
 
     schema = job_schema()
-    # A job with `bandit` needs no model.
-    required = [name for name in schema["required"] if name != "model"]
+    # A job with `bandit` needs no model, and a job of tables alone needs no source either.
+    required = [name for name in schema["required"] if name not in ("source", "model")]
+    sets_model_key = {"anyOf": [{"required": [key]} for key in MODEL_JOB_KEYS]}
     model_or_bandit = {"if": {"required": ["bandit"]}, "else": {"required": ["model"]}}
-    typer.echo(json.dumps(schema | {"required": required} | model_or_bandit, indent=2))
+    conditions = {
+        "if": {"required": ["tables"], "not": sets_model_key},
+        "else": {"required": ["source"], **model_or_bandit},
+    }
+    typer.echo(json.dumps(schema | {"required": required} | conditions, indent=2))

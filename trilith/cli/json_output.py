@@ -75,7 +75,9 @@ def _is_job_file(path: Path) -> bool:
         return bool(content)
     if not isinstance(document, dict):
         return False
-    return any(isinstance(document.get(key), dict) for key in ("source", "model", "bandit"))
+    return any(
+        isinstance(document.get(key), dict) for key in ("source", "model", "bandit", "tables")
+    )
 
 
 def _is_option(word: str) -> bool:

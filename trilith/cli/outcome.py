@@ -2,6 +2,7 @@
 
 `results` is the JSON object that tools.report.outcome.run_results() builds. Its keys depend on the job: for example,
 "rmse" marks a regression, "impressions" marks metrics of slates, and "top_k" marks metrics of retrieval.
+"steps" marks a job of tables alone, which has no metrics.
 """
 
 from __future__ import annotations
@@ -41,6 +42,16 @@ _NUMBER_METRICS = (
 def show_run_results(results: dict[str, Any], json_file: Path | None) -> None:
     """Print a run's results, and write them to `json_file` if given. Raises RunError."""
     screen = make_console()
+    if "steps" in results:
+        screen.print(_tables_outcome(results))
+    else:
+        _show_model_results(screen, results)
+
+    if json_file is not None:
+        write_json_results(json_file, json.dumps(results, indent=2, allow_nan=False))
+
+
+def _show_model_results(screen: Console, results: dict[str, Any]) -> None:
     show_recipe(screen, results["recipe"])
     for table in (outcome_table(results), *group_metric_tables(results)):
         screen.print(table)
@@ -60,9 +71,6 @@ def show_run_results(results: dict[str, Any], json_file: Path | None) -> None:
     if reason := results.get("idle_workers_reason"):
         screen.print(Text(f"Some workers were idle: {reason}."), soft_wrap=True)
 
-    if json_file is not None:
-        write_json_results(json_file, json.dumps(results, indent=2, allow_nan=False))
-
 
 def _show_likely_cause(screen: Console, quality: dict[str, Any]) -> None:
     if quality["likely_cause"] is not None:
@@ -70,14 +78,35 @@ def _show_likely_cause(screen: Console, quality: dict[str, Any]) -> None:
 
 
 def show_recipe(screen: Console, facts: dict[str, Any]) -> None:
-    screen.print(Text.assemble(("recipe\n", "bold"), format_recipe(facts)), soft_wrap=True)
+    if facts:
+        screen.print(Text.assemble(("recipe\n", "bold"), format_recipe(facts)), soft_wrap=True)
 
 
-def outcome_table(results: dict[str, Any]) -> Table:
+def _new_outcome_table(results: dict[str, Any]) -> Table:
     table = Table(title=str(results["job"]), title_justify="left", show_header=False)
     table.add_column(style="dim")
     table.add_column(justify="right")
+    return table
 
+
+def _tables_outcome(results: dict[str, Any]) -> Table:
+    table = _new_outcome_table(results)
+    table.add_row("steps", f"{results['steps']:,}")
+    table.add_row("time", formatting.format_elapsed(results["elapsed_s"]))
+    _add_row_counts(table, results)
+    if "digest" in results:
+        table.add_row("digest", results["digest"])
+    return table
+
+
+def _add_row_counts(table: Table, results: dict[str, Any]) -> None:
+    table.add_row("rows", f"{results['rows']:,}")
+    table.add_row("rows admitted", f"{results['rows_admitted']:,}")
+    table.add_row("rows expired", f"{results['rows_expired']:,}")
+
+
+def outcome_table(results: dict[str, Any]) -> Table:
+    table = _new_outcome_table(results)
     for name, value, note in format_loop_metrics(results):
         table.add_row(name, f"{value} {note}")
     for name, impressions, clicks, _ in candidate_source_rows(results):
@@ -91,9 +120,7 @@ def outcome_table(results: dict[str, Any]) -> Table:
 
     _add_quality_rows(table, results)
 
-    table.add_row("rows", f"{results['rows']:,}")
-    table.add_row("rows admitted", f"{results['rows_admitted']:,}")
-    table.add_row("rows expired", f"{results['rows_expired']:,}")
+    _add_row_counts(table, results)
     if results["state_rows"]:
         table.add_row("rows of other state", f"{results['state_rows']:,}")
         table.add_row("rows in all tables", f"{results['total_rows']:,}")

@@ -37,16 +37,13 @@ class Condition(NamedTuple):
 
 def progress_line(progress: RunProgress, width: int = formatting.LINE_COLUMNS) -> str:
     """Format the most useful fields of a run's progress that fit into `width` characters."""
-    examples = progress.examples
-    count = (
-        f"{examples:,}" if examples < _MOST_EXACT_EXAMPLES else formatting.format_compact(examples)
-    )
-    fields = [f"{progress.elapsed_s:7.1f} s", f"{count} examples"]
+    fields = [f"{progress.elapsed_s:7.1f} s", format_amount_trained(progress)]
     if (state := format_run_state(progress)) != TRAINING:
         fields.append(state.replace(CATCHING_UP, "catching up"))
     fields += [condition.flag for condition in current_conditions(progress)]
     if progress.state == TRAINING and progress.examples_per_s is not None:
-        fields.append(f"{formatting.format_compact(progress.examples_per_s)}/s")
+        unit = "" if progress.steps is None else " examples"
+        fields.append(f"{formatting.format_compact(progress.examples_per_s)}{unit}/s")
 
     # Fields at the end are dropped first, so only the two main metrics come early.
     quality = list(_quality_fields(progress))
@@ -57,6 +54,15 @@ def progress_line(progress: RunProgress, width: int = formatting.LINE_COLUMNS) -
         fields.append(f"quarantined {formatting.format_compact(quarantined)}")
     fields += [*quality[2:], *format_nonzero_counts(progress)]
     return formatting.pack_lines(fields, width)[0]
+
+
+def format_amount_trained(progress: RunProgress) -> str:
+    """Format the number of examples, or the steps of the user's own loop in a job of tables alone."""
+    if progress.steps is not None:
+        return formatting.format_count(progress.steps, "step")
+    if progress.examples < _MOST_EXACT_EXAMPLES:
+        return f"{progress.examples:,} examples"
+    return f"{formatting.format_compact(progress.examples)} examples"
 
 
 def _quality_fields(progress: RunProgress) -> Iterator[str]:

@@ -242,6 +242,8 @@ class JsonReporter:
         # Flatten the nested metrics, and leave out those that this job does not have.
         fields = asdict(progress)
         del fields["retrieval"], fields["has_labels"], fields["loop"], fields["loop_problem"]
+        if progress.steps is None:
+            del fields["steps"]
         if progress.loop:
             problem = None if progress.loop_problem is None else str(progress.loop_problem)
             fields = {**progress.loop, "loop_problem": problem, **fields}
@@ -281,10 +283,9 @@ def progress_panel(name: str, progress: RunProgress) -> RenderableType:
             cells += [label, value, ""]  # the empty cell separates the columns
         grid.add_row(*cells)
 
-    footer = [
-        f"quarantined {sum(progress.quarantined.values()):,}",
-        *format_nonzero_counts(progress),
-    ]
+    footer = format_nonzero_counts(progress)
+    if progress.steps is None:  # only a job with a model reads records
+        footer.insert(0, f"quarantined {sum(progress.quarantined.values()):,}")
     if progress.store is not None:
         footer.append(f"store {_format_store_status(progress)}")
     title = Text.assemble(
@@ -322,8 +323,12 @@ def _stream_column(progress: RunProgress) -> dict[str, str]:
 def _quality_column(progress: RunProgress) -> dict[str, str]:
     """Return the metrics of classification or regression, and then those of retrieval, if any.
 
-    A retrieval job without labels shows only metrics of retrieval, and two more of them.
+    A retrieval job without labels shows only metrics of retrieval, and two more of them. A job of tables alone
+    has no metrics, and shows the steps of its loop instead.
     """
+    if progress.steps is not None:
+        return {"steps": f"{progress.steps:,}"}
+
     quality = {
         "AUC": formatting.format_metric(progress.auc),
         "log loss": formatting.format_metric(progress.log_loss),

@@ -35,6 +35,7 @@ def stop(
     """
     with exit_on_error(job):
         name = resolve_job_name(job)
+        from trilith.cli.progress_line import format_amount_trained
         from trilith.cluster.fleet.ray.launch import job_stopper
 
         with job_stopper(name, cluster) as finish:
@@ -45,7 +46,7 @@ def stop(
             return
         progress = outcome.progress
         saved = "" if progress.saved_epoch is None else f", saved epoch {progress.saved_epoch:,}"
-        typer.echo(f"{name}: stopped after {progress.examples:,} examples{saved}", err=True)
+        typer.echo(f"{name}: stopped after {format_amount_trained(progress)}{saved}", err=True)
         if outcome.unsaved is not None:
             from trilith.cluster.errors import UnsavedError
 

@@ -111,14 +111,8 @@ def train(
 
     with exit_on_error(str(job_file)):
         check_outputs(job_file, json_file, report, predictions)
-        if max_examples == 0:
-            from trilith.job import load_job
-
-            # The option --init-from and the key init_from.url both name a store instead of files.
-            section = load_job(job_file).settings.init_from
-            imports_files = not init_from and section is not None and not section.url
-            if not imports_files:
-                raise typer.BadParameter("--max-examples 0 needs files to import in init_from")
+        if max_examples is not None:
+            _check_max_examples(job_file, max_examples, init_from)
 
         if cluster is not None:
             from trilith.cluster.fleet.ray.shipping import JobText
@@ -168,6 +162,21 @@ def train(
                 quiet=quiet,
             )
     raise typer.Exit(code)
+
+
+def _check_max_examples(job_file: Path, max_examples: int, init_from: str | None) -> None:
+    """Raise JobFileError or BadParameter if the job cannot stop after this many records."""
+    from trilith.job import load_job
+    from trilith.job.schema.compatibility import require_compatible
+
+    job = load_job(job_file)
+    require_compatible(job.document, "--max-examples")
+
+    # The option --init-from and the key init_from.url both name a store instead of files.
+    section = job.settings.init_from
+    imports_files = not init_from and section is not None and not section.url
+    if max_examples == 0 and not imports_files:
+        raise typer.BadParameter("--max-examples 0 needs files to import in init_from")
 
 
 def _train(

@@ -10,6 +10,7 @@ from trilith.base.units import format_duration, format_size
 from trilith.job.schema.operator_sections import AdminSection
 from trilith.model.features import FidFeature
 from trilith.model.features.statistic import Statistic
+from trilith.model.models.external import NO_MODEL
 from trilith.ps.admission import AdmitAfter, AdmitWithProbability
 from trilith.ps.kernels import index
 from trilith.ps.kernels.layout import row_layout
@@ -119,6 +120,8 @@ def describe_deduplication(plan: ModelSpec) -> str:
 
 def describe_model(plan: ModelSpec, model: ModelOptions) -> str:
     """Return the model type for `trilith job validate`, with a hint if another suits the features better."""
+    if not plan.task.has_model:
+        return f"none: {NO_MODEL}"
     features = plan.examples.features
     if model.has_layers or not model.by_example or features.pair_counts:
         return model.kind
@@ -211,14 +214,14 @@ def describe_cluster(plan: JobConfig) -> str:
     serve = plan.serve
     held = f", each with 1/{serve.parts} of the rows" if serve.parts > 1 else ""
     up_to = f" to {cluster.most_workers}" if cluster.most_workers > cluster.workers else ""
-    parts = [
-        f"{cluster.shards} shard(s)",
-        f"{cluster.standbys} standby(s) each",
-        f"{cluster.workers}{up_to} worker(s)",
-        f"{serve.replicas if cluster.replicas is None else cluster.replicas} replica(s){held}",
-        f"staleness {0 if plan.train.grain == 'example' else cluster.staleness}",
-    ]
-    return ", ".join(parts)
+    shards = f"{cluster.shards} shard(s), {cluster.standbys} standby(s) each"
+    replicas = (
+        f"{serve.replicas if cluster.replicas is None else cluster.replicas} replica(s){held}"
+    )
+    if not cluster.workers:
+        return f"{shards}, {replicas}"
+    staleness = 0 if plan.train.grain == "example" else cluster.staleness
+    return f"{shards}, {cluster.workers}{up_to} worker(s), {replicas}, staleness {staleness}"
 
 
 def _summarize_feature(

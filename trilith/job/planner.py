@@ -225,6 +225,8 @@ def _validate_config[AnyConfig: JobConfig](
     config: AnyConfig, job: LoadedJob, options: RunOptions, *, is_live: bool
 ) -> AnyConfig:
     """Check that the model suits its deployment and its stream."""
+    if config.store is None:
+        require_compatible(job.document, "run without a store", at=("store",))
     on_cluster = options.get("spread") is not None
     if on_cluster:
         if config.needs_local_shard:

@@ -232,7 +232,7 @@ class JobSpecBuilder:
             train=mode.apply_to(replace(self.train, metrics=metrics, known_records=known)),
             recommend=job.settings.serve.recommend,
             recipe=recipe,
-            mode=mode,
+            mode=mode if task.has_model else None,
             definition=Definition(json.dumps(model_definition(job, recipe)), str(job.code_folder)),
             make_shards=make_shards,
             builder=self,

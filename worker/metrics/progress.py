@@ -74,6 +74,7 @@ class RunProgress(TrainingCounters):
     active_workers: How many of the job's `workers` train.
     idle_workers_reason: Why the others do not.
     drifting_columns: The columns whose drift is hidden because the source shuffles its records.
+    steps: In a job of tables alone, the steps of the user's own loop that all shards have applied. Otherwise None.
     """
 
     elapsed_s: float = 0.0
@@ -118,6 +119,7 @@ class RunProgress(TrainingCounters):
     active_workers: int = 1
     idle_workers_reason: str = ""
     drifting_columns: Sequence[str] = ()
+    steps: int | None = None
 
     def __setstate__(self, state: Any) -> None:
         """Restore the progress that a job sends to a command of a later release. Missing fields get their defaults."""

@@ -10,6 +10,7 @@ from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S
 from trilith.cluster.coordinator.reports import ScaleReport
 from trilith.job.schema.operator_sections import MAX_REPLICAS, MAX_WORKERS
+from trilith.model.models.external import NO_MODEL
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator
@@ -32,6 +33,8 @@ def scale(
     job = coordinator.job
     fleet = coordinator.job.fleet
     parts = coordinator.plan.serve.parts
+    if workers is not None and not job.plan.task.has_model:
+        raise SpecError(f"{NO_MODEL}, so it has no workers; change your loop's number of ranks")
     _check_count("workers", workers, MAX_WORKERS)
     _check_count("replicas", copies, MAX_REPLICAS)
     _wait_for_autoscaler(coordinator, operation)

@@ -53,7 +53,7 @@ class Sharing:
         """Return how many workers should read these partitions, and whether they take turns."""
         limit = parallelism.worker_limit(workers)
         if not names:
-            return WorkerLimit(0, "the stream has no partitions yet"), False
+            return WorkerLimit(0, "the stream has no partitions yet" if workers else ""), False
         if workers == 1:
             return limit, False
 

@@ -10,6 +10,7 @@ from trilith.base.errors import CorruptFileError, ForeignFileError, PsError, Spe
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.publishing.removal_checks import withholding_reason
 from trilith.cluster.coordinator.publishing.trainers import TrainerMonitors
+from trilith.model.models.external import NO_MODEL
 from trilith.ps.store.records.serving_record import ServingRecord
 from trilith.serving.server.served_models import ServedModels
 
@@ -32,6 +33,8 @@ RUN_ITS_JOB = "run its job, which then goes back and skips them"
 def check_multi_model_support(job: CoordinatorContext) -> None:
     """Raise SpecError if the job's serving configuration does not support serving additional models."""
     serve = job.plan.serve
+    if not job.plan.task.has_model:
+        raise SpecError(f"{NO_MODEL}, so it serves no other model; use a job that has a model")
     if not job.fleet.replicas:
         raise SpecError("this job has no servers; start it with trilith serve")
     if serve.is_multiprocess:

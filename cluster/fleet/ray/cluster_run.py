@@ -54,12 +54,13 @@ class _PollPace:
     """Slows the polls down while a running job has no news."""
 
     def __init__(self) -> None:
-        self._examples: int | None = 0  # at the last poll, or None if the job was still starting
+        # The steps or examples at the last poll, or None if the job was still starting.
+        self._examples: int | None = 0
         self._quiet_polls = 0
 
     def record(self, poll: JobPoll) -> None:
         """Count the polls in a row that bring neither examples nor messages, once the job has started."""
-        examples = poll.progress.examples if poll.progress else None
+        examples = (poll.progress.steps or poll.progress.examples) if poll.progress else None
         is_quiet = examples is not None and examples == self._examples and not poll.said
         self._quiet_polls = self._quiet_polls + 1 if is_quiet else 0
         self._examples = examples

@@ -177,6 +177,12 @@ def check_replaceable(
     store_change = _describe_store_change(plan.store_url or "", other_stores)
     if store_change is None:
         return ReplacementCheck(needs_machines)
+    if not plan.task.has_model:
+        raise NotReplacedError(
+            job.name,
+            f"{store_change}, and a job of tables alone has no stream that shows when its replicas "
+            "can switch; restore store.url, or run trilith stop first",
+        )
 
     notify(
         WarningMessage(

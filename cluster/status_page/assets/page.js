@@ -56,7 +56,7 @@
     },
     {
       title: "Training", kind: "count", unit: " examples/s", from_zero: true, lines: [["examples_per_s", "examples/s", 2]],
-      note: (job) => `${whole(job.examples)} so far`,
+      note: (job) => (job.steps === null ? `${whole(job.examples)} so far` : `your loop has taken ${plural(job.steps, "step")}`),
     },
     {
       title: "Hit rate", kind: "metric", from_zero: true,
@@ -258,7 +258,7 @@
         wide(whole(one.epoch)), whole(one.rows), bytes(one.bytes),
         ...(standbys ? [one.standby_epoch === null ? "none" : newest - one.standby_epoch < 3 ? "up to date" : `${one.epoch - one.standby_epoch} versions behind`] : []),
       ])]));
-    found.push(table(
+    if (job.wanted.workers) found.push(table(
       [job.workers.length === 1 ? "Worker" : "Workers", "examples/s", wide("read"), wide("compute"), wide("pull, push")],
       [...Object.keys(job.absent).filter((name) => name.startsWith("worker-")).map((name) => [
         state(`${name.replace("-", " ")}, down`, "bad"), "–", wide("–"), wide("–"), wide("–"),
@@ -312,6 +312,7 @@
       const age = live.age_s === null ? "" : `, weights ${seconds(Math.round(live.age_s))} old`;
       fact("Live model", live.name, `trained by another job${age}`);
     }
+    if (job.steps !== null) fact("Steps", whole(job.steps), "of your training loop");
     fact("Rows", whole(sum("rows")), `+${short(sum("rows_admitted"))} −${short(sum("rows_expired") + sum("rows_evicted"))}`);
     if (job.event_ts_us) fact("Event time", `${day(job.event_ts_us / 1e6, true)}, ${clock(job.event_ts_us / 1e6, true, true)}`, "UTC");
     if (job.wanted.workers > 1) fact("Active workers", `${job.active_workers} of ${job.wanted.workers}`, job.idle_workers_reason);
@@ -333,7 +334,7 @@
     const unused = job.replicas.reduce((total, one) => total + one.unused_impressions, job.joined ? job.joined.discarded : 0);
     if (unused) fact("Discarded", whole(unused), "impressions of unused responses");
     const quarantined = Object.entries(job.quarantined).sort((one, other) => other[1] - one[1]);
-    fact("Quarantined", whole(quarantined.reduce((total, [, n]) => total + n, 0)), quarantined.length ? quarantined[0][0] : "");
+    if (job.steps === null) fact("Quarantined", whole(quarantined.reduce((total, [, n]) => total + n, 0)), quarantined.length ? quarantined[0][0] : "");
     if (job.unscored_impressions) fact("Not scored", whole(job.unscored_impressions), "impressions without click model inputs");
     if (job.repeated) fact("Duplicates", whole(job.repeated), "skipped");
     if (job.guard) fact("Guard", {learning: "learning its baseline", watching: "data is normal", holding: "holding back updates"}[job.guard.state]);

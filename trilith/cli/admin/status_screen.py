@@ -154,7 +154,8 @@ def _render_title(status: JobStatus) -> Text:
 
 def _render_metrics(status: JobStatus) -> RenderableType:
     """Render the job's metrics in columns that fit a small terminal."""
-    cells = [
+    cells = [] if status.steps is None else [("steps", formatting.format_number(status.steps))]
+    cells += [
         ("examples", formatting.format_number(status.examples)),
         ("rate", f"{formatting.format_number(status.examples_per_s)}/s"),
         ("event time", formatting.format_timestamp(status.event_ts_us)),

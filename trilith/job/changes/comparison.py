@@ -26,6 +26,7 @@ from trilith.model.batch import FidColumn
 from trilith.model.errors import ModelError
 from trilith.model.fids import MISSING_IDENTITY, slot_prefix
 from trilith.model.model import find_scorer
+from trilith.model.models.external import NO_MODEL
 from trilith.model.models.pytorch.changes.replay import ReplayError
 from trilith.model.pipeline import Pipeline
 from trilith.model.recent_examples import read_recent_examples
@@ -141,6 +142,8 @@ def compare_models(
     may_center: Whether the changed model may take over the mean effect of removed features, if its loss clearly rises otherwise.
     Raises StoreError, or ModelError if the job's module fails on the examples.
     """
+    if not spec.task.has_model:
+        return Comparison(obstacle=NO_MODEL)
     model = _find_pipeline(spec)
     if model is None:
         return Comparison(obstacle="a model that only counts keeps no examples")

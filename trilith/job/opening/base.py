@@ -9,6 +9,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.errors import NoStoreError
 from trilith.job.opening.runtime import resolve_store_section
 from trilith.job.recipe.defaults import Defaults
+from trilith.job.schema.compatibility import require_compatible
 from trilith.job.schema.document import url_or_path
 from trilith.job.schema.job_file import parse_job
 
@@ -59,6 +60,7 @@ def open_base_models(
     if base_job.settings.base is not None:
         job.reject(("base", "job"), f"base job {base_job.name} must not have a base itself")
 
+    require_compatible(base_job.document, "base model")
     spec = build_spec(base_job)
     store = resolve_store_section(base_job, source.store)
     if spec.examples.label.loss.name != Defaults(job).loss.name or base_job.settings.labels:

@@ -122,7 +122,7 @@ def validate_job(document: Document, environment: Mapping[str, str]) -> LoadedJo
     if root.get("bandit") is not None:
         root = {"model": {"kind": "logistic"}, **root}
     elif is_tables_alone(root):
-        root = {"model": {"kind": "logistic"}, "source": {"format": "synthetic"}, **root}
+        root = {**root, "model": {"kind": "logistic"}, "source": {"format": "synthetic"}}
     try:
         # Validate as JSON, where strict mode distinguishes strings from numbers but accepts lists for tuples.
         settings = JobSettings.model_validate_json(json.dumps(root), strict=True)

@@ -169,7 +169,8 @@ class TableSection:
         default="float32",
     )
     dim: int | None = key(
-        "Size of this table's embeddings, for the model kinds dcn and torch. If null, it is `model.dim`.",
+        "Size of this table's embeddings, for the model kinds dcn and torch. If null, it is `model.dim`. "
+        "A job of tables alone must set it.",
         64,
         ge=1,
         le=4_096,

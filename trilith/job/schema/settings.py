@@ -56,7 +56,8 @@ class JobSettings(PydanticSection):
         max_length=100,
     )
     source: SourceSection = _run_key(
-        "Source of the training data.", {"format": "csv", "path": "data/clicks.csv"}
+        "Source of the training data. A job of tables alone leaves out this key and `model`.",
+        {"format": "csv", "path": "data/clicks.csv"},
     )
     stages: StagesSection | None = _run_key(
         "Historical data to train on before switching to `source`. If null, only `source` is read.",
@@ -153,7 +154,7 @@ class JobSettings(PydanticSection):
         default=None,
     )
     model: ModelSection = _model_key(
-        "Model architecture and its settings. A job with `bandit` leaves it out.",
+        "Model architecture and its settings. A job with `bandit` leaves it out, as does a job of tables alone.",
         {"kind": "deepfm", "dim": 16},
     )
     bandit: BanditSection | None = _model_key(

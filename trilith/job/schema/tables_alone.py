@@ -12,6 +12,9 @@ if TYPE_CHECKING:
 
     from trilith.job.schema.settings import JobSettings
 
+# A job that sets any of these keys trains a model. If it has only a label, it is told which sections it has forgotten.
+MODEL_JOB_KEYS = ("source", "model", "bandit", "label", "labels")
+
 
 @dataclass(frozen=True, slots=True)
 class ExternalSource:
@@ -21,13 +24,8 @@ class ExternalSource:
 
 
 def is_tables_alone(keys: Mapping[str, Any]) -> bool:
-    """Return whether a job's keys describe tables that the user's own loop trains.
-
-    A job with a label is a model's job that has forgotten both sections, and is told so.
-    """
-    return "tables" in keys and keys.keys().isdisjoint(
-        ("source", "model", "bandit", "label", "labels")
-    )
+    """Return whether a job's keys describe tables that the user's own loop trains."""
+    return keys.get("tables") is not None and all(keys.get(key) is None for key in MODEL_JOB_KEYS)
 
 
 def with_external_loop(settings: JobSettings) -> JobSettings:
@@ -36,7 +34,7 @@ def with_external_loop(settings: JobSettings) -> JobSettings:
         "source": ExternalSource(),
         "model": ExternalModel(kind="external"),
         # The loop has cleaned its own data, so an ID such as "null" is an ordinary one.
-        "missing": settings.missing or (),
+        "missing": (),
         "train": replace(settings.train, workers=0),
         "cluster": replace(settings.cluster, workers=0),
     }

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from trilith.job.tasks.task import Keys
     from trilith.model.model import Model
     from trilith.model.stages.stage import PipelineSpec
-    from trilith.worker.metrics.diagnosis import Underperformance
+    from trilith.worker.metrics.spec import MetricsSpec
 
 
 class TablesAlone(Task):
@@ -31,6 +31,10 @@ class TablesAlone(Task):
 
     def check(self) -> None:
         settings = self.job.settings
+        if settings.admin is None:
+            problem = "your loop reaches a job of tables alone through its admin service; leave this key out"
+            self.job.reject(("admin",), problem)
+
         used = {getattr(feature, "table", None) for feature in settings.features}
         for name in sorted(used & {"default", *settings.tables}):
             if name not in settings.tables or settings.tables[name].dim is None:
@@ -67,5 +71,5 @@ class TablesAlone(Task):
     ) -> Callable[[], Model]:
         return External
 
-    def base_rate_warning(self, general: Underperformance) -> None:
-        return None
+    def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
+        return spec.without_labels()

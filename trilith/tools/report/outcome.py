@@ -30,6 +30,10 @@ _OF_LABELS = (
     "calibration",
 )
 _OF_WORKERS = ("workers", "active_workers", "idle_workers_reason")
+_OF_TABLES = (
+    *("steps", "examples", "elapsed_s", "event_ts_us"),
+    *("rows", "rows_admitted", "rows_expired", "saved_epoch"),
+)
 _ONLY_KNOWN_RECORDS = (
     "The model cannot be evaluated, because the model that it builds on had already trained on all of these "
     "records, or on later events. Train it on newer records to get a verdict."
@@ -41,6 +45,8 @@ def run_results(
 ) -> dict[str, Any]:
     """Return a run's results as JSON-compatible values, with whole-run metrics at the top level."""
     results: dict[str, Any] = {"job": name}
+    if progress.steps is not None:
+        return results | _tables_results(progress, digest)
     if metrics.earnings is not None:
         problem = diagnose_closed_loop(metrics.earnings)
         results |= metrics.earnings.metrics()
@@ -78,6 +84,12 @@ def run_results(
     if digest is not None:
         results["digest"] = digest
     return results
+
+
+def _tables_results(progress: RunProgress, digest: str | None) -> dict[str, Any]:
+    """Return the results of a job of tables alone, which has no metrics."""
+    results: dict[str, Any] = {name: getattr(progress, name) for name in _OF_TABLES}
+    return results if digest is None else results | {"digest": digest}
 
 
 def has_only_known_records(progress: RunProgress, metrics: ProgressiveMetrics) -> bool:
