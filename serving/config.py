@@ -184,7 +184,7 @@ class ServeSection:
         default=None,
     )
     max_candidates: int = key(
-        "Maximum number of candidates per request. Larger requests are rejected.",
+        "Maximum number of candidates per request, and of IDs per lookup. Larger requests are rejected.",
         2_000,
         ge=1,
         le=1_000_000,
@@ -268,6 +268,12 @@ class ServeSection:
         {"item": "article"},
         scope="model",
         default=None,
+    )
+    lookup: tuple[Text, ...] = key(
+        "Categorical, multi-valued or sequence features whose embeddings clients may read by ID (the Lookup "
+        "API). Any client that may request predictions can read them.",
+        ["item"],
+        default=(),
     )
     modules: tuple[Text, ...] = key(
         "PyTorch modules and text encoders that these servers may load for models trained by other "

@@ -1109,6 +1109,7 @@ class GetModelResponse(_message.Message):
     MAX_CANDIDATES_FIELD_NUMBER: _builtins.int
     FEATURES_FIELD_NUMBER: _builtins.int
     MODELS_FIELD_NUMBER: _builtins.int
+    LOOKUP_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name by which requests select the model."""
     staleness_s: _builtins.float
@@ -1125,6 +1126,10 @@ class GetModelResponse(_message.Message):
     def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___Arm]:
         """All models of this server, the live one first."""
 
+    @_builtins.property
+    def lookup(self) -> _containers.RepeatedCompositeFieldContainer[Global___LookupFeature]:
+        """The features that Lookup can read from this model."""
+
     def __init__(
         self,
         *,
@@ -1137,10 +1142,11 @@ class GetModelResponse(_message.Message):
         max_candidates: _builtins.int = ...,
         features: _abc.Iterable[Global___Feature] | None = ...,
         models: _abc.Iterable[Global___Arm] | None = ...,
+        lookup: _abc.Iterable[Global___LookupFeature] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["features", b"features", "max_candidates", b"max_candidates", "models", b"models", "name", b"name", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "staleness_s", b"staleness_s", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["features", b"features", "lookup", b"lookup", "max_candidates", b"max_candidates", "models", b"models", "name", b"name", "newest_event_ts_us", b"newest_event_ts_us", "ready", b"ready", "rows", b"rows", "staleness_s", b"staleness_s", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1299,3 +1305,132 @@ class Item(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Item: _TypeAlias = Item  # noqa: Y015
+
+@_typing.final
+class LookupRequest(_message.Message):
+    """Send either `ints` or `strings`. As in training, 12 and "12" are the same ID. IDs may repeat."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FEATURE_FIELD_NUMBER: _builtins.int
+    INTS_FIELD_NUMBER: _builtins.int
+    STRINGS_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    feature: _builtins.str
+    """The feature's name in the job file."""
+    model: _builtins.str
+    """The model's name, or the alias live or candidate. The default is the live model, also during an A/B test."""
+    @_builtins.property
+    def ints(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def strings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        feature: _builtins.str = ...,
+        ints: _abc.Iterable[_builtins.int] | None = ...,
+        strings: _abc.Iterable[_builtins.str] | None = ...,
+        model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feature", b"feature", "ints", b"ints", "model", b"model", "strings", b"strings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LookupRequest: _TypeAlias = LookupRequest  # noqa: Y015
+
+@_typing.final
+class LookupResponse(_message.Message):
+    """The rows of the requested IDs, in request order."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: _builtins.int
+    EMBEDDINGS_FIELD_NUMBER: _builtins.int
+    DIM_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    LINEAR_WEIGHTS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    STALENESS_S_FIELD_NUMBER: _builtins.int
+    NEWEST_EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    dim: _builtins.int
+    linear_weights: _builtins.int
+    staleness_s: _builtins.float
+    """As in PredictResponse."""
+    newest_event_ts_us: _builtins.int
+    model: _builtins.str
+    @_builtins.property
+    def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """Whether each ID has an embedding. An ID has none if it is new, not yet admitted, expired, evicted or deleted. It
+        then gets the values that training would read: its initial ones, or zeros if its feature has `admission`.
+        """
+
+    @_builtins.property
+    def embeddings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """`dim` numbers for each ID, one ID after the other."""
+
+    @_builtins.property
+    def weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """`linear_weights` numbers for each ID, one ID after the other."""
+
+    @_builtins.property
+    def version(self) -> Global___ModelVersion: ...
+    def __init__(
+        self,
+        *,
+        found: _abc.Iterable[_builtins.bool] | None = ...,
+        embeddings: _abc.Iterable[_builtins.float] | None = ...,
+        dim: _builtins.int = ...,
+        weights: _abc.Iterable[_builtins.float] | None = ...,
+        linear_weights: _builtins.int = ...,
+        version: Global___ModelVersion | None = ...,
+        staleness_s: _builtins.float = ...,
+        newest_event_ts_us: _builtins.int = ...,
+        model: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dim", b"dim", "embeddings", b"embeddings", "found", b"found", "linear_weights", b"linear_weights", "model", b"model", "newest_event_ts_us", b"newest_event_ts_us", "staleness_s", b"staleness_s", "version", b"version", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LookupResponse: _TypeAlias = LookupResponse  # noqa: Y015
+
+@_typing.final
+class LookupFeature(_message.Message):
+    """A feature that Lookup can read."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DIM_FIELD_NUMBER: _builtins.int
+    LINEAR_WEIGHTS_FIELD_NUMBER: _builtins.int
+    MAX_IDS_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    dim: _builtins.int
+    """The size of an embedding. It is 0 in a linear model."""
+    linear_weights: _builtins.int
+    """The number of linear weights of an ID. A factorization machine has one for each label, and a job of tables alone has none."""
+    max_ids: _builtins.int
+    """The most IDs of one request."""
+    table: _builtins.str
+    """The table that holds the feature's embeddings."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        dim: _builtins.int = ...,
+        linear_weights: _builtins.int = ...,
+        max_ids: _builtins.int = ...,
+        table: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dim", b"dim", "linear_weights", b"linear_weights", "max_ids", b"max_ids", "name", b"name", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LookupFeature: _TypeAlias = LookupFeature  # noqa: Y015

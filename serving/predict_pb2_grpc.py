@@ -54,6 +54,11 @@ class PredictStub:
                 request_serializer=trilith_dot_serving_dot_predict__pb2.GetItemsRequest.SerializeToString,
                 response_deserializer=trilith_dot_serving_dot_predict__pb2.GetItemsResponse.FromString,
                 _registered_method=True)
+        self.Lookup = channel.unary_unary(
+                '/trilith.serving.v1.Predict/Lookup',
+                request_serializer=trilith_dot_serving_dot_predict__pb2.LookupRequest.SerializeToString,
+                response_deserializer=trilith_dot_serving_dot_predict__pb2.LookupResponse.FromString,
+                _registered_method=True)
         self.GetModel = channel.unary_unary(
                 '/trilith.serving.v1.Predict/GetModel',
                 request_serializer=trilith_dot_serving_dot_predict__pb2.GetModelRequest.SerializeToString,
@@ -105,6 +110,14 @@ class PredictServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Lookup(self, request, context):
+        """Returns the embeddings of one feature's IDs. The job must list the feature in serve.lookup. A lookup logs no
+        impression. The status codes are those of Predict.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetModel(self, request, context):
         """Describes the served model: the features that a request may carry, and how fresh the weights are.
         """
@@ -134,6 +147,11 @@ def add_PredictServicer_to_server(servicer, server):
                     servicer.GetItems,
                     request_deserializer=trilith_dot_serving_dot_predict__pb2.GetItemsRequest.FromString,
                     response_serializer=trilith_dot_serving_dot_predict__pb2.GetItemsResponse.SerializeToString,
+            ),
+            'Lookup': grpc.unary_unary_rpc_method_handler(
+                    servicer.Lookup,
+                    request_deserializer=trilith_dot_serving_dot_predict__pb2.LookupRequest.FromString,
+                    response_serializer=trilith_dot_serving_dot_predict__pb2.LookupResponse.SerializeToString,
             ),
             'GetModel': grpc.unary_unary_rpc_method_handler(
                     servicer.GetModel,
@@ -249,6 +267,33 @@ class Predict:
             '/trilith.serving.v1.Predict/GetItems',
             trilith_dot_serving_dot_predict__pb2.GetItemsRequest.SerializeToString,
             trilith_dot_serving_dot_predict__pb2.GetItemsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Lookup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.serving.v1.Predict/Lookup',
+            trilith_dot_serving_dot_predict__pb2.LookupRequest.SerializeToString,
+            trilith_dot_serving_dot_predict__pb2.LookupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -64,6 +64,10 @@ class PredictStub:
     """
     GetItems: _grpc.UnaryUnaryMultiCallable[_predict_pb2.GetItemsRequest, _predict_pb2.GetItemsResponse]
     """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
+    Lookup: _grpc.UnaryUnaryMultiCallable[_predict_pb2.LookupRequest, _predict_pb2.LookupResponse]
+    """Returns the embeddings of one feature's IDs. The job must list the feature in serve.lookup. A lookup logs no
+    impression. The status codes are those of Predict.
+    """
     GetModel: _grpc.UnaryUnaryMultiCallable[_predict_pb2.GetModelRequest, _predict_pb2.GetModelResponse]
     """Describes the served model: the features that a request may carry, and how fresh the weights are."""
 
@@ -94,6 +98,10 @@ class PredictAsyncStub(PredictStub):
     """
     GetItems: _aio.UnaryUnaryMultiCallable[_predict_pb2.GetItemsRequest, _predict_pb2.GetItemsResponse]  # type: ignore[assignment]
     """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
+    Lookup: _aio.UnaryUnaryMultiCallable[_predict_pb2.LookupRequest, _predict_pb2.LookupResponse]  # type: ignore[assignment]
+    """Returns the embeddings of one feature's IDs. The job must list the feature in serve.lookup. A lookup logs no
+    impression. The status codes are those of Predict.
+    """
     GetModel: _aio.UnaryUnaryMultiCallable[_predict_pb2.GetModelRequest, _predict_pb2.GetModelResponse]  # type: ignore[assignment]
     """Describes the served model: the features that a request may carry, and how fresh the weights are."""
 
@@ -145,6 +153,16 @@ class PredictServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_predict_pb2.GetItemsResponse, _abc.Awaitable[_predict_pb2.GetItemsResponse]]:
         """Describes items as the live model serves them, or lists all items. The status codes are those of Recommend."""
+
+    @_abc_1.abstractmethod
+    def Lookup(
+        self,
+        request: _predict_pb2.LookupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_predict_pb2.LookupResponse, _abc.Awaitable[_predict_pb2.LookupResponse]]:
+        """Returns the embeddings of one feature's IDs. The job must list the feature in serve.lookup. A lookup logs no
+        impression. The status codes are those of Predict.
+        """
 
     @_abc_1.abstractmethod
     def GetModel(

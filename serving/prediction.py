@@ -263,7 +263,7 @@ def decode_prediction(response: pb.PredictResponse) -> Prediction:
     count = len(response.probabilities)
     return Prediction(
         probabilities=np.fromiter(response.probabilities, dtype=np.float32, count=count),
-        version=_decode_version(response.version),
+        version=decode_version(response.version),
         staleness_s=response.staleness_s,
         unknown_fids=dict(response.unknown_fids),
         request_id=response.request_id,
@@ -313,7 +313,7 @@ def decode_explanation(response: pb.ExplainResponse) -> ExplainedPrediction:
                 for contribution in response.contributions
             ),
         ),
-        version=_decode_version(response.version),
+        version=decode_version(response.version),
         staleness_s=response.staleness_s,
         unknown_fids={
             contribution.feature: contribution.unknown_fids
@@ -322,7 +322,7 @@ def decode_explanation(response: pb.ExplainResponse) -> ExplainedPrediction:
     )
 
 
-def _decode_version(message: pb.ModelVersion) -> ModelVersion:
+def decode_version(message: pb.ModelVersion) -> ModelVersion:
     return ModelVersion(
         model=message.model,
         shards=tuple(

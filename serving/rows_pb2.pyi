@@ -28,9 +28,12 @@ class ReadRowsRequest(_message.Message):
     PART_FIELD_NUMBER: _builtins.int
     PARTS_FIELD_NUMBER: _builtins.int
     TABLES_FIELD_NUMBER: _builtins.int
+    WITH_FOUND_FIELD_NUMBER: _builtins.int
     part: _builtins.int
     """The part (1 to parts) that the caller expects this server to hold, and the total number of parts."""
     parts: _builtins.int
+    with_found: _builtins.bool
+    """Whether the response must also tell which IDs have a row."""
     @_builtins.property
     def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___WantedRows]: ...
     def __init__(
@@ -39,10 +42,11 @@ class ReadRowsRequest(_message.Message):
         part: _builtins.int = ...,
         parts: _builtins.int = ...,
         tables: _abc.Iterable[Global___WantedRows] | None = ...,
+        with_found: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "parts", b"parts", "tables", b"tables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "parts", b"parts", "tables", b"tables", "with_found", b"with_found"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -56,7 +60,7 @@ class WantedRows(_message.Message):
     FIDS_FIELD_NUMBER: _builtins.int
     table: _builtins.str
     fids: _builtins.bytes
-    """Distinct feature IDs that belong to this part, as little-endian 64-bit integers."""
+    """Feature IDs that belong to this part, as little-endian 64-bit integers."""
     def __init__(
         self,
         *,
@@ -103,19 +107,23 @@ class HeldRows(_message.Message):
 
     WEIGHTS_FIELD_NUMBER: _builtins.int
     UNKNOWN_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
     weights: _builtins.bytes
     """The weights of each ID, row by row, as little-endian 32-bit floats."""
     unknown: _builtins.int
     """The number of IDs that have no row. They get the weights of an unknown ID."""
+    found: _builtins.bytes
+    """With with_found, one byte for each ID: 1 if it has a row, and otherwise 0."""
     def __init__(
         self,
         *,
         weights: _builtins.bytes = ...,
         unknown: _builtins.int = ...,
+        found: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["unknown", b"unknown", "weights", b"weights"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "unknown", b"unknown", "weights", b"weights"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from trilith.model.models.pytorch.inputs import ModuleItems as ModuleItems
     from trilith.model.models.pytorch.inputs import ModuleShapes as ModuleShapes
     from trilith.serving.client import PredictClient as PredictClient
+    from trilith.serving.embeddings import Embeddings as Embeddings
     from trilith.serving.errors import BadRequestError as BadRequestError
     from trilith.serving.errors import BusyError as BusyError
     from trilith.serving.errors import PredictError as PredictError

@@ -297,7 +297,7 @@ def _serving_metrics(heartbeats: Sequence[ReplicaHeartbeat]) -> Iterator[Metric]
 
     latency = HistogramMetricFamily(
         "trilith_serving_prediction_seconds",
-        "Latency of Predict and Recommend requests.",
+        "Latency of Predict, Recommend and Lookup requests.",
         labels=("replica",),
     )
     for labels, counts in requests:

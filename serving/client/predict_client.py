@@ -8,6 +8,7 @@ from trilith.base.rpc.tokens import ClientToken, Token
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
+from trilith.serving.embeddings import decode_embeddings, serialize_lookup
 from trilith.serving.exploration.messages import set_slate_options
 from trilith.serving.prediction import decode_explanation, decode_prediction
 from trilith.serving.recommend_messages import (
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.tls import Tls
+    from trilith.serving.embeddings import Embeddings
     from trilith.serving.exploration.policies import Explore
     from trilith.serving.prediction import ExplainedPrediction, Prediction
     from trilith.serving.recommend_messages import Item, Recommendation, Where
@@ -273,6 +275,20 @@ class PredictClient(ServiceClient):
             if not response.next_page:
                 return
             request.page = response.next_page
+
+    def lookup(
+        self, feature: str, ids: FeatureValue, *, model: str = "", timeout_s: float | None = None
+    ) -> Embeddings:
+        """Return the embeddings of a feature's IDs, and which were found. Raises the same errors as predict().
+
+        Args:
+            feature: The name of a feature that the job lists in serve.lookup.
+            ids: One ID, a list, or a one-dimensional array, with at most serve.max_candidates IDs. They are the
+                raw values, as in the job's data. An array of integers is the cheapest to send.
+            model: The model to read. The default is the live model, also during an A/B test.
+        """
+        request = serialize_lookup(feature, ids, model)
+        return decode_embeddings(self._call_with_failover("Lookup", request, timeout_s))
 
     def get_model(self, model: str = "", *, timeout_s: float | None = None) -> pb.GetModelResponse:
         """Return a description of the model that one of the servers serves. Raises PredictError."""

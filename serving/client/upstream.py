@@ -39,15 +39,15 @@ if TYPE_CHECKING:
 
 
 class Service(NamedTuple):
-    """A gRPC service to call. max_response_bytes defaults to gRPC's own response size limit."""
+    """A gRPC service to call."""
 
     descriptor: ServiceDescriptor
     stub: Callable[[grpc.Channel], Any]
-    max_response_bytes: int = 4 << 20
+    max_response_bytes: int
 
 
 def _predict_stub(channel: grpc.Channel) -> Any:
-    """Return a stub whose Predict method also accepts a serialized request."""
+    """Return a stub whose Predict method also accepts a serialized request, and whose Lookup method needs one."""
     stub: Any = pb_grpc.PredictStub(channel)
     stub.Predict = channel.unary_unary(
         f"/{PREDICT.descriptor.full_name}/Predict",
@@ -56,10 +56,14 @@ def _predict_stub(channel: grpc.Channel) -> Any:
         ),
         pb.PredictResponse.FromString,
     )
+    stub.Lookup = channel.unary_unary(
+        f"/{PREDICT.descriptor.full_name}/Lookup", None, pb.LookupResponse.FromString
+    )
     return stub
 
 
-PREDICT = Service(pb.DESCRIPTOR.services_by_name["Predict"], _predict_stub)
+# A lookup returns up to 256 MiB of floats.
+PREDICT = Service(pb.DESCRIPTOR.services_by_name["Predict"], _predict_stub, 512 << 20)
 
 _OPTIONS: tuple[tuple[str, Any], ...] = (
     # Reconnect to a recovered server within half a second.

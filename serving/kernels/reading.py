@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Int
+from trilith.base.arrays import F32, I64, U8, U16, U32, U64, Bool, Int
 from trilith.base.jit.decorators import BRIEF, gil_kernel, inlined, out_of_line
 from trilith.ps.kernels.intrinsics import (
     load,
@@ -220,6 +220,7 @@ def _read_all_rows(
     word: Int,
     fids: U64,
     out: F32,
+    found: Bool,
     homes: I64,
     entries: U64,
 ) -> Int:
@@ -286,6 +287,8 @@ def _read_all_rows(
                     if result == _OTHER or result == _CHANGED:
                         has_row = _read_row(arrays, form, rules, word, fid, clock_s, out, out_at)
                         result = _READ if has_row else _OVERDUE
+                if i < len(found):
+                    found[i] = result == _READ
                 if result != _READ:
                     absent += 1
                     write_initial_weights(form, rules, fid, out, out_at)
@@ -312,13 +315,14 @@ def read_rows(
     numbers: I64,
     fids: U64,
     out: F32,
+    found: Bool,
     homes: I64,
     entries: U64,
 ) -> Int:
     """Write each feature ID's weights to `out` (float32[n * width]), and return the number of misses.
 
-    The arguments before `fids` come from table_arguments(). Scratch: homes, int64[HOMES]; entries,
-    uint64[RING].
+    The arguments before `fids` come from table_arguments(). `found` is either empty, or bool[n] and set to whether
+    each ID has a row. Scratch: homes, int64[HOMES]; entries, uint64[RING].
     """
     arrays = RowArrays(header, index, words, floats, halves, octets)
     # `numbers` holds the five fields of RowFormat, then init_kind, leading_zeros, and the bits of init_scale and seed.
@@ -338,7 +342,7 @@ def read_rows(
     thread = release_gil_if(len(fids) > BRIEF)
     while True:
         word = load_acquire(header, INDEX)
-        missing = _read_all_rows(arrays, form, rules, word, fids, out, homes, entries)
+        missing = _read_all_rows(arrays, form, rules, word, fids, out, found, homes, entries)
         fence_acquire()
         # An index area is only cleared and refilled after this word has changed.
         if load_acquire(header, INDEX) == word:

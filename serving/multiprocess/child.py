@@ -120,6 +120,7 @@ def warm_up_model(spec: ServingProcessSpec) -> None:
         SystemClock(),
         spec.config.max_candidates,
         spec.config.max_ids,
+        lookup=spec.config.lookup,
     )
     handlers.warm_up_model()
 
@@ -138,7 +139,7 @@ class ServingChild:
         self._parent = channel.creator_pid
         start_tracing(spec.config.tracing, spec.name)
 
-        self._replica = Replica(spec.model, {}, SystemClock())
+        self._replica = Replica(spec.model, spec.tables, SystemClock())
         self._predictor = spec.predictor(self._replica)
         self._rows = AttachedRows()
         # The descriptors of the memory segments that have arrived for the next model version, by segment.

@@ -147,6 +147,12 @@ class Predictor:
             return core_uncertainty_fn(model) is not None
 
     @cached_property
+    def linear_weights(self) -> int:
+        """The number of linear weights that precede the embedding in a row."""
+        with self._borrow_pipeline() as (model, _):
+            return model.leading_zeros
+
+    @cached_property
     def default_policy(self) -> Policy:
         """The policy for requests that name none."""
         has_uncertainty = self.has_own_uncertainty or any(

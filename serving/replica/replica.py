@@ -16,6 +16,8 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from trilith.ps.block.log import payload_bytes
 from trilith.ps.dense.slices import join_weights_lazily
 from trilith.serving.errors import NotReadyError
@@ -33,7 +35,7 @@ from trilith.serving.replica.weights import ModelWeights
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.base.clock import Clock
     from trilith.model.features import FeatureSpec
     from trilith.ps.block.block import Block, Cursor
@@ -407,7 +409,7 @@ class Replica:
         for callback in ready_callbacks:
             callback()
 
-    def read(self, fids: Mapping[str, U64]) -> ModelWeights:
+    def read(self, fids: Mapping[str, U64], *, with_found: bool = False) -> ModelWeights:
         """Return the rows of the given IDs and all dense weights. Raises NotReadyError or UnknownTableError."""
         published = self._published
         if not published.ready:
@@ -416,9 +418,12 @@ class Replica:
             )
         rows: dict[str, F32] = {}
         unknown: dict[str, int] = {}
+        found: dict[str, Bool] = {}
         for table, wanted in fids.items():
-            rows[table], unknown[table] = published.shards.read(table, wanted)
-        return ModelWeights(rows, published.dense, unknown, published.version)
+            if with_found:
+                found[table] = np.empty(len(wanted), np.bool_)
+            rows[table], unknown[table] = published.shards.read(table, wanted, found.get(table))
+        return ModelWeights(rows, published.dense, unknown, published.version, found)
 
     def _publish(self, shards: ShardSet) -> list[Callable[[], None]]:
         """Atomically publish a shard set, and return the callbacks to run if the replica became ready."""

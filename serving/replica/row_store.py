@@ -34,7 +34,7 @@ from trilith.serving.replica.row_memory import RowMemory, index_lines_for_rows, 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.arrays import F32, U32, U64
+    from trilith.base.arrays import F32, U32, U64, Bool
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.spec import TableSpec
 
@@ -44,6 +44,7 @@ _LAST_SECOND = (1 << 32) - 1
 # Rebuilding takes about 20 ns per row.
 _SPARE = 0.3
 _SPARE_AFTER_BASE = 0.05
+_NO_MASK = np.empty(0, np.bool_)
 
 
 class RowStore(Protocol):
@@ -80,11 +81,12 @@ class RowStore(Protocol):
         """Remove the rows of the given feature IDs, ignoring IDs that have no row."""
         ...
 
-    def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
+    def read(self, fids: U64, out: F32 | None = None, found: Bool | None = None) -> tuple[F32, int]:
         """Return the rows of `fids` as float32[n, width], and the number of missing rows.
 
         As in training, a missing or expired row reads as its initial value, or as zeros if its feature has an
         admission policy. out: A contiguous array to write to. By default, the caller gets a new array.
+        found: A contiguous bool[n], which is set to whether each ID has a row.
         """
         ...
 
@@ -129,6 +131,11 @@ class ServingTable:
             weights_at=weights_at,
             encoding=self.encoding.code,
         )
+
+    def empty_reader(self) -> RowReader:
+        """Return a reader without rows, which gives every ID the value of a missing row."""
+        memory = RowMemory.create_private(1, self.row_format.stride)
+        return TableStore(self.spec, seed=self.seed, memory=memory)
 
     def read_rules(self) -> row_values.ReadRules:
         """Return the rules for reading missing and expired rows."""
@@ -218,13 +225,15 @@ class RowReader:
         """The number of rows written or removed so far."""
         return int(self._arrays.header[layout.WRITES])
 
-    def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
+    def read(self, fids: U64, out: F32 | None = None, found: Bool | None = None) -> tuple[F32, int]:
         # A request makes many small reads, so an array that is already in the kernel's form skips as_fids().
         if fids.dtype is not UINT64 or fids.ndim != 1 or not fids.flags.carray:
             fids = as_fids(fids)
         if out is None:
             out = np.empty((len(fids), self._form.width), np.float32)
-        missing = reading.read_rows(*self._arguments, fids, out.ravel(), *_scratch.arrays)
+        if found is None:
+            found = _NO_MASK
+        missing = reading.read_rows(*self._arguments, fids, out.ravel(), found, *_scratch.arrays)
         return out, int(missing)
 
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-    from trilith.base.arrays import F32, I64, U64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.ps.block.block import Block
     from trilith.ps.stream import Positions
     from trilith.serving.replica.row_store import StoreFactory
@@ -173,9 +173,10 @@ class ShardSet:
         )
         return replace(self, shards=emptied, interim=loaded | kept)
 
-    def read(self, table: str, fids: U64) -> tuple[F32, int]:
+    def read(self, table: str, fids: U64, found: Bool | None = None) -> tuple[F32, int]:
         """Return one table's rows for `fids` as float32[n, width], and the number of missing rows.
 
+        found: A contiguous bool[n], which is set to whether each ID has a row.
         Raises UnknownTableError, or NotReadyError if a shard is not loaded yet.
         """
         if table not in self.stores:
@@ -186,7 +187,7 @@ class ShardSet:
             # An ID belongs to the first interim shard whose end is above its bucket.
             owners = np.searchsorted(list(self.interim), fid_buckets(fids), side="right")
         elif len(self.shards) == 1 or self.owner is None:
-            return self._loaded_tables(0).readers[table].read(fids)
+            return self._loaded_tables(0).readers[table].read(fids, None, found)
         else:
             owners = self.owner(fids)
 
@@ -194,10 +195,13 @@ class ShardSet:
         missing = 0
         for shard in range(len(self.interim or self.shards)):
             indices = np.flatnonzero(owners == shard)
-            shard_rows, absent = self._loaded_tables(shard).read(table, fids[indices])
+            shard_found = None if found is None else np.empty(len(indices), np.bool_)
+            shard_rows, absent = self._loaded_tables(shard).read(table, fids[indices], shard_found)
             if rows is None:
                 rows = np.empty((len(fids), shard_rows.shape[1]), dtype=np.float32)
             rows[indices] = shard_rows
+            if found is not None:
+                found[indices] = shard_found
             missing += absent
         assert rows is not None  # noqa: S101  # there is at least one shard
         return rows, missing

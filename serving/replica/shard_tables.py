@@ -13,7 +13,7 @@ from trilith.serving.replica.evidence import evidence_table_name, is_evidence_ta
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.ps.block.block import Block, TableDelta
     from trilith.serving.replica.row_store import RowReader, RowStore, StoreFactory
 
@@ -35,9 +35,9 @@ class TableReaders:
             len(reader) for name, reader in self.readers.items() if not is_evidence_table(name)
         )
 
-    def read(self, table: str, fids: U64) -> tuple[F32, int]:
-        """Return one table's rows for `fids` as float32[n, width], and the number of missing rows."""
-        return self.readers[table].read(fids)
+    def read(self, table: str, fids: U64, found: Bool | None = None) -> tuple[F32, int]:
+        """Return one table's rows for `fids`, and the number of missing rows. See RowStore.read()."""
+        return self.readers[table].read(fids, found=found)
 
 
 class ShardTables(TableReaders):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from trilith.base.section import NO_KEYS
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.serving.replica.freshness import ModelVersion
 
 
@@ -16,12 +18,14 @@ class ModelWeights(NamedTuple):
 
     rows: float32[n, width] by table, in the order of the requested IDs. unknown: Missing row counts by table.
     dense: Immutable dense variables by name, all from one version.
+    found: bool[n] by table, whether each ID has a row. It is empty unless the read was `with_found`.
     """
 
     rows: Mapping[str, F32]
     dense: Mapping[str, F32]
     unknown: Mapping[str, int]
     version: ModelVersion
+    found: Mapping[str, Bool] = NO_KEYS
 
 
 class WeightSource(Protocol):
@@ -34,3 +38,9 @@ class WeightSource(Protocol):
     def when_ready(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the model is loaded. Retry it if it raises PartAwayError or PartBusyError."""
         ...
+
+
+class ServedWeights(WeightSource, Protocol):
+    """A server's source of weights, which can also report the IDs that have a row."""
+
+    def read(self, fids: Mapping[str, U64], *, with_found: bool = False) -> ModelWeights: ...

@@ -44,15 +44,17 @@ from trilith.serving.prediction import (
     encode_version,
 )
 from trilith.serving.recommend_hook import build_recommender, parse_context_query
+from trilith.serving.server.lookups import Lookups
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Mapping
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from prometheus_client import Counter
 
     from trilith.base.clock import Clock
     from trilith.model.batch import Batch
     from trilith.serving.config import RecommendSettings
+    from trilith.serving.embeddings import Embeddings
     from trilith.serving.predict.cell_features import RequestFeatures
     from trilith.serving.predict.inputs import InputField
     from trilith.serving.predict.predictor import Predictor
@@ -96,13 +98,14 @@ class ModelHandlers:
         lock: ComputeLock | None = None,
         recommend: RecommendSettings | None = None,
         random_share: float | None = None,
+        lookup: Sequence[str] = (),
     ) -> None:
         """Create the handlers.
 
         impressions: Logs the shown items.
         lock: A compute lock shared with the server's other models.
         recommend: The settings of retrieval.
-        random_share: See ServingConfig.
+        random_share, lookup: See ServingConfig.
         """
         self._predictor = predictor
         self._metrics = metrics
@@ -116,6 +119,8 @@ class ModelHandlers:
         self._response_writer = ResponseWriter()
         self._random_share = random_share
         self._impressions = impressions
+        max_lookup_ids = min(max_candidates, max_ids or max_candidates)
+        self._lookups = Lookups(predictor, lookup, max_lookup_ids, clock)
 
         # Concurrent threads would pass the GIL back and forth at every kernel, so running them one at a time
         # gives lower latency.
@@ -251,6 +256,7 @@ class ModelHandlers:
         once: Only check one path, because this process already has the compiled code.
         Raises the same errors as Predictor.warm_up_model().
         """
+        self._lookups.warm_up()
         predictor = self._predictor
         if not predictor.has_model:
             return
@@ -312,6 +318,10 @@ class ModelHandlers:
                 f"model {self.name!r} has no items; add serve.recommend to its job"
             )
         return self._run_with_metrics("GetItems", self.recommender.get_items, request)
+
+    def lookup(self, request: pb.LookupRequest, caller: Caller) -> Embeddings:
+        """Return the embeddings of the request's IDs."""
+        return self._run_with_metrics("Lookup", self._lookup, request, caller)
 
     def describe(self, requested: str = "") -> pb.GetModelResponse:
         """Describe the served model. If `requested` is not empty, it must name this model."""
@@ -451,6 +461,12 @@ class ModelHandlers:
             self._explain_permits.release()
         return encode_explanation(explained, request.request_id)
 
+    def _lookup(self, request: pb.LookupRequest, caller: Caller) -> Embeddings:
+        # A lookup only copies rows, so it does not queue behind predictions for the compute lock.
+        _check_caller_active(caller)
+        self._check_model(request.model)
+        return self._lookups.read(request)
+
     def _acquire_compute_lock(self, model: str, caller: Caller, lock: ComputeLock) -> None:
         """Check the requested model name, and acquire `lock`, which must be released after a normal return.
 
@@ -480,6 +496,7 @@ class ModelHandlers:
             rows=stats.rows,
             max_candidates=self._rules.max_candidates,
             features=[_feature_message(field) for field in self._rules.fields.values()],
+            lookup=self._lookups.describe(),
         )
 
     def _check_can_predict(self, requested: str) -> None:

@@ -12,8 +12,10 @@ import msgspec
 from trilith.base.rpc.http_calls import Endpoint, HttpError, HttpService, decode_json_body
 from trilith.model.loss import LOGISTIC
 from trilith.serving import predict_pb2 as pb
+from trilith.serving.embeddings import serialize_lookup
 from trilith.serving.errors import ServingError
 from trilith.serving.predict.query import check_column_count
+from trilith.serving.prediction import encode_version
 from trilith.serving.recommend_messages import (
     build_recommend_request,
     decode_items,
@@ -23,6 +25,7 @@ from trilith.serving.recommend_messages import (
 )
 from trilith.serving.server import json_messages as plain
 from trilith.serving.server.json_requests import PredictDecoder, as_mapping, copy_common_fields
+from trilith.serving.server.lookups import check_lookup_size
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -31,10 +34,12 @@ if TYPE_CHECKING:
     from trilith.base.rpc.intake import Rejected
     from trilith.base.rpc.tokens import TokenChecker
     from trilith.serving.config import ServingConfig
+    from trilith.serving.embeddings import Embeddings
     from trilith.serving.server.router import ModelRouter
 
 _RECOMMEND = msgspec.json.Decoder(plain.RecommendRequest)
 _GET_ITEMS = msgspec.json.Decoder(plain.GetItemsRequest)
+_LOOKUP = msgspec.json.Decoder(plain.LookupRequest)
 _SIMILAR = msgspec.json.Decoder(plain.SimilarRequest)
 
 
@@ -71,6 +76,15 @@ def build_http_service(
         return plain.GetItemsResponse(
             decode_items(response.items), response.ids[:], response.next_page
         )
+
+    def lookup(call: HttpCall) -> plain.LookupResponse:
+        with _counting_rejections("Lookup", rejected):
+            requested = decode_json_body(_LOOKUP, call.body)
+            # Check the size first, because converting a very long list could take seconds.
+            check_lookup_size(len(requested.ids), config.max_candidates)
+            body = serialize_lookup(requested.feature, requested.ids, requested.model)
+        result = router.lookup(pb.LookupRequest.FromString(body), call)
+        return _embeddings_json(result, as_base64=requested.base64)
 
     def describe(call: HttpCall) -> plain.ModelResponse:
         return _model_json(router.describe(call.parameters.get("model", "")))
@@ -112,6 +126,16 @@ def build_http_service(
             work=_with_http_errors(get_items),
             response=plain.GetItemsResponse,
             request=plain.GetItemsRequest,
+        ),
+        Endpoint(
+            verb="POST",
+            path="/v1/lookup",
+            method="Lookup",
+            summary="Return the embeddings of one feature's IDs. Requires serve.lookup.",
+            work=_with_http_errors(lookup),
+            response=plain.LookupResponse,
+            request=plain.LookupRequest,
+            never_waits=lambda: router.never_waits,
         ),
         Endpoint(
             verb="GET",
@@ -214,6 +238,20 @@ def _prediction_json(response: pb.PredictResponse) -> dict[str, Any]:
     }
 
 
+def _embeddings_json(result: Embeddings, *, as_base64: bool) -> plain.LookupResponse:
+    return plain.LookupResponse(
+        found=result.found.tolist(),
+        dim=result.embeddings.shape[1],
+        embeddings=[] if as_base64 else result.embeddings.tolist(),
+        embeddings_base64=result.embeddings.tobytes() if as_base64 else b"",
+        weights=result.weights.tolist() if result.weights.size else [],
+        model=result.model,
+        staleness_s=result.staleness_s,
+        newest_event_ts_us=result.version.newest_event_ts_us,
+        version=_version_json(encode_version(result.version)),
+    )
+
+
 def _version_json(version: pb.ModelVersion) -> plain.ModelVersion:
     shards = [
         plain.ShardVersion(shard.shard, shard.generation, shard.epoch, shard.event_ts_us)
@@ -238,4 +276,10 @@ def _model_json(response: pb.GetModelResponse) -> plain.ModelResponse:
             for feature in response.features
         ],
         models=[plain.Arm(model.name, model.label, model.share) for model in response.models],
+        lookup=[
+            plain.LookupFeature(
+                feature.name, feature.table, feature.dim, feature.linear_weights, feature.max_ids
+            )
+            for feature in response.lookup
+        ],
     )

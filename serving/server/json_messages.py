@@ -225,6 +225,16 @@ class Arm(Struct):
     share: Double
 
 
+class LookupFeature(Struct):
+    """A feature that /v1/lookup can read, the sizes of its rows, and the most IDs of one request."""
+
+    name: str
+    table: str
+    dim: Int64
+    linear_weights: Int64
+    max_ids: Int64
+
+
 class ModelResponse(Struct):
     """A description of the served model and its freshness."""
 
@@ -237,6 +247,7 @@ class ModelResponse(Struct):
     max_candidates: Int64
     features: list[Feature]
     models: list[Arm]
+    lookup: list[LookupFeature]
 
 
 class GetItemsRequest(Struct, forbid_unknown_fields=True):
@@ -252,3 +263,43 @@ class GetItemsResponse(Struct):
     items: list[Item]
     ids: list[str]
     next_page: str
+
+
+class LookupRequest(Struct, forbid_unknown_fields=True):
+    """A request for the embeddings of one feature's IDs. The job must list the feature in serve.lookup."""
+
+    feature: str
+    ids: list[str | Int64]
+    model: Annotated[
+        str, Meta(description="Model name, or the alias `live` (the default) or `candidate`.")
+    ] = ""
+    base64: Annotated[
+        bool, Meta(description="Whether to return `embeddings_base64`, which is much faster.")
+    ] = False
+
+
+class LookupResponse(Struct, kw_only=True, omit_defaults=True):
+    """The rows of the requested IDs, in request order."""
+
+    found: Annotated[
+        list[bool],
+        Meta(
+            description="Whether each ID has an embedding. Otherwise it gets its initial values, or "
+            "zeros if its feature has `admission`."
+        ),
+    ]
+    dim: Annotated[Int64, Meta(description="Size of an embedding.")]
+    embeddings: Annotated[list[list[Score]], Meta(description="Each ID's embedding.")] = []
+    embeddings_base64: Annotated[
+        bytes,
+        Meta(description="With `base64`, all embeddings as little-endian 32-bit floats instead."),
+    ] = b""
+    weights: Annotated[
+        list[list[Score]], Meta(description="Each ID's linear weights, if the model has any.")
+    ] = []
+    model: str
+    staleness_s: Annotated[Double, Meta(description="Age of the weights, in seconds.")]
+    newest_event_ts_us: Annotated[
+        Int64, Meta(description="Time of the newest event that the model was trained on.")
+    ]
+    version: ModelVersion

@@ -16,6 +16,7 @@ from trilith.base.rpc.tokens import TokenChecker
 from trilith.serving.errors import ServerStartError
 from trilith.serving.server.rejections import CauseNames
 from trilith.serving.server.request_counts import (
+    COUNTED_METHODS,
     DROPPED,
     LATENCY,
     LATENCY_BUCKETS_S,
@@ -97,7 +98,9 @@ class ServingMetrics:
             ("feature",),
         )
         self._rejected = counter(
-            REJECTED, "Predict and Recommend requests that were invalid, by cause.", ("cause",)
+            REJECTED,
+            "Predict, Recommend and Lookup requests that were invalid, by cause.",
+            ("cause",),
         )
         self._causes = CauseNames()
         self.answers = counter(
@@ -162,7 +165,7 @@ class ServingMetrics:
 
     def observe_invalid(self, method: str, error: BadRequestError | WrongModelError) -> None:
         """Record why a request was invalid. Its status code is recorded separately."""
-        if method in ("Predict", "Recommend"):
+        if method in COUNTED_METHODS:
             self._rejected.labels(self._causes.of(error)).inc()
 
     def observe_removed(self, features: Iterable[str]) -> None:

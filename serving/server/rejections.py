@@ -61,7 +61,7 @@ class CauseNames:
 
 @dataclass(frozen=True, slots=True)
 class RecentRejections:
-    """The Predict and Recommend requests of about the last half minute, and the rejected ones by cause."""
+    """The Predict, Recommend and Lookup requests of about the last half minute, and the rejected ones by cause."""
 
     calls: int = 0
     by_cause: Mapping[str, int] = field(default_factory=dict)

@@ -27,20 +27,22 @@ UNUSED = "trilith_serving_impressions_unused"
 DROPPED = "trilith_serving_impressions_dropped_by_reason"
 REMOVED = "trilith_serving_removed_features"
 REJECTED = "trilith_serving_rejected_requests"
+# The methods of user traffic, which the job's status counts. Only a server's own metrics have the others.
+COUNTED_METHODS = ("Predict", "Recommend", "Lookup")
 DROP_REASONS = "queue full", "write failed", "too large", "invalid"
 QUEUE_FULL, WRITE_FAILED, TOO_LARGE, INVALID = DROP_REASONS
 
 
 @dataclass(frozen=True, slots=True)
 class RequestCounts:
-    """The Predict and Recommend requests since the server started, and their impressions.
+    """The Predict, Recommend and Lookup requests since the server started, and their impressions.
 
     by_latency: Non-cumulative counts per LATENCY_BUCKETS_S bucket plus overflow, or empty if none were timed.
     total_s: The sum of the latencies.
     """
 
     by_code: Mapping[str, int] = counter(
-        "serving_predictions", "Predict and Recommend requests, by gRPC status.", by="code"
+        "serving_predictions", "Predict, Recommend and Lookup requests, by gRPC status.", by="code"
     )
     by_latency: tuple[int, ...] = ()
     total_s: float = 0.0
@@ -64,7 +66,7 @@ class RequestCounts:
     )
     rejected: Mapping[str, int] = counter(
         "serving_rejections",
-        "Predict and Recommend requests that were invalid, by cause.",
+        "Predict, Recommend and Lookup requests that were invalid, by cause.",
         by="cause",
     )
 
@@ -140,7 +142,7 @@ def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> R
         elif name == f"{REJECTED}_total":
             rejected[labels["cause"]] += int(value)
 
-        if labels.get("method") not in ("Predict", "Recommend"):
+        if labels.get("method") not in COUNTED_METHODS:
             continue
         if name == f"{REQUESTS}_total":
             by_code[labels["code"]] = by_code.get(labels["code"], 0) + int(value)

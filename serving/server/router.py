@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from trilith.model.columns.missing import MissingStrings
     from trilith.serving import predict_pb2 as pb
+    from trilith.serving.embeddings import Embeddings
     from trilith.serving.server.caller import Caller
     from trilith.serving.server.handlers import ModelHandlers
 
@@ -114,12 +115,23 @@ class ModelRouter:
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         """Explain a prediction with the model that the request names, or else with the live model."""
+        return self._named_or_live(request).explain(request, caller)
+
+    def lookup(self, request: pb.LookupRequest, caller: Caller) -> Embeddings:
+        """Read from the model that the request names, or else from the live one.
+
+        The traffic split does not apply, because the embeddings of two models cannot be compared.
+        """
+        return self._named_or_live(request).lookup(request, caller)
+
+    def _named_or_live(self, request: pb.PredictRequest | pb.LookupRequest) -> ModelHandlers:
+        """Return the model that a request names and clear that name, or else return the live model."""
         models = self._models
         named_model = models.find(request.model)
         if named_model is None:
-            return models.live.explain(request, caller)
+            return models.live
         request.model = ""
-        return named_model.explain(request, caller)
+        return named_model
 
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
         """Route a Recommend request. If the traffic split picks a model without retrieval, use the job's own."""

@@ -268,6 +268,7 @@ class PredictServer(ModelServer):
             lock=lock,
             recommend=recommend,
             random_share=self.config.random_share,
+            lookup=self.config.lookup,
         )
 
     def _on_replica_ready(self) -> None:

@@ -12,6 +12,7 @@ from trilith.base.rpc.call_threads import use_dedicated_threads
 from trilith.base.rpc.metadata import bearer_token, truncate_error
 from trilith.base.rpc.tokens import TokenChecker
 from trilith.serving import predict_pb2 as pb
+from trilith.serving.embeddings import serialize_embeddings
 from trilith.serving.errors import ServingError
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ class PredictService:
         self._router = router
 
     def register(self, server: grpc.Server) -> None:
-        """Add the service to a server before it starts. Predict uses custom decoding and encoding."""
+        """Add the service to a server before it starts. Predict and Lookup serialize their own responses."""
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Predict": grpc.unary_unary_rpc_method_handler(self.Predict, self._router.decode),
             "Explain": grpc.unary_unary_rpc_method_handler(
@@ -45,6 +46,7 @@ class PredictService:
             "GetItems": grpc.unary_unary_rpc_method_handler(
                 self.GetItems, pb.GetItemsRequest.FromString, pb.GetItemsResponse.SerializeToString
             ),
+            "Lookup": grpc.unary_unary_rpc_method_handler(self.Lookup, pb.LookupRequest.FromString),
             "GetModel": grpc.unary_unary_rpc_method_handler(
                 self.GetModel, pb.GetModelRequest.FromString, pb.GetModelResponse.SerializeToString
             ),
@@ -81,6 +83,12 @@ class PredictService:
     ) -> pb.GetItemsResponse:
         try:
             return self._router.get_items(request)
+        except ServingError as error:
+            _abort(context, error)
+
+    def Lookup(self, request: pb.LookupRequest, context: grpc.ServicerContext) -> bytes:  # noqa: N802  # gRPC calls this name
+        try:
+            return serialize_embeddings(self._router.lookup(request, context))
         except ServingError as error:
             _abort(context, error)
 

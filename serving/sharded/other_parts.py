@@ -24,7 +24,7 @@ from trilith.serving.sharded.version_rules import oldest_version
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import F32, U64, Bool
     from trilith.serving.client.service_client import InFlightCall
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
@@ -64,7 +64,7 @@ class OtherParts:
         self._cached_version: tuple[tuple[ModelVersion, ...], ModelVersion] | None = None
         self._closed = threading.Event()
 
-    def read(self, fids: Mapping[str, U64]) -> ModelWeights:
+    def read(self, fids: Mapping[str, U64], *, with_found: bool = False) -> ModelWeights:
         """Read rows from all model partitions. Raises PartAwayError or PartBusyError if one cannot respond."""
         # A route has a table's IDs grouped by partition. shard_slice(part) selects one group in `route.fids`, and
         # that group's original positions in `route.order`. Partitions count from 0 here.
@@ -81,7 +81,8 @@ class OtherParts:
                 }
                 owned = {name: wanted for name, wanted in owned.items() if wanted.size}
                 if owned:
-                    requested.append((part, client, owned, client.begin_read(owned)))
+                    begun = client.begin_read(owned, with_found=with_found)
+                    requested.append((part, client, owned, begun))
 
         if self._own_part is None:  # the local read still gives the dense weights and the widths
             local_fids = {name: route.fids[:0] for name, route in routes.items()}
@@ -90,17 +91,21 @@ class OtherParts:
                 name: route.fids[route.shard_slice(self._own_part)]
                 for name, route in routes.items()
             }
-        held = self.held.read(local_fids)
+        held = self.held.read(local_fids, with_found=with_found)
         self._check_version(held.version)
 
         # Scatter the local rows, and then each response's, to the positions of their IDs in `fids`.
         rows: dict[str, F32] = {}
+        found: dict[str, Bool] = {name: np.empty(len(fids[name]), np.bool_) for name in held.found}
         unknown = dict(held.unknown)
         for name, route in routes.items():
             local_rows = held.rows[name]
             rows[name] = np.empty((len(route.fids), local_rows.shape[1]), np.float32)
             if self._own_part is not None:
-                rows[name][route.order[route.shard_slice(self._own_part)]] = local_rows
+                positions = route.order[route.shard_slice(self._own_part)]
+                rows[name][positions] = local_rows
+                if with_found:
+                    found[name][positions] = held.found[name]
 
         versions = [held.version]
         for part, client, owned, begun in requested:
@@ -110,10 +115,9 @@ class OtherParts:
                 raise _part_error(client, error) from error
             versions.append(response.version)
             # A response lists its tables in the order of the request, each as the bytes of float32[IDs, width].
-            for name, weights, missing in zip(
-                owned, response.weights, response.unknown, strict=True
-            ):
+            for name, remote in zip(owned, response.tables, strict=True):
                 route = routes[name]
+                weights = remote.weights
                 table_rows = rows[name]
                 if len(weights) != owned[name].size * table_rows.shape[1] * table_rows.itemsize:
                     raise ServingError(
@@ -121,9 +125,12 @@ class OtherParts:
                         f"table {name!r}"
                     )
                 remote_rows = np.frombuffer(weights, "<f4").reshape(-1, table_rows.shape[1])
-                table_rows[route.order[route.shard_slice(part)]] = remote_rows
-                unknown[name] += missing
-        return ModelWeights(rows, held.dense, unknown, self._oldest_version(tuple(versions)))
+                positions = route.order[route.shard_slice(part)]
+                table_rows[positions] = remote_rows
+                if with_found:
+                    found[name][positions] = np.frombuffer(remote.found, np.bool_)
+                unknown[name] += remote.unknown
+        return ModelWeights(rows, held.dense, unknown, self._oldest_version(tuple(versions)), found)
 
     def when_ready(self, callback: Callable[[], None]) -> None:
         """Call `callback` once this replica and the servers of all other model partitions are ready."""

@@ -36,10 +36,9 @@ _MOST_VERSIONS = 64
 
 
 class PartRows(NamedTuple):
-    """A model partition's response: the float32[n, width] bytes and the missing row count of each table."""
+    """A model partition's response: the rows of each requested table, and their version."""
 
-    weights: Sequence[bytes]
-    unknown: Sequence[int]
+    tables: Sequence[pb.HeldRows]
     version: ModelVersion
 
 
@@ -74,20 +73,18 @@ class PartClient(ServiceClient):
             clock=clock,
         )
 
-    def begin_read(self, fids: Mapping[str, U64]) -> InFlightCall:
+    def begin_read(self, fids: Mapping[str, U64], *, with_found: bool = False) -> InFlightCall:
         """Start reading the given feature IDs (uint64[n] by table). Call finish_read() for the result."""
         tables = [pb.WantedRows(table=name, fids=ids.tobytes()) for name, ids in fids.items()]
-        request = pb.ReadRowsRequest(part=self.part.number, parts=self.part.of, tables=tables)
+        request = pb.ReadRowsRequest(
+            part=self.part.number, parts=self.part.of, tables=tables, with_found=with_found
+        )
         return self._start_call("Read", request)
 
     def finish_read(self, begun: InFlightCall) -> PartRows:
         """Wait for a read that begin_read() started, and return its rows. Raises PredictError."""
         response: pb.ReadRowsResponse = self._finish_call(begun)
-        return PartRows(
-            [rows.weights for rows in response.tables],
-            [rows.unknown for rows in response.tables],
-            self._decode_version(response.version),
-        )
+        return PartRows(response.tables, self._decode_version(response.version))
 
     def _validate_response(self, response: Any, server: Upstream) -> Any:
         why = self._rule.rejection_reason(self._decode_version(response.version))

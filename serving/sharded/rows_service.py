@@ -80,12 +80,14 @@ class RowsService(pb_grpc.RowsServicer):
                 )
             fids[wanted.table] = np.frombuffer(wanted.fids, "<u8")
 
-        weights = self._replica.read(fids)
+        weights = self._replica.read(fids, with_found=request.with_found)
         return pb.ReadRowsResponse(
             version=self._encode_version(weights.version),
             tables=[
                 pb.HeldRows(
-                    weights=rows.astype("<f4", copy=False).tobytes(), unknown=weights.unknown[table]
+                    weights=rows.astype("<f4", copy=False).tobytes(),
+                    unknown=weights.unknown[table],
+                    found=weights.found[table].tobytes() if request.with_found else b"",
                 )
                 for table, rows in weights.rows.items()
             ],

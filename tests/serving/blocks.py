@@ -44,7 +44,8 @@ class DictStore:
         for fid in fids.tolist():
             self.rows.pop(fid, None)
 
-    def read(self, fids: U64, out: F32 | None = None) -> tuple[F32, int]:
+    def read(self, fids: U64, out: F32 | None = None, found=None) -> tuple[F32, int]:
+        assert found is None
         if out is None:
             out = np.empty((len(fids), self.width), dtype=np.float32)
         out[:] = self.missing

@@ -21,7 +21,7 @@ from trilith.ps.store.formats.rows import bucket_ranges, rows_in_buckets
 from trilith.serving.config import ServingConfig
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.replica import Replica
-from trilith.serving.replica.row_store import TableStore
+from trilith.serving.replica.row_store import ServingTable, TableStores
 from trilith.serving.replica.served_blocks import make_block_preprocessor
 from trilith.serving.replica.shard_set import make_shard_router
 from trilith.serving.sharded.other_parts import OtherParts
@@ -53,7 +53,7 @@ class PartedModel:
         """An empty one. buckets: whose rows it holds; None: all."""
         return Replica(
             NAME,
-            {TABLE: partial(TableStore, self.table, seed=SEED)},
+            {TABLE: TableStores(ServingTable(self.table, SEED))},
             ManualClock(NOW_US + 1_000_000),
             shards=SHARDS,
             owner=make_shard_router(SHARDS),

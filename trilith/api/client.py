@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tokens import Token
     from trilith.ingest.events_service.client import Record
     from trilith.ingest.events_service.connection import EventsAddress
+    from trilith.serving.embeddings import Embeddings
     from trilith.serving.exploration.policies import Explore
     from trilith.serving.recommend_messages import Item, Recommendation, Where
     from trilith.serving.requests import FeatureValue
@@ -164,6 +165,12 @@ class Client:
             will_report=will_report,
             timeout_s=timeout_s,
         )
+
+    def lookup(
+        self, feature: str, ids: FeatureValue, *, timeout_s: float | None = None
+    ) -> Embeddings:
+        """Return the embeddings of IDs of a feature in serve.lookup. See PredictClient.lookup for details."""
+        return self._predict.lookup(feature, ids, timeout_s=timeout_s)
 
     def feedback(
         self,

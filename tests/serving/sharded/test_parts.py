@@ -188,10 +188,10 @@ def test_overloaded_serving_shard_is_reported_as_busy_and_not_unavailable(
         [held] = servers.replicas
         entered, resume, read = threading.Event(), threading.Event(), held.read
 
-        def slow(fids: Mapping[str, U64]) -> ModelWeights:
+        def slow(fids: Mapping[str, U64], **options: bool) -> ModelWeights:
             entered.set()
             assert resume.wait(DEADLINE_S)
-            return read(fids)
+            return read(fids, **options)
 
         monkeypatch.setattr(held, "read", slow)
         first = threading.Thread(target=front.read, args=({TABLE: model.fids},))

@@ -1,0 +1,148 @@
+"""Answer one model's lookups of embeddings by raw IDs (docs/design/replicas.md#lookups)."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+import pyarrow as pa
+
+from trilith.model.features.feature import ValueFeature
+from trilith.model.fids import column_fids, slot_prefix, text_identities
+from trilith.ps.deletions import is_among
+from trilith.serving import predict_pb2 as pb
+from trilith.serving.embeddings import Embeddings, serialize_lookup
+from trilith.serving.errors import BadRequestError, FeatureValueError
+from trilith.serving.replica.row_store import TableStores
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from trilith.base.arrays import U64
+    from trilith.base.clock import Clock
+    from trilith.serving.predict.predictor import Predictor
+    from trilith.serving.replica.row_store import RowReader, ServingTable
+    from trilith.serving.replica.weights import ServedWeights
+
+# The most floats in a response, whatever serve.max_candidates allows. It bounds the memory of one request.
+_MOST_FLOATS = 1 << 26
+# Integers, a few strings and many strings are hashed by different code.
+_WARM_UP_IDS = ([1], ["a"], ["a"] * 100)
+
+
+class _ReadableFeature:
+    """A feature whose embeddings clients may read."""
+
+    def __init__(
+        self, feature: ValueFeature, table: ServingTable, linear_weights: int, max_ids: int
+    ) -> None:
+        self.table = table
+        self.prefix = slot_prefix(feature.name, feature.slot)
+        self.description = pb.LookupFeature(
+            name=feature.name,
+            table=feature.table,
+            dim=table.spec.width - linear_weights,
+            linear_weights=linear_weights,
+            max_ids=min(max_ids, _MOST_FLOATS // table.spec.width),
+        )
+
+    @cached_property
+    def empty_table(self) -> RowReader:
+        return self.table.empty_reader()
+
+
+class Lookups:
+    """The thread-safe reader of the embeddings that one model's clients may look up."""
+
+    def __init__(
+        self, predictor: Predictor, listed: Sequence[str], max_ids: int, clock: Clock
+    ) -> None:
+        """Create the reader.
+
+        listed: The serving job's serve.lookup. Another job's model may lack some of these features.
+        max_ids: The most IDs of a request.
+        """
+        self._predictor = predictor
+        self._weights = cast("ServedWeights", predictor.weights)
+        self._listed = listed
+        self._clock = clock
+
+        self._features: dict[str, _ReadableFeature] = {}
+        for feature in predictor.spec.fid_features:
+            if feature.name not in listed:
+                continue
+            stores = predictor.replica.store_factories.get(feature.table)
+            if isinstance(feature, ValueFeature) and isinstance(stores, TableStores):
+                self._features[feature.name] = _ReadableFeature(
+                    feature, stores.table, predictor.linear_weights, max_ids
+                )
+
+    def describe(self) -> list[pb.LookupFeature]:
+        """Return the readable features, in the model's order."""
+        return [feature.description for feature in self._features.values()]
+
+    def warm_up(self) -> None:
+        """Load the kernels of a lookup, so that no request waits for them. Raises like read()."""
+        for name, feature in self._features.items():
+            for ids in _WARM_UP_IDS:
+                allowed = ids[: feature.description.max_ids]
+                self.read(pb.LookupRequest.FromString(serialize_lookup(name, allowed)))
+
+    def read(self, request: pb.LookupRequest) -> Embeddings:
+        """Return the embeddings of a request's IDs. Raises BadRequestError, NotReadyError or PartBusyError."""
+        feature = self._find_feature(request.feature)
+        fids = self._identify(feature, request)
+
+        table = feature.table.spec.name
+        weights = self._weights.read({table: fids}, with_found=True)
+        rows = weights.rows[table]
+        found = weights.found[table]
+
+        # The row of a deleted ID may still exist, such as on the server of another part.
+        if deleted := self._predictor.deleted:
+            is_left_over = found & is_among(fids, deleted.fids)
+            if is_left_over.any():
+                rows[is_left_over], _ = feature.empty_table.read(fids[is_left_over])
+                found[is_left_over] = False
+
+        linear_weights = feature.description.linear_weights
+        return Embeddings(
+            embeddings=rows[:, linear_weights:],
+            weights=rows[:, :linear_weights],
+            found=found,
+            version=weights.version,
+            staleness_s=weights.version.staleness_s(self._clock.now_us()),
+            model=self._predictor.name,
+        )
+
+    def _find_feature(self, name: str) -> _ReadableFeature:
+        if (feature := self._features.get(name)) is not None:
+            return feature
+
+        if name in self._listed:
+            why = f"model {self._predictor.name!r} has no embeddings of it; name a model that has"
+        else:
+            listed = ", ".join(self._listed) or "none"
+            why = f"lookups read only the features in the job's serve.lookup, which lists {listed}"
+        raise FeatureValueError(name, why)
+
+    def _identify(self, feature: _ReadableFeature, request: pb.LookupRequest) -> U64:
+        """Return the feature IDs of a request's raw IDs, by the rules of training. Raises BadRequestError."""
+        if request.ints and request.strings:
+            raise BadRequestError("the request has both ints and strings; send all IDs as strings")
+        check_lookup_size(len(request.ints) + len(request.strings), feature.description.max_ids)
+
+        missing = self._predictor.spec.missing
+        if request.ints:
+            return column_fids(feature.prefix, pa.array(np.asarray(request.ints)), missing)
+        return text_identities(request.strings[:], missing).view(np.uint64) | feature.prefix
+
+
+def check_lookup_size(ids: int, limit: int) -> None:
+    """Raise BadRequestError if a lookup has too many IDs."""
+    if ids > limit:
+        raise BadRequestError(
+            f"the lookup has {ids:,} IDs, but this server's limit is {limit:,} "
+            "(see serve.max_candidates); split it into several"
+        )
