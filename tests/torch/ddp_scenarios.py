@@ -29,7 +29,7 @@ from torch.nn.parallel.distributed import _MixedPrecision
 from torch.utils.checkpoint import checkpoint
 
 from trilith.base.errors import SpecError, TableFullError
-from trilith.torch import Embedding, EmbeddingBag, collectives
+from trilith.torch import Embedding, EmbeddingBag, EmbeddingBagCollection, collectives
 
 SCENARIOS = {}
 ON_ALL_RANKS = set()
@@ -139,6 +139,18 @@ class FrozenTable(Net):
         self.users.requires_grad_(False)
 
 
+class Collection(nn.Module):
+    def __init__(self, **options):
+        super().__init__()
+        features = {"users": 4, "tags": 4, "friends": "users", "first tag": 2}
+        self.bags = EmbeddingBagCollection(features, init_std=0.3, padding_idx="3", **options)
+        self.top = nn.Linear(14, 1)
+
+    def forward(self, batch):
+        features = {"friends": batch.users + 1, "first tag": batch.tags[:, 0], **batch._asdict()}
+        return self.top(self.bags(features).values())[:, 0]
+
+
 def create(make_model, seed):
     torch.manual_seed(seed)
     return make_model()
@@ -237,6 +249,11 @@ def load_kernels():
     train(model, SGD(model.parameters()), rank=0)
     model.load_state_dict(model.state_dict())
 
+    model = Collection()
+    for _ in range(2):
+        loss_of(model, batch_of(0, 0)).backward()
+    SGD(model.parameters()).step()
+
 
 @cases(
     sgd={},
@@ -246,6 +263,10 @@ def load_kernels():
     admission={"make_model": partial(Net, min_count=3, filter_size=1024)},
     expiry_frees_capacity={"make_model": partial(Net, ttl_steps=2, capacity_rows=12)},
     shared_table={"make_model": SharedTable},
+    collection={"make_model": Collection},
+    collection_with_admission_and_expiry={
+        "make_model": partial(Collection, min_count=2, filter_size=1024, ttl_steps=2)
+    },
     frozen_table={"make_model": FrozenTable},
     only_embeddings={"make_model": OnlyEmbeddings, "make_optimizer": partial(SGD, lr=0.05)},
     bucket_views={"gradient_as_bucket_view": True},
@@ -268,6 +289,19 @@ def ranks_may_skip_tables(group, **options):
     run = Run(group, partial(Net, ttl_steps=3), **options)
     run.train(make_batch=batch_with_skips)
     run.check()
+
+
+@on_all_ranks
+@scenario
+def gathered_values_may_grow_and_shrink(group):
+    ranks = collectives.Ranks.of(group, torch.device("cpu"))
+    # A value needs a second round if it is much larger than the largest of the previous message.
+    sizes_by_message = [(0, 5_000, 900), (5_100, 0, 0), (1, 2, 3), (0, 0, 1_020), (9_000, 9_000, 0)]
+    with mock.patch.object(dist, "all_gather", wraps=dist.all_gather) as all_gather:
+        for sizes in sizes_by_message:
+            values = [np.random.default_rng(size).bytes(size) for size in sizes]
+            assert ranks.gather(values[group.rank()], topic="test") == values
+    assert all_gather.call_count == 2 + 1 + 1 + 2 + 2
 
 
 @scenario

@@ -25,9 +25,11 @@ _NO_MISSING = MissingStrings((), ())
 
 def parse_fids(ids: Any, slot: int) -> Ids:
     """Convert IDs like parse_ids(), but to the feature IDs of a slot. Only hashed IDs and strings get a string."""
-    if isinstance(ids, Ids):
-        return ids
-    array = as_id_array(ids)
+    return ids if isinstance(ids, Ids) else array_fids(as_id_array(ids), slot)
+
+
+def array_fids(array: npt.NDArray[Any], slot: int) -> Ids:
+    """Convert the result of as_id_array() like parse_fids()."""
     values = array.reshape(-1)
     prefix = np.uint64(slot << IDENTITY_BITS)
 

@@ -365,7 +365,8 @@ class Accumulator:
 
 
 def _sort_by_key(total: GradientTotal) -> GradientTotal:
-    return total.select(np.argsort(total.keys))
+    is_sorted = (total.keys[:-1] < total.keys[1:]).all()
+    return total if is_sorted else total.select(np.argsort(total.keys))
 
 
 def _grad_to_rows(grad: torch.Tensor) -> F32:

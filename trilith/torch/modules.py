@@ -11,9 +11,12 @@ from torch.nn import functional
 
 from trilith.base.errors import SpecError
 from trilith.ps.admission import DEFAULT_REMEMBERED_FIDS
-from trilith.torch.ids import common_id_type, parse_ids
+from trilith.torch.bags import bag_bounds
+from trilith.torch.fids import parse_fids
+from trilith.torch.ids import Ids, common_id_type, parse_ids
 from trilith.torch.optimizers import build_optimizer
-from trilith.torch.storage import Settings, Storage
+from trilith.torch.remote.tables import RemoteFeature
+from trilith.torch.storage import Settings, Storage, require_local
 from trilith.torch.storage_module import StorageModule
 from trilith.torch.unsupported import UNSUPPORTED, describe_unsupported, reject_unsupported
 
@@ -23,7 +26,10 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
     from trilith.base.arrays import Bool
-    from trilith.torch.ids import Ids
+    from trilith.torch.base_storage import BaseStorage
+
+
+_DEFAULT_INIT_STD = 0.01
 
 
 class _TableModule(StorageModule):
@@ -35,14 +41,17 @@ class _TableModule(StorageModule):
     scale_grad_by_freq = False
     sparse = False
 
+    _feature: RemoteFeature | None = None  # the pickles of earlier releases lack it
+
     def __init__(
         self,
         embedding_dim: int,
         *no_size: Never,
+        table: RemoteFeature | None = None,
         padding_idx: int | str | None = None,
         optimizer: str | Mapping[str, Any] | None = None,
         lr: float | None = None,
-        init_std: float = 0.01,
+        init_std: float = _DEFAULT_INIT_STD,
         min_count: int = 1,
         filter_size: int = DEFAULT_REMEMBERED_FIDS,
         ttl_steps: int | None = None,
@@ -61,32 +70,54 @@ class _TableModule(StorageModule):
                 "embedding_dim, and the other options by keyword"
             )
         reject_unsupported(unsupported)
+        if not isinstance(table, RemoteFeature | None):
+            raise TypeError(
+                f"table is a {type(table).__name__}; pass one feature of a job, as in "
+                'table=trilith.torch.connect(store)["user"]'
+            )
         if ttl_steps is not None and ttl_s is not None:
             raise SpecError("ttl_steps and ttl_s are both set; set only one of them")
 
-        if seed is None:
-            seed = int(torch.randint(1 << 62, (), device="cpu"))
-        settings = Settings(
-            embedding_dim=_require_positive_int("embedding_dim", embedding_dim),
-            init_std=float(init_std),
-            seed=operator.index(seed),
-            min_count=_require_positive_int("min_count", min_count),
-            filter_size=_require_positive_int("filter_size", filter_size),
-            ttl_steps=_positive_int_or_none("ttl_steps", ttl_steps),
-            ttl_s=_positive_int_or_none("ttl_s", ttl_s),
-            capacity_rows=_positive_int_or_none("capacity_rows", capacity_rows),
-        )
-
         # This has the padding ID's key, with the shape (), or no key if there is no padding.
-        padding = parse_ids([] if padding_idx is None else padding_idx)
+        padding = _parse([] if padding_idx is None else padding_idx, table)
         if padding_idx is not None and padding.shape:
             raise SpecError(f"padding_idx is {padding_idx!r}; set it to a single ID")
 
-        sparse_optimizer, optimizer_lr = (
-            (None, None) if optimizer is None else build_optimizer(optimizer)
-        )
-        super().__init__(Storage(settings, sparse_optimizer, padding.id_type), device, dtype)
+        storage: BaseStorage
+        if table is None:
+            if seed is None:
+                seed = int(torch.randint(1 << 62, (), device="cpu"))
+            settings = Settings(
+                embedding_dim=_require_positive_int("embedding_dim", embedding_dim),
+                init_std=float(init_std),
+                seed=operator.index(seed),
+                min_count=_require_positive_int("min_count", min_count),
+                filter_size=_require_positive_int("filter_size", filter_size),
+                ttl_steps=_positive_int_or_none("ttl_steps", ttl_steps),
+                ttl_s=_positive_int_or_none("ttl_s", ttl_s),
+                capacity_rows=_positive_int_or_none("capacity_rows", capacity_rows),
+            )
+            sparse_optimizer, optimizer_lr = (
+                (None, None) if optimizer is None else build_optimizer(optimizer)
+            )
+            storage = Storage(settings, sparse_optimizer, padding.id_type)
+        else:
+            is_set = {
+                "init_std": init_std != _DEFAULT_INIT_STD,
+                "seed": seed is not None,
+                "min_count": min_count != 1,
+                "filter_size": filter_size != DEFAULT_REMEMBERED_FIDS,
+                "ttl_steps": ttl_steps is not None,
+                "ttl_s": ttl_s is not None,
+                "capacity_rows": capacity_rows is not None,
+            }
+            table.check_options(embedding_dim, is_set)
+            storage = table.tables.new_storage(table, optimizer)
+            optimizer_lr = storage.lr
+
+        super().__init__(storage, device, dtype)
         self.lr = optimizer_lr if lr is None else lr
+        self._feature = table
         self.sparse = sparse
         self.norm_type = norm_type
         self._padding_idx = padding_idx
@@ -134,7 +165,7 @@ class _TableModule(StorageModule):
 
     def __len__(self) -> int:
         """Return the number of IDs that have an unexpired embedding."""
-        return len(self._storage)
+        return len(require_local(self._storage, "len()"))
 
     def __bool__(self) -> bool:
         """Return True even without IDs, as other modules do."""
@@ -142,17 +173,17 @@ class _TableModule(StorageModule):
 
     def __contains__(self, one_id: int | str) -> bool:
         """Return whether an ID has an unexpired embedding."""
-        return bool(self._storage.table.contains(self._parse_input_ids(one_id).keys).item())
+        return bool(self._storage.contains(self._parse_input_ids(one_id)).item())
 
     def reset_parameters(self) -> None:
         """Remove all IDs, together with their optimizer state, their counts and the time."""
-        storage = self._storage
+        storage = require_local(self._storage, "reset_parameters()")
         storage.load(Storage(storage.settings, storage.optimizer, self._padding.id_type).state())
 
     def export(self) -> tuple[npt.NDArray[Any], torch.Tensor]:
         """Return all IDs as a sorted NumPy array, and a copy of their embeddings as a float32 CPU tensor."""
         self._accumulator.warn_if_never_stepped()
-        ids, weights = self._storage.export()
+        ids, weights = require_local(self._storage, "export()").export()
         return ids, torch.from_numpy(weights)
 
     def assign(self, ids: Any, weights: Any) -> None:
@@ -177,15 +208,19 @@ class _TableModule(StorageModule):
 
     def extra_repr(self) -> str:
         storage = self._storage
-        shown = {
+        shown: dict[str, object] = {
+            "table": None if self._feature is None else self._feature.name,
             "padding_idx": self.padding_idx,
             "optimizer": None if storage.optimizer is None else storage.optimizer.name,
             "lr": self.lr,
-            "min_count": storage.settings.min_count if storage.settings.min_count > 1 else None,
-            "ttl_steps": storage.settings.ttl_steps,
-            "ttl_s": storage.settings.ttl_s,
-            "ids": len(self),
         }
+        if isinstance(storage, Storage):
+            shown |= {
+                "min_count": storage.settings.min_count if storage.settings.min_count > 1 else None,
+                "ttl_steps": storage.settings.ttl_steps,
+                "ttl_s": storage.settings.ttl_s,
+                "ids": len(self),
+            }
         options = (f"{key}={value!r}" for key, value in shown.items() if value is not None)
         return ", ".join([str(self.embedding_dim), *options])
 
@@ -195,7 +230,7 @@ class _TableModule(StorageModule):
             raise RuntimeError(
                 "a trace would record these embeddings as constants; trace only the layers after them"
             )
-        parsed = parse_ids(ids)
+        parsed = ids if isinstance(ids, Ids) else _parse(ids, self._feature)
         known = common_id_type(self._storage.id_type, self._padding.id_type)
         id_type = common_id_type(known, parsed.id_type)
         return parsed if id_type == parsed.id_type else parsed._replace(id_type=id_type)
@@ -214,9 +249,11 @@ class Embedding(_TableModule):
     `optimizer.step()` updates the embeddings and adds the new IDs, if the optimizer has this module's
     `parameters()`. An ID without an embedding reads as its initial value, or as zeros if `min_count` is set.
     The gradient of those zeros is dropped.
-    Under `DistributedDataParallel`, every rank holds the whole table, and all ranks apply the same updates.
+    Under `DistributedDataParallel`, every rank holds the whole table, unless it is in a job.
 
     Args:
+        table: A feature from `connect()` or `connect_replicas()`, to keep the embeddings in that job. The job file
+            then replaces the options from `init_std` to `capacity_rows`.
         padding_idx: An ID that reads as zeros and is never trained.
         optimizer: A sparse optimizer, such as `"rowwise_adagrad"` or `{"kind": "ftrl", "l1": 0.1}`. By default, the
             embeddings follow the PyTorch optimizer, which must be SGD, Adagrad, Adam, AdamW or SparseAdam.
@@ -290,7 +327,7 @@ class EmbeddingBag(_TableModule):
             per_sample_weights: A factor for each ID, with the shape of `input`. It needs `mode="sum"`.
         """
         ids = self._parse_input_ids(input)
-        bounds = self._bag_bounds(ids.shape, offsets)
+        bounds = bag_bounds(ids.shape, offsets, include_last_offset=self.include_last_offset)
         kept = self._non_padding_mask(ids)
         rows = self._look_up(ids, kept, ids.keys.shape)
 
@@ -314,32 +351,12 @@ class EmbeddingBag(_TableModule):
             indices, rows, starts, mode=self.mode, per_sample_weights=weights
         )
 
-    def _bag_bounds(self, shape: tuple[int, ...], offsets: Any) -> npt.NDArray[np.int64]:
-        """Return the start of each bag in the flattened input, followed by the input's size."""
-        if len(shape) == 2 and offsets is None:
-            return np.arange(shape[0] + 1) * shape[1]
-        if len(shape) != 1 or offsets is None:
-            raise ValueError(
-                f"the input has shape {shape}; pass two dimensions without offsets, or one with offsets"
-            )
-
-        bounds = offsets.numpy(force=True) if torch.is_tensor(offsets) else np.asarray(offsets)
-        if bounds.ndim != 1 or (bounds.size and bounds.dtype.kind not in "iu"):
-            raise TypeError("offsets must be integers in one dimension")
-        bounds = bounds.astype(np.int64)
-        if not self.include_last_offset:
-            bounds = np.append(bounds, shape[0])
-
-        covers_input = bounds.size and bounds[0] == 0 and bounds[-1] == shape[0]
-        if not covers_input or (np.diff(bounds) < 0).any():
-            end = "end at" if self.include_last_offset else "not exceed"
-            raise ValueError(
-                f"offsets must start at 0, never decrease, and {end} the number of IDs, {shape[0]}"
-            )
-        return bounds
-
     def extra_repr(self) -> str:
         return f"{super().extra_repr()}, mode={self.mode!r}"
+
+
+def _parse(ids: Any, feature: RemoteFeature | None) -> Ids:
+    return parse_ids(ids) if feature is None else parse_fids(ids, feature.slot)
 
 
 def _positive_int_or_none(name: str, value: int | None) -> int | None:

@@ -9,7 +9,6 @@ All ranks decide from the same gathered values. An error is therefore raised on 
 from __future__ import annotations
 
 import functools
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -18,17 +17,18 @@ from xxhash import xxh3_64
 from trilith.base.errors import SpecError
 from trilith.torch import hinted
 from trilith.torch.ids import common_id_type
-from trilith.torch.optimizers import optimizer_settings
 from trilith.torch.stand_ins import valid_total
+from trilith.torch.storage import Storage
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from trilith.base.errors import TrilithError
+    from trilith.torch.base_storage import BaseStorage, Version
     from trilith.torch.collectives import Ranks
     from trilith.torch.gradients import Accumulator, PartialGradient
     from trilith.torch.handle import Handle
     from trilith.torch.ids import IdType
-    from trilith.torch.storage import Storage, Version
 
     # The handles of a model's tables, by the names of their modules.
     Tables = Mapping[str, Handle]
@@ -42,6 +42,7 @@ class _Report(NamedTuple):
     time_s: int | None  # the latest time of the gradient's lookups, if they had one
     last_step: dict[str, Any]  # the number of steps, and the optimizer settings of the latest
     was_edited: bool  # see Storage.was_edited
+    failure: TrilithError | None  # see BaseStorage.take_failure()
 
 
 def copy_from_first_rank(tables: Tables, ranks: Ranks) -> None:
@@ -49,52 +50,44 @@ def copy_from_first_rank(tables: Tables, ranks: Ranks) -> None:
     _check_same_options(tables, ranks)
 
     for handle in tables.values():
-        storage = handle.table_gradient.storage
-        state = ranks.broadcast(storage.state() if ranks.is_first else {})
-        if not ranks.is_first:
-            # replicate() copies the tables in the first forward pass, whose time may be set already.
-            batch_s = None if storage.event_clock is None else storage.event_clock.batch_s
-            storage.load(state)
-            if storage.event_clock is not None:
-                storage.event_clock.batch_s = batch_s
-        # load() may keep this rank's own learning rate.
-        storage.lr, storage.first_lr = ranks.gather((storage.lr, storage.first_lr))[0]
-        storage.was_edited = False
+        handle.table_gradient.storage.copy_from_first_rank(ranks)
 
 
 def average_gradients(tables: Tables, ranks: Ranks) -> None:
     """Give each table the mean of the ranks' gradients. Raises SpecError if the ranks' tables differ."""
-    reports_by_rank = ranks.gather([_report(handle.table_gradient) for handle in tables.values()])
+    reports_by_rank = ranks.gather(
+        [_report(handle.table_gradient) for handle in tables.values()], topic="gradients"
+    )
 
     for index, (name, handle) in enumerate(tables.items()):
         reports = [rank_reports[index] for rank_reports in reports_by_rank]
         storage = handle.table_gradient.storage
         _check_same_steps(name, reports)
+        for report in reports:
+            if report.failure is not None:
+                raise report.failure
         storage.id_type = functools.reduce(common_id_type, [report.id_type for report in reports])
-        if any(report.was_edited for report in reports):
+        if isinstance(storage, Storage) and any(report.was_edited for report in reports):
             _check_same_contents(name, storage, ranks)
 
         gradients = [report.gradient for report in reports if report.gradient is not None]
         strings = {key: text for gradient in gradients for key, text in gradient.strings.items()}
         version = handle.table_gradient.advance_to(_latest_time(reports))
-        mean = _mean(storage, version, gradients, len(reports)) if gradients else None
+        mean = _mean(storage, version, reports) if gradients else None
         handle.table_gradient.replace_local_gradient(mean, strings, handle.device)
 
 
 def _report(accumulator: Accumulator) -> _Report:
     storage = accumulator.storage
     gradient = accumulator.local_gradient()
-    last_step = {
-        "steps": storage.steps,
-        **optimizer_settings(storage.table.spec.optimizer),
-        "the list of other optimizers": storage.describe_spares(),
-    }
+    last_step = storage.describe_steps()
     return _Report(
         gradient=gradient,
         id_type=storage.id_type,
         time_s=accumulator.time_s,
         last_step=last_step,
-        was_edited=storage.was_edited,
+        was_edited=isinstance(storage, Storage) and storage.was_edited,
+        failure=storage.take_failure(),
     )
 
 
@@ -103,25 +96,25 @@ def _latest_time(reports: Sequence[_Report]) -> int | None:
 
 
 def _mean(
-    storage: Storage, version: Version, gradients: Sequence[PartialGradient], rank_count: int
+    storage: BaseStorage, version: Version, reports: Sequence[_Report]
 ) -> hinted.GradientTotal:
     """Average the gradients, and sum the occurrences. Every rank adds in the same order, so all get the same bits."""
-    keys = np.concatenate([gradient.keys for gradient in gradients])
-    grads = np.concatenate([gradient.grads for gradient in gradients])
-    counts = np.concatenate([gradient.counts for gradient in gradients])
-    had_row = np.concatenate([gradient.has_row for gradient in gradients])
-    grads /= np.float32(rank_count)
-
-    # A rank with an earlier time may have read a row that has expired by the time of the step.
-    total = hinted.GradientTotal(keys, np.where(had_row, 0, -1), grads, counts)
-    total = hinted.add_gradient_totals(valid_total(total, storage, version))
+    time_s = _latest_time(reports)
+    totals = []
+    for report in reports:
+        if report.gradient is None:
+            continue
+        keys, grads, counts, had_row, _ = report.gradient
+        total = hinted.GradientTotal(keys, had_row.astype(np.int64) - 1, grads, counts)
+        # A rank with an earlier time may have read a row that has expired by the time of the step.
+        totals.append(total if report.time_s == time_s else valid_total(total, storage, version))
 
     # A key can be in another row on each rank, so hints are never sent.
-    return storage.with_own_hints(total, version)
+    return storage.with_own_hints(hinted.merge_totals(totals, 1 / len(reports)), version)
 
 
 def _check_same_options(tables: Tables, ranks: Ranks) -> None:
-    options = {name: _options(handle.table_gradient.storage) for name, handle in tables.items()}
+    options = {name: handle.table_gradient.storage.options() for name, handle in tables.items()}
     options_by_rank = ranks.gather(options)
 
     names_by_rank = [{"the list of embeddings": list(options)} for options in options_by_rank]
@@ -134,13 +127,6 @@ def _check_same_options(tables: Tables, ranks: Ranks) -> None:
                 f"the embedding {name!r} differs between the ranks: {difference}; create it with "
                 "the same options on every rank"
             )
-
-
-def _options(storage: Storage) -> dict[str, Any]:
-    """Return the options of a module that Storage.load() does not replace."""
-    options = asdict(storage.settings)
-    del options["seed"], options["init_std"]
-    return options | {"optimizer": storage.optimizer}
 
 
 def _check_same_steps(name: str, reports: Sequence[_Report]) -> None:
