@@ -117,6 +117,7 @@ class ShardActor:
     inspect_fid = _make_forwarding_method(ShardServer.inspect_fid)
     inspect_slot = _make_forwarding_method(ShardServer.inspect_slot)
     expire = _make_forwarding_method(ShardServer.expire)
+    fence_loop = _make_forwarding_method(ShardServer.fence_loop)
     forget = _make_forwarding_method(ShardServer.forget)
     remove = _make_forwarding_method(ShardServer.remove)
     read_rows = _make_forwarding_method(ShardServer.read_rows)

@@ -485,6 +485,12 @@ def _policy_arrays(slots: Mapping[int, Admission]) -> tuple[U8, F64]:
     return slot_policy, np.array(list(policy_numbers), dtype=np.float64).reshape(-1)
 
 
+def admits_all(policy: Admission) -> bool:
+    """Return whether a policy gives every ID a row at its first occurrence."""
+    kind, _ = _encode_policy(policy)
+    return kind == admit.ADMIT_ALL
+
+
 def _encode_policy(policy: Admission) -> tuple[int, float]:
     """Encode a policy for the kernel. A policy that always admits becomes ADMIT_ALL."""
     if isinstance(policy, AdmitAfter) and policy.occurrences > 1:

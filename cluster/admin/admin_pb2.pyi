@@ -2399,3 +2399,474 @@ class PromoteModel(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PromoteModel: _TypeAlias = PromoteModel  # noqa: Y015
+
+@_typing.final
+class LoopPosition(_message.Message):
+    """The messages of a training loop outside the job.
+
+    A state of the tables. A new history begins with each writer and each rollback.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HISTORY_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    history: _builtins.int
+    step: _builtins.int
+    def __init__(
+        self,
+        *,
+        history: _builtins.int = ...,
+        step: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoopPosition: _TypeAlias = LoopPosition  # noqa: Y015
+
+@_typing.final
+class DescribeTablesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeTablesRequest: _TypeAlias = DescribeTablesRequest  # noqa: Y015
+
+@_typing.final
+class TablesSchema(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FEATURES_FIELD_NUMBER: _builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def features(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeatureInfo]: ...
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableInfo]: ...
+    def __init__(
+        self,
+        *,
+        features: _abc.Iterable[Global___FeatureInfo] | None = ...,
+        tables: _abc.Iterable[Global___TableInfo] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["features", b"features", "tables", b"tables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TablesSchema: _TypeAlias = TablesSchema  # noqa: Y015
+
+@_typing.final
+class FeatureInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SLOT_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    TTL_S_FIELD_NUMBER: _builtins.int
+    IS_FILTERED_FIELD_NUMBER: _builtins.int
+    KEEPS_NAMES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    slot: _builtins.int
+    table: _builtins.str
+    ttl_s: _builtins.int
+    is_filtered: _builtins.bool
+    """Whether an ID must be admitted before it gets a row."""
+    keeps_names: _builtins.bool
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        slot: _builtins.int = ...,
+        table: _builtins.str = ...,
+        ttl_s: _builtins.int | None = ...,
+        is_filtered: _builtins.bool = ...,
+        keeps_names: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_ttl_s", b"_ttl_s", "ttl_s", b"ttl_s"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ttl_s", b"_ttl_s", "is_filtered", b"is_filtered", "keeps_names", b"keeps_names", "name", b"name", "slot", b"slot", "table", b"table", "ttl_s", b"ttl_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__ttl_s: _TypeAlias = _typing.Literal["ttl_s"]  # noqa: Y015
+    _WhichOneofArgType__ttl_s: _TypeAlias = _typing.Literal["_ttl_s", b"_ttl_s"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__ttl_s) -> _WhichOneofReturnType__ttl_s | None: ...
+
+Global___FeatureInfo: _TypeAlias = FeatureInfo  # noqa: Y015
+
+@_typing.final
+class TableInfo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DIM_FIELD_NUMBER: _builtins.int
+    OPTIMIZER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    dim: _builtins.int
+    @_builtins.property
+    def optimizer(self) -> Global___TableOptimizer: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        dim: _builtins.int = ...,
+        optimizer: Global___TableOptimizer | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["optimizer", b"optimizer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dim", b"dim", "name", b"name", "optimizer", b"optimizer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TableInfo: _TypeAlias = TableInfo  # noqa: Y015
+
+@_typing.final
+class TableOptimizer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    SETTINGS_JSON_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    settings_json: _builtins.str
+    """The optimizer's other keys in the job file, as a JSON object."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        settings_json: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "settings_json", b"settings_json"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TableOptimizer: _TypeAlias = TableOptimizer  # noqa: Y015
+
+@_typing.final
+class LoopHeartbeatRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WRITER_FIELD_NUMBER: _builtins.int
+    IS_LEAVING_FIELD_NUMBER: _builtins.int
+    writer: _builtins.str
+    """The ID with which the caller has taken over the tables. It is empty for a reader."""
+    is_leaving: _builtins.bool
+    """Whether the writer will send no further step."""
+    def __init__(
+        self,
+        *,
+        writer: _builtins.str = ...,
+        is_leaving: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_leaving", b"is_leaving", "writer", b"writer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LoopHeartbeatRequest: _TypeAlias = LoopHeartbeatRequest  # noqa: Y015
+
+@_typing.final
+class LoopState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HISTORY_FIELD_NUMBER: _builtins.int
+    ROUTING_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    IS_HELD_FIELD_NUMBER: _builtins.int
+    IS_PAUSED_FIELD_NUMBER: _builtins.int
+    HAS_WRITER_FIELD_NUMBER: _builtins.int
+    SAFE_STEP_FIELD_NUMBER: _builtins.int
+    history: _builtins.int
+    token: _builtins.int
+    """The fencing token for steps. It is absent unless the caller is the writer, and may send them now."""
+    is_held: _builtins.bool
+    """Whether an operation has stopped the loop, and whether the writer must begin no new step."""
+    is_paused: _builtins.bool
+    has_writer: _builtins.bool
+    safe_step: _builtins.int
+    """The steps that a standby or a checkpoint has. It is absent if the job has no standbys."""
+    @_builtins.property
+    def routing(self) -> Global___Routing: ...
+    @_builtins.property
+    def access(self) -> Global___ShardAccess: ...
+    def __init__(
+        self,
+        *,
+        history: _builtins.int = ...,
+        routing: Global___Routing | None = ...,
+        access: Global___ShardAccess | None = ...,
+        token: _builtins.int | None = ...,
+        is_held: _builtins.bool = ...,
+        is_paused: _builtins.bool = ...,
+        has_writer: _builtins.bool = ...,
+        safe_step: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_safe_step", b"_safe_step", "_token", b"_token", "access", b"access", "routing", b"routing", "safe_step", b"safe_step", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_safe_step", b"_safe_step", "_token", b"_token", "access", b"access", "has_writer", b"has_writer", "history", b"history", "is_held", b"is_held", "is_paused", b"is_paused", "routing", b"routing", "safe_step", b"safe_step", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__safe_step: _TypeAlias = _typing.Literal["safe_step"]  # noqa: Y015
+    _WhichOneofArgType__safe_step: _TypeAlias = _typing.Literal["_safe_step", b"_safe_step"]  # noqa: Y015
+    _WhichOneofReturnType__token: _TypeAlias = _typing.Literal["token"]  # noqa: Y015
+    _WhichOneofArgType__token: _TypeAlias = _typing.Literal["_token", b"_token"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__safe_step) -> _WhichOneofReturnType__safe_step | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__token) -> _WhichOneofReturnType__token | None: ...
+
+Global___LoopState: _TypeAlias = LoopState  # noqa: Y015
+
+@_typing.final
+class Routing(_message.Message):
+    """The leader of each shard. A table replaces any with a lower term, or with the same term and fewer changes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TERM_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    LEADERS_FIELD_NUMBER: _builtins.int
+    term: _builtins.int
+    changes: _builtins.int
+    @_builtins.property
+    def leaders(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardLeader]: ...
+    def __init__(
+        self,
+        *,
+        term: _builtins.int = ...,
+        changes: _builtins.int = ...,
+        leaders: _abc.Iterable[Global___ShardLeader] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "leaders", b"leaders", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Routing: _TypeAlias = Routing  # noqa: Y015
+
+@_typing.final
+class ShardLeader(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    """It is empty while the leader is being replaced."""
+    generation: _builtins.int
+    def __init__(
+        self,
+        *,
+        address: _builtins.str = ...,
+        generation: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "generation", b"generation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardLeader: _TypeAlias = ShardLeader  # noqa: Y015
+
+@_typing.final
+class ShardAccess(_message.Message):
+    """The credentials of the shards. The PEM fields are empty if their connections are not encrypted."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOKEN_FIELD_NUMBER: _builtins.int
+    CERT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    CA_FIELD_NUMBER: _builtins.int
+    SERVER_NAME_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
+    cert: _builtins.bytes
+    key: _builtins.bytes
+    ca: _builtins.bytes
+    server_name: _builtins.str
+    def __init__(
+        self,
+        *,
+        token: _builtins.str = ...,
+        cert: _builtins.bytes = ...,
+        key: _builtins.bytes = ...,
+        ca: _builtins.bytes = ...,
+        server_name: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "cert", b"cert", "key", b"key", "server_name", b"server_name", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShardAccess: _TypeAlias = ShardAccess  # noqa: Y015
+
+@_typing.final
+class MakeStepsSafeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    def __init__(
+        self,
+        *,
+        step: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MakeStepsSafeRequest: _TypeAlias = MakeStepsSafeRequest  # noqa: Y015
+
+@_typing.final
+class MakeStepsSafeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MakeStepsSafeResponse: _TypeAlias = MakeStepsSafeResponse  # noqa: Y015
+
+@_typing.final
+class TakeOverTablesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WRITER_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
+    writer: _builtins.str
+    """A random ID."""
+    continues: _builtins.bool
+    """Accept any position instead."""
+    @_builtins.property
+    def expected(self) -> Global___LoopPosition:
+        """The position that the tables must be at. If it is absent, they must be untrained."""
+
+    def __init__(
+        self,
+        *,
+        writer: _builtins.str = ...,
+        expected: Global___LoopPosition | None = ...,
+        continues: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["continues", b"continues", "expected", b"expected", "writer", b"writer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TakeOverTablesRequest: _TypeAlias = TakeOverTablesRequest  # noqa: Y015
+
+@_typing.final
+class WriterStart(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    event_ts_us: _builtins.int
+    @_builtins.property
+    def position(self) -> Global___LoopPosition: ...
+    def __init__(
+        self,
+        *,
+        position: Global___LoopPosition | None = ...,
+        event_ts_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_ts_us", b"event_ts_us", "position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriterStart: _TypeAlias = WriterStart  # noqa: Y015
+
+@_typing.final
+class MarkTablesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def position(self) -> Global___LoopPosition:
+        """The position that the tables must be at, if any."""
+
+    def __init__(
+        self,
+        *,
+        position: Global___LoopPosition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MarkTablesRequest: _TypeAlias = MarkTablesRequest  # noqa: Y015
+
+@_typing.final
+class MarkTablesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MARK_FIELD_NUMBER: _builtins.int
+    mark: _builtins.str
+    def __init__(
+        self,
+        *,
+        mark: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MarkTablesResponse: _TypeAlias = MarkTablesResponse  # noqa: Y015
+
+@_typing.final
+class RestoreMarkRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MARK_FIELD_NUMBER: _builtins.int
+    WRITER_FIELD_NUMBER: _builtins.int
+    READ_ONLY_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    mark: _builtins.str
+    writer: _builtins.str
+    """The caller's ID, if it is the writer."""
+    read_only: _builtins.bool
+    """Fail instead of rolling back."""
+    force: _builtins.bool
+    """Roll back even if another writer is running."""
+    def __init__(
+        self,
+        *,
+        mark: _builtins.str = ...,
+        writer: _builtins.str = ...,
+        read_only: _builtins.bool = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "mark", b"mark", "read_only", b"read_only", "writer", b"writer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreMarkRequest: _TypeAlias = RestoreMarkRequest  # noqa: Y015

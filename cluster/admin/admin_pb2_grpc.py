@@ -140,6 +140,36 @@ class AdminStub:
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ServeModelsRequest.SerializeToString,
                 response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.Models.FromString,
                 _registered_method=True)
+        self.DescribeTables = channel.unary_unary(
+                '/trilith.admin.v1.Admin/DescribeTables',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.DescribeTablesRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.TablesSchema.FromString,
+                _registered_method=True)
+        self.LoopHeartbeat = channel.unary_unary(
+                '/trilith.admin.v1.Admin/LoopHeartbeat',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopHeartbeatRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopState.FromString,
+                _registered_method=True)
+        self.MakeStepsSafe = channel.unary_unary(
+                '/trilith.admin.v1.Admin/MakeStepsSafe',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MakeStepsSafeRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MakeStepsSafeResponse.FromString,
+                _registered_method=True)
+        self.TakeOverTables = channel.unary_unary(
+                '/trilith.admin.v1.Admin/TakeOverTables',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.TakeOverTablesRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.WriterStart.FromString,
+                _registered_method=True)
+        self.MarkTables = channel.unary_unary(
+                '/trilith.admin.v1.Admin/MarkTables',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesResponse.FromString,
+                _registered_method=True)
+        self.RestoreMark = channel.unary_unary(
+                '/trilith.admin.v1.Admin/RestoreMark',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.RestoreMarkRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopPosition.FromString,
+                _registered_method=True)
 
 
 class AdminServicer:
@@ -287,6 +317,50 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def DescribeTables(self, request, context):
+        """The calls below serve a training loop outside a job of tables alone. All are idempotent.
+
+        List the features and their tables.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def LoopHeartbeat(self, request, context):
+        """Return the shards' addresses and credentials, and give the writer its fencing token.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MakeStepsSafe(self, request, context):
+        """Copy the leaders' steps to their standbys, or else to the store.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def TakeOverTables(self, request, context):
+        """Become the only writer of the tables, and fence the previous one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def MarkTables(self, request, context):
+        """Return the name of the snapshot of the current step, after creating it if there is none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreMark(self, request, context):
+        """Roll the tables back to a mark, unless they are there.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -379,6 +453,36 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.ServeModels,
                     request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.ServeModelsRequest.FromString,
                     response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.Models.SerializeToString,
+            ),
+            'DescribeTables': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeTables,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.DescribeTablesRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.TablesSchema.SerializeToString,
+            ),
+            'LoopHeartbeat': grpc.unary_unary_rpc_method_handler(
+                    servicer.LoopHeartbeat,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopHeartbeatRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopState.SerializeToString,
+            ),
+            'MakeStepsSafe': grpc.unary_unary_rpc_method_handler(
+                    servicer.MakeStepsSafe,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MakeStepsSafeRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MakeStepsSafeResponse.SerializeToString,
+            ),
+            'TakeOverTables': grpc.unary_unary_rpc_method_handler(
+                    servicer.TakeOverTables,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.TakeOverTablesRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.WriterStart.SerializeToString,
+            ),
+            'MarkTables': grpc.unary_unary_rpc_method_handler(
+                    servicer.MarkTables,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesResponse.SerializeToString,
+            ),
+            'RestoreMark': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreMark,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.RestoreMarkRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopPosition.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -883,6 +987,168 @@ class Admin:
             '/trilith.admin.v1.Admin/ServeModels',
             trilith_dot_cluster_dot_admin_dot_admin__pb2.ServeModelsRequest.SerializeToString,
             trilith_dot_cluster_dot_admin_dot_admin__pb2.Models.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeTables(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/DescribeTables',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.DescribeTablesRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.TablesSchema.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LoopHeartbeat(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/LoopHeartbeat',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopHeartbeatRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopState.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MakeStepsSafe(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/MakeStepsSafe',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.MakeStepsSafeRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.MakeStepsSafeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def TakeOverTables(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/TakeOverTables',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.TakeOverTablesRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.WriterStart.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def MarkTables(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/MarkTables',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreMark(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/RestoreMark',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.RestoreMarkRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.LoopPosition.FromString,
             options,
             channel_credentials,
             insecure,

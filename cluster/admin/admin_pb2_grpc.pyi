@@ -93,6 +93,21 @@ class AdminStub:
     """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged."""
     ServeModels: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ServeModelsRequest, _admin_pb2.Models]
     """Apply an optional change to the served models, and list them with the live model first."""
+    DescribeTables: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DescribeTablesRequest, _admin_pb2.TablesSchema]
+    """The calls below serve a training loop outside a job of tables alone. All are idempotent.
+
+    List the features and their tables.
+    """
+    LoopHeartbeat: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LoopHeartbeatRequest, _admin_pb2.LoopState]
+    """Return the shards' addresses and credentials, and give the writer its fencing token."""
+    MakeStepsSafe: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MakeStepsSafeRequest, _admin_pb2.MakeStepsSafeResponse]
+    """Copy the leaders' steps to their standbys, or else to the store."""
+    TakeOverTables: _grpc.UnaryUnaryMultiCallable[_admin_pb2.TakeOverTablesRequest, _admin_pb2.WriterStart]
+    """Become the only writer of the tables, and fence the previous one."""
+    MarkTables: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MarkTablesRequest, _admin_pb2.MarkTablesResponse]
+    """Return the name of the snapshot of the current step, after creating it if there is none."""
+    RestoreMark: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreMarkRequest, _admin_pb2.LoopPosition]
+    """Roll the tables back to a mark, unless they are there."""
 
 @_typing.type_check_only
 class AdminAsyncStub(AdminStub):
@@ -151,6 +166,21 @@ class AdminAsyncStub(AdminStub):
     """Cancel an operation that is still waiting. Returns once it has ended, with the job unchanged."""
     ServeModels: _aio.UnaryUnaryMultiCallable[_admin_pb2.ServeModelsRequest, _admin_pb2.Models]  # type: ignore[assignment]
     """Apply an optional change to the served models, and list them with the live model first."""
+    DescribeTables: _aio.UnaryUnaryMultiCallable[_admin_pb2.DescribeTablesRequest, _admin_pb2.TablesSchema]  # type: ignore[assignment]
+    """The calls below serve a training loop outside a job of tables alone. All are idempotent.
+
+    List the features and their tables.
+    """
+    LoopHeartbeat: _aio.UnaryUnaryMultiCallable[_admin_pb2.LoopHeartbeatRequest, _admin_pb2.LoopState]  # type: ignore[assignment]
+    """Return the shards' addresses and credentials, and give the writer its fencing token."""
+    MakeStepsSafe: _aio.UnaryUnaryMultiCallable[_admin_pb2.MakeStepsSafeRequest, _admin_pb2.MakeStepsSafeResponse]  # type: ignore[assignment]
+    """Copy the leaders' steps to their standbys, or else to the store."""
+    TakeOverTables: _aio.UnaryUnaryMultiCallable[_admin_pb2.TakeOverTablesRequest, _admin_pb2.WriterStart]  # type: ignore[assignment]
+    """Become the only writer of the tables, and fence the previous one."""
+    MarkTables: _aio.UnaryUnaryMultiCallable[_admin_pb2.MarkTablesRequest, _admin_pb2.MarkTablesResponse]  # type: ignore[assignment]
+    """Return the name of the snapshot of the current step, after creating it if there is none."""
+    RestoreMark: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreMarkRequest, _admin_pb2.LoopPosition]  # type: ignore[assignment]
+    """Roll the tables back to a mark, unless they are there."""
 
 class AdminServicer(metaclass=_abc_1.ABCMeta):
     """Any call may return these status codes:
@@ -314,5 +344,56 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.Models, _abc.Awaitable[_admin_pb2.Models]]:
         """Apply an optional change to the served models, and list them with the live model first."""
+
+    @_abc_1.abstractmethod
+    def DescribeTables(
+        self,
+        request: _admin_pb2.DescribeTablesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.TablesSchema, _abc.Awaitable[_admin_pb2.TablesSchema]]:
+        """The calls below serve a training loop outside a job of tables alone. All are idempotent.
+
+        List the features and their tables.
+        """
+
+    @_abc_1.abstractmethod
+    def LoopHeartbeat(
+        self,
+        request: _admin_pb2.LoopHeartbeatRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.LoopState, _abc.Awaitable[_admin_pb2.LoopState]]:
+        """Return the shards' addresses and credentials, and give the writer its fencing token."""
+
+    @_abc_1.abstractmethod
+    def MakeStepsSafe(
+        self,
+        request: _admin_pb2.MakeStepsSafeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MakeStepsSafeResponse, _abc.Awaitable[_admin_pb2.MakeStepsSafeResponse]]:
+        """Copy the leaders' steps to their standbys, or else to the store."""
+
+    @_abc_1.abstractmethod
+    def TakeOverTables(
+        self,
+        request: _admin_pb2.TakeOverTablesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.WriterStart, _abc.Awaitable[_admin_pb2.WriterStart]]:
+        """Become the only writer of the tables, and fence the previous one."""
+
+    @_abc_1.abstractmethod
+    def MarkTables(
+        self,
+        request: _admin_pb2.MarkTablesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.MarkTablesResponse, _abc.Awaitable[_admin_pb2.MarkTablesResponse]]:
+        """Return the name of the snapshot of the current step, after creating it if there is none."""
+
+    @_abc_1.abstractmethod
+    def RestoreMark(
+        self,
+        request: _admin_pb2.RestoreMarkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.LoopPosition, _abc.Awaitable[_admin_pb2.LoopPosition]]:
+        """Roll the tables back to a mark, unless they are there."""
 
 def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.admin import journal, operation_names
 from trilith.cluster.admin.journal import OperationLog
+from trilith.cluster.admin.loop_target import LoopTarget
+from trilith.cluster.coordinator.loop.barrier import interrupt_loop
 from trilith.cluster.coordinator.operations import inspection, models, scaling, snapshot
 from trilith.cluster.coordinator.operations.failover import check_shard_exists, fail_over
 from trilith.cluster.coordinator.operations.resharding import plan_reshard, reshard
@@ -66,6 +68,7 @@ class JobTarget:
         self._journal = OperationLog(self._job.notify, self._job.clock)
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
+        self.loop = LoopTarget(coordinator)
         # Adds the problems and the balances to a status. RunningJob sets this after it has created the target.
         self.diagnose: Callable[[JobStatus], JobStatus] = lambda status: status
 
@@ -205,6 +208,8 @@ class JobTarget:
             else partial(holds.set_training_paused, is_paused=True)
         )
         self._journal.record(f"pause {what}", pause, lambda _: "paused")
+        if what == "training" and self._job.loop is not None:
+            interrupt_loop(self._job)
 
     def resume(self, what: Pausable) -> None:
         def resume() -> None:

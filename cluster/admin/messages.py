@@ -14,6 +14,14 @@ from typing import TYPE_CHECKING, Any
 
 from trilith.base.errors import SpecError
 from trilith.cluster.admin import admin_pb2 as pb
+from trilith.cluster.admin import loop_messages
+from trilith.cluster.coordinator.loop.reports import (
+    FeatureInfo,
+    LoopState,
+    TableInfo,
+    TablesSchema,
+    WriterStart,
+)
 from trilith.cluster.coordinator.reports import (
     Checkpoint,
     FailoverReport,
@@ -169,6 +177,10 @@ _CUSTOM_CONVERTERS: dict[str, tuple[_Converter, _Converter]] = {
     "Metric": (lambda value: pb.Metric(value=value), _decode_metric),
     "Pausable": (encode_pause_target, decode_pause_target),
     "Ranges": (encode_ranges, decode_ranges),
+    "LoopPosition": (loop_messages.encode_position, loop_messages.decode_position),
+    "Routing": (loop_messages.encode_routing, loop_messages.decode_routing),
+    "ShardAccess": (loop_messages.encode_access, loop_messages.decode_access),
+    "TableOptimizer": (loop_messages.encode_optimizer, loop_messages.decode_optimizer),
 }
 # The codec of each report, by class name. Creating a codec looks up those of its nested reports, so these must be
 # listed before the reports that contain them.
@@ -197,5 +209,10 @@ for _kind in (
     Problem,
     Balance,
     JobStatus,
+    FeatureInfo,
+    TableInfo,
+    TablesSchema,
+    LoopState,
+    WriterStart,
 ):
     PAIRS[_kind.__name__] = ReportCodec(_kind, getattr(pb, _kind.__name__))

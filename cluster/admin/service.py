@@ -14,6 +14,7 @@ from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.base.rpc.metadata import abort_call
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
+from trilith.cluster.admin.loop_messages import decode_position
 from trilith.cluster.admin.messages import decode_pause_target, decode_ranges, report_to_proto
 from trilith.ps.net.grpc_errors import error_metadata, grpc_status_code
 from trilith.ps.store.names import is_snapshot_name
@@ -224,6 +225,62 @@ class AdminService(pb_grpc.AdminServicer):
         with _errors_as_status(f"models {change or 'list'}", context):
             models = _apply_model_change(self._target, request)
             return pb.Models(models=[report_to_proto(pb.ServedModel, model) for model in models])
+
+    def DescribeTables(  # noqa: N802
+        self, request: pb.DescribeTablesRequest, context: grpc.ServicerContext
+    ) -> pb.TablesSchema:
+        del request
+        with _errors_as_status("describe tables", context):
+            return report_to_proto(pb.TablesSchema, self._target.loop.describe())
+
+    def LoopHeartbeat(  # noqa: N802
+        self, request: pb.LoopHeartbeatRequest, context: grpc.ServicerContext
+    ) -> pb.LoopState:
+        """Return the loop's state. It has the shards' credentials, so it must never be logged."""
+        with _errors_as_status("loop heartbeat", context):
+            state = self._target.loop.heartbeat(request.writer, is_leaving=request.is_leaving)
+            return report_to_proto(pb.LoopState, state)
+
+    def MakeStepsSafe(  # noqa: N802
+        self, request: pb.MakeStepsSafeRequest, context: grpc.ServicerContext
+    ) -> pb.MakeStepsSafeResponse:
+        with _errors_as_status("make steps safe", context):
+            self._target.loop.make_safe(request.step)
+            return pb.MakeStepsSafeResponse()
+
+    def TakeOverTables(  # noqa: N802
+        self, request: pb.TakeOverTablesRequest, context: grpc.ServicerContext
+    ) -> pb.WriterStart:
+        def handle_request() -> pb.WriterStart:
+            if not request.writer:
+                raise SpecError("the writer's ID is empty; give a random string")
+            expected = decode_position(request.expected) if request.HasField("expected") else None
+            start = self._target.loop.take_over(
+                request.writer, expected, continues=request.continues
+            )
+            return report_to_proto(pb.WriterStart, start)
+
+        return self._run_operation("take over the tables", context, handle_request)
+
+    def MarkTables(  # noqa: N802
+        self, request: pb.MarkTablesRequest, context: grpc.ServicerContext
+    ) -> pb.MarkTablesResponse:
+        def handle_request() -> pb.MarkTablesResponse:
+            position = decode_position(request.position) if request.HasField("position") else None
+            return pb.MarkTablesResponse(mark=self._target.loop.mark(position))
+
+        return self._run_operation("mark the tables", context, handle_request)
+
+    def RestoreMark(  # noqa: N802
+        self, request: pb.RestoreMarkRequest, context: grpc.ServicerContext
+    ) -> pb.LoopPosition:
+        def handle_request() -> pb.LoopPosition:
+            position = self._target.loop.restore(
+                request.mark, request.writer, read_only=request.read_only, force=request.force
+            )
+            return pb.LoopPosition(history=position.history, step=position.step)
+
+        return self._run_operation("restore a mark", context, handle_request)
 
     def _run_operation[Response](
         self,

@@ -19,13 +19,14 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
     from trilith.cluster.coordinator.state.deletions import DeletionList
     from trilith.cluster.coordinator.state.leaders import LeaderRegistry
+    from trilith.cluster.coordinator.state.loop import LoopGate
     from trilith.cluster.coordinator.state.members import Members
     from trilith.cluster.coordinator.state.skips import SkipList
     from trilith.cluster.coordinator.state.store import JobStore
     from trilith.cluster.coordinator.state.stored_sample import StoredSample
     from trilith.job.plan import Plan
     from trilith.ps.block.block import Cursor
-    from trilith.ps.server.port import ShardServerStatus
+    from trilith.ps.server.port import ShardPort, ShardServerStatus
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.store.manifest import Manifest
 
@@ -166,6 +167,7 @@ class CoordinatorContext:
     fanout: Runs all parallel calls to the shard servers, except checkpoint writes.
     compatibility: Rejects processes that run other code than the job.
     sample: Keeps the store's sample of recent examples.
+    loop: Admits the user's own training loop to a job of tables alone. It is None in any other job.
     saving: Runs checkpoint writes on all shards in parallel, in threads that give way to training.
     """
 
@@ -188,6 +190,7 @@ class CoordinatorContext:
     deletions: DeletionList
     skips: SkipList
     sample: StoredSample
+    loop: LoopGate | None = None
 
     @property
     def term(self) -> int:
@@ -201,6 +204,12 @@ class CoordinatorContext:
     @property
     def has_standbys(self) -> bool:
         return any(len(self.fleet.instances(shard)) > 1 for shard in range(self.shard_count))
+
+    def prepare_leader(self, leader: ShardPort) -> None:
+        """Give a new leader the rules that no checkpoint has. Call this before it enters the routing table."""
+        self.deletions.send_to(leader)
+        if self.loop is not None:
+            self.loop.send_to(leader)
 
     def record(self, status: ShardServerStatus) -> None:
         """Record a shard server's model version and partition names, so that they are never reused."""

@@ -60,6 +60,7 @@ from trilith.cluster.coordinator.shards.standbys import Standbys
 from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.state.deletions import DeletionList
 from trilith.cluster.coordinator.state.leaders import LeaderRegistry
+from trilith.cluster.coordinator.state.loop import LoopGate
 from trilith.cluster.coordinator.state.members import Members
 from trilith.cluster.coordinator.state.skips import SkipList
 from trilith.cluster.coordinator.state.store import NoStore
@@ -132,6 +133,7 @@ class _StartingPoint(NamedTuple):
     messages: tuple[str, ...] = ()
     warm_start: WarmStart | None = None
     abandoned: Manifest | None = None
+    loop: LoopGate | None = None
 
 
 class Coordinator:
@@ -250,7 +252,7 @@ class Coordinator:
             self.checkpoints,
             self.training,
             self.operations,
-            self._heartbeats.request_exit,
+            self._end_training,
             lambda: self.holds.is_training_paused,
         )
         self.schedule = Schedule(self.job, self.checkpoints, self.training.has_enough_valid_records)
@@ -311,7 +313,10 @@ class Coordinator:
             messages += store.track_origin(plan.init_from, is_new=adapted.start is not None)
         if plan.definition is not None and not self._is_successor:
             store.save_definition(plan.definition)
-        return _StartingPoint(plan, store, recovery, removals, messages, adapted.start, abandoned)
+        loop = None if plan.task.has_model else LoopGate(store, clock, is_changed=recovery.is_new)
+        return _StartingPoint(
+            plan, store, recovery, removals, messages, adapted.start, abandoned, loop
+        )
 
     def _restore_state(self, start: _StartingPoint, reset: tuple[str, ...]) -> None:
         """Load the removals, the stream's state and the holds from the store."""
@@ -368,6 +373,9 @@ class Coordinator:
     def _report_on_data(self, warm_start: WarmStart | None) -> None:
         """Log the warnings about the data, and how well imported embeddings match its IDs."""
         plan = self.plan
+        if not plan.task.has_model:
+            return
+
         notify = self.job.notify
         if plan.data_notes is not None and not self._is_successor:
             for note in (*plan.warnings, *plan.data_notes(plan.source)):
@@ -629,6 +637,12 @@ class Coordinator:
             )
         return job.store.newest
 
+    def _end_training(self) -> None:
+        """Let nothing train beyond the last checkpoint. This is called during its pause."""
+        self._heartbeats.request_exit()
+        if self.job.loop is not None:
+            self.job.loop.hold()
+
     def simulate_crash(self, join_s: float = _JOIN_S) -> None:
         """Stop the coordinator as if it had crashed: save no checkpoint, and leave the store locked."""
         self._stop_threads(join_s)
@@ -686,6 +700,8 @@ class Coordinator:
                 job.notify(message)
 
             job.deletions.prepare_return_to(epoch=0)  # purge all deleted IDs again
+            if job.loop is not None:
+                job.loop.begin_history()
             job.epochs.record(recovery.newest)
             store.replace_chains(recovery.chains)
             store.resume_from(recovery.manifest)
@@ -764,6 +780,7 @@ def _create_context(
         ),
         skips=SkipList(store),
         sample=StoredSample(store, specs[0], clock),
+        loop=start.loop,
     )
 
 

@@ -159,6 +159,8 @@ class RunningJob:
         admin.start()
         self._admin = admin
         job.store.publish_admin_address(admin.address)
+        if job.loop is not None:
+            job.loop.expect_writer()
 
     def close(self) -> None:
         """Stop the status page and the admin service, completing work in flight. Idempotent."""

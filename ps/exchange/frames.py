@@ -69,6 +69,8 @@ class Kind(IntEnum):
     PULL = 1
     PUSH = 2
     REPORT = 3
+    LOOP_READ = 4
+    LOOP_STEP = 5
 
     PULLED = 17
     RECEIPT = 18
@@ -81,6 +83,8 @@ _FORMATS: dict[int, tuple[str, str]] = {
     Kind.PULL: ("q", ""),
     Kind.PUSH: ("11q2d", "2q"),
     Kind.REPORT: ("42qd", ""),
+    Kind.LOOP_READ: ("3q", ""),
+    Kind.LOOP_STEP: ("6q", "q8d"),
     Kind.PULLED: ("q", "q"),
     Kind.RECEIPT: ("4q", ""),
     Kind.WINDOW: ("5q", ""),

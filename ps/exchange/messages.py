@@ -78,21 +78,62 @@ def _check_dense(dense: Mapping[str, F32]) -> None:
             raise ShapeError(f"dense variable {name!r} must be float32, not {array.dtype}")
 
 
+def encode_fids(fids: Mapping[str, U64]) -> list[Section]:
+    return [_section(key, fids=ids) for key, ids in fids.items()]
+
+
+def decode_fids(message: Message) -> dict[str, U64]:
+    fids = {}
+    for key, _, arrays in message.sections:
+        if "fids" not in arrays:
+            raise CorruptMessageError("a pull lacks the feature IDs of a table")
+        fids[key] = arrays["fids"]
+    return fids
+
+
+def encode_updates(
+    gradients: Mapping[str, RowGradients], state: Mapping[str, StateUpdate]
+) -> list[Section]:
+    sections = [
+        _section(
+            key,
+            fids=part.fids,
+            grads=part.grads,
+            counts=part.counts,
+            projections=part.projections,
+            occurrences=part.occurrences,
+            row_kinds=part.row_kinds,
+        )
+        for key, part in gradients.items()
+    ]
+    return sections + [_section(key, fids=fids, rows=rows) for key, (fids, rows) in state.items()]
+
+
+def decode_updates(message: Message) -> tuple[dict[str, RowGradients], dict[str, StateUpdate]]:
+    gradients = {}
+    state = {}
+    try:
+        for key, _, arrays in message.sections:
+            # The arrays are named after these classes' fields, so a missing or surplus one raises TypeError.
+            if "grads" in arrays:
+                gradients[key] = RowGradients(**arrays)
+            else:
+                state[key] = StateUpdate(**arrays)
+    except TypeError as error:
+        raise CorruptMessageError(f"a push is invalid: {error}") from error
+    return gradients, state
+
+
 def encode_pull(fids: Mapping[str, U64], *, dense: DensePull) -> Message:
     mode = _PULL_MODES.index(True if dense == "views" else dense)
-    return Message(Kind.PULL, (mode,), (), [_section(key, fids=ids) for key, ids in fids.items()])
+    return Message(Kind.PULL, (mode,), (), encode_fids(fids))
 
 
 def decode_pull(message: Message) -> tuple[dict[str, U64], DensePull]:
     [mode] = message.numbers
     if not 0 <= mode < len(_PULL_MODES):
         raise CorruptMessageError(f"a pull has the unknown mode {mode}")
-    fids = {}
-    for key, _, arrays in message.sections:
-        if "fids" not in arrays:
-            raise CorruptMessageError("a pull lacks the feature IDs of a table")
-        fids[key] = arrays["fids"]
-    return fids, _PULL_MODES[mode]
+    return decode_fids(message), _PULL_MODES[mode]
 
 
 def encode_pulled(pulled: PulledWeights) -> Message:
@@ -128,19 +169,7 @@ def decode_pulled(message: Message) -> PulledWeights:
 
 def encode_push(push: Push) -> Message:
     """Encode a push. Its first number is the first version of its origin, and its labels are its partitions."""
-    sections = [
-        _section(
-            key,
-            fids=part.fids,
-            grads=part.grads,
-            counts=part.counts,
-            projections=part.projections,
-            occurrences=part.occurrences,
-            row_kinds=part.row_kinds,
-        )
-        for key, part in push.rows.items()
-    ]
-    sections += [_section(key, fids=fids, rows=rows) for key, (fids, rows) in push.state.items()]
+    sections = encode_updates(push.rows, push.state)
     _check_dense(push.dense)
 
     # decode_push() names these numbers in order.
@@ -167,17 +196,10 @@ def decode_push(message: Message) -> Push:
     if not 0 <= layers < len(_LAYER_UPDATES):
         raise CorruptMessageError(f"a push has the unknown kind of layer update {layers}")
 
-    rows = {}
-    state = {}
+    rows, state = decode_updates(message)
     try:
         spans = tuple(map(Span, message.labels, numbers[13::2], numbers[14::2], strict=True))
-        for key, _, arrays in message.sections:
-            # The arrays are named after these classes' fields, so a missing or surplus one raises TypeError.
-            if "grads" in arrays:
-                rows[key] = RowGradients(**arrays)
-            else:
-                state[key] = StateUpdate(**arrays)
-    except (TypeError, ValueError) as error:
+    except ValueError as error:
         raise CorruptMessageError(f"a push is invalid: {error}") from error
 
     return Push(

@@ -72,6 +72,14 @@ class LinkedShards:
         return _begin(_Destination(self._shards, only), request, messages.decode_receipts)
 
 
+def call_all_shards[T](
+    shards: tuple[LinkedShard, ...], message: Message, decode: Callable[[Message], T]
+) -> T:
+    """Send every shard a message with the rows of its own feature IDs, and decode their joined responses."""
+    request = Request(message, {}, (), is_for_all=True)
+    return _begin(_Destination(shards), request, decode).result()
+
+
 class _Destination(NamedTuple):
     """The shards among which a request's rows are divided. `only` lists those that get their part, if not all do."""
 

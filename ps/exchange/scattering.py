@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 _find_owners = bypass_dispatch(find_owners)
 _copy_word_rows = bypass_dispatch(copy_word_rows)
 _copy_byte_rows = bypass_dispatch(copy_byte_rows)
+# The requests whose responses have a row for each requested ID.
+_READS = (Kind.PULL, Kind.LOOP_READ)
 
 
 class Request(NamedTuple):
@@ -153,7 +155,7 @@ class Scattering:
         kinds = [
             request.message.kind for request in self._requests for _ in request.message.sections
         ]
-        pulled = [index for index, kind in enumerate(kinds) if kind == Kind.PULL]
+        pulled = [index for index, kind in enumerate(kinds) if kind in _READS]
         if [self._sections[index][0] for index in pulled] != [part.key for part in layout.sections]:
             raise CorruptMessageError("a response has other tables than its request")
         return pulled

@@ -9,6 +9,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import U64
     from trilith.ps.block.block import Block, Cursor
+    from trilith.ps.loop import LoopRead, LoopStep
     from trilith.ps.messages import Arrival, DensePull, PulledWeights, Push, PushReceipt, Rotation
     from trilith.ps.shard.alignment import Report, Window
     from trilith.ps.stream import Positions
@@ -40,6 +41,14 @@ class ShardData(Protocol):
 
     def push(self, push: Push) -> PushReceipt:
         """Apply one batch's gradients exactly once. The push's arrays may be read-only."""
+        ...
+
+    def loop_read(self, read: LoopRead) -> PulledWeights:
+        """Return rows for a user's own loop. See ps.shard.loop.read_rows()."""
+        ...
+
+    def loop_step(self, step: LoopStep, token: int) -> PushReceipt:
+        """Apply one step of a user's own loop exactly once. See ps.shard.loop.apply_step()."""
         ...
 
     def fence(self, owners: Mapping[str, int]) -> None: ...

@@ -13,7 +13,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Protocol
 
 from trilith.base.errors import CorruptMessageError, PsError, ShardFaultError
-from trilith.ps.exchange import messages
+from trilith.ps.exchange import loop_messages, messages
 from trilith.ps.exchange.frames import Frame, Kind, write_frame
 
 if TYPE_CHECKING:
@@ -26,7 +26,12 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CALLS: dict[int, Call] = {Kind.PULL: "pull", Kind.PUSH: "push", Kind.REPORT: "align"}
+_CALLS: dict[int, Call] = {
+    Kind.PULL: "pull",
+    Kind.PUSH: "push",
+    Kind.REPORT: "align",
+    Kind.LOOP_READ: "pull",
+}
 # The event that parked reports wait for. Parked pushes wait for the token of the previous turn.
 _NEW_WINDOW = "window"
 
@@ -136,6 +141,11 @@ class FrameService:
             return self._apply_push(exchange, request)
         if request.kind == Kind.REPORT:
             return self._apply_report(exchange, request)
+        if request.kind == Kind.LOOP_READ:
+            return messages.encode_pulled(self._data.loop_read(loop_messages.decode_read(request)))
+        if request.kind == Kind.LOOP_STEP:
+            step, token = loop_messages.decode_step(request)
+            return messages.encode_receipt(self._data.loop_step(step, token))
         raise CorruptMessageError(f"a message of kind {request.kind} is no request")
 
     def _apply_push(self, exchange: _Exchange, request: Message) -> Message | None:

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64
     from trilith.ps.block.block import Block, Cursor
     from trilith.ps.block.row_order import RowOrder
+    from trilith.ps.loop import LoopFence, Position
     from trilith.ps.shard.layer_sync import Layers
     from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.status import InspectedRow, InspectedSlot, ShardStatus, TableStatus
@@ -208,6 +209,10 @@ class ShardPort(Protocol):
 
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
         """Remove all expired rows now, or only count them with dry_run. Return the counts by table."""
+        ...
+
+    def fence_loop(self, term: int, fence: LoopFence, least_step: int = 0) -> Position:
+        """Fence a user's own loop, and return its position here. See ps.shard.loop. Raises NotLeadingError."""
         ...
 
     def forget(self, term: int, fids: U64, spared: Collection[str]) -> None:

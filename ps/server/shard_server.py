@@ -28,6 +28,7 @@ from trilith.ps.server.warmup import warm_up
 from trilith.ps.shard import inspection
 from trilith.ps.shard.buckets import even_shard_map, fid_buckets
 from trilith.ps.shard.layer_sync import Layers
+from trilith.ps.shard.loop import fence_loop
 from trilith.ps.store.opening import LazyStore
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from trilith.base.clock import Clock
     from trilith.ps.block.block import Cursor
     from trilith.ps.block.row_order import RowOrder
+    from trilith.ps.loop import LoopFence, Position
     from trilith.ps.net.block_source import BlockSource
     from trilith.ps.server.port import Role, SavedBlock, Work
     from trilith.ps.shard.shard import Shard, ShardSpec
@@ -347,6 +349,11 @@ class ShardServer(ShardAccess):
     def expire(self, term: int, *, dry_run: bool = False) -> Mapping[str, int]:
         self._accept_term(term)
         return self._get_shard("expiry").expire(dry_run=dry_run)
+
+    def fence_loop(self, term: int, fence: LoopFence, least_step: int = 0) -> Position:
+        self._accept_term(term)
+        with self._get_shard("a fence").borrow("a fence") as shard:
+            return fence_loop(shard, fence, least_step)
 
     def forget(self, term: int, fids: U64, spared: Collection[str]) -> None:
         self._accept_term(term)

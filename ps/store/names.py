@@ -16,6 +16,7 @@ handover/v00001799067232000000.list            another job's withdrawals in an e
 model.definition                               the job keys that concern the model
 model.origin                                   a hash of the init_from that the model started from
 stream.partitions                              where the job began to read a topic, and the topic's ID
+loop.history                                   the history and the writer of a job of tables alone
 serving.models                                 the models to serve, and any pause or hold
 deletions/v00000000008589934592.list           the deleted IDs; the highest version wins
 replicas.addresses                             the addresses of a cluster job's ready replicas
@@ -51,6 +52,7 @@ IDENTITY = "store.identity"
 DEFINITION = "model.definition"
 ORIGIN = "model.origin"
 PARTITIONS = "stream.partitions"
+LOOP_HISTORY = "loop.history"
 SERVING = "serving.models"
 DELETIONS = "deletions"
 ADDRESSES = "replicas.addresses"
@@ -190,6 +192,7 @@ def is_store_file(name: str) -> bool:
         DEFINITION,
         ORIGIN,
         PARTITIONS,
+        LOOP_HISTORY,
         LOCK,
         SERVING,
         GUARD,

@@ -304,6 +304,20 @@ class OperationCancelledError(JobBusyError):
     """An operation was canceled while it was waiting to start. Nothing was changed."""
 
 
+class ResumeError(PsError, OperationalError):
+    """A job's tables are not in the state that a training loop needs. The message says how to resume."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(
+            f"{reason}; to resume, load the loop's last checkpoint, which restores its mark, or tell "
+            "the loop to continue from the current rows"
+        )
+
+
+class TablesInUseError(PsError, OperationalError):
+    """A job's tables were not rolled back, because another loop trains them or the caller may only read."""
+
+
 class NoStoreError(PsError, ArgumentError):
     """An operation needs a checkpoint store, but the job has none."""
 

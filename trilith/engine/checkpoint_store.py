@@ -38,6 +38,7 @@ from trilith.ps.store.records.definition import Definition, write_definition
 from trilith.ps.store.records.deletions import read_deletions, write_deletions
 from trilith.ps.store.records.lease import StoreLease
 from trilith.ps.store.records.lease_record import LeaseHolder
+from trilith.ps.store.records.loop_history import LoopHistory, write_loop_history
 from trilith.ps.store.records.serving_record import read_serving_record, write_serving_record
 from trilith.ps.store.records.withdrawals import read_withdrawals, write_withdrawals
 from trilith.ps.store.removals.skips import SkipHistory, read_skip_history, write_skip_history
@@ -218,7 +219,9 @@ class CheckpointStore:
         self.maintenance = Maintenance(
             self.location,
             self._writer,
-            MaintenancePolicy(self._plan.keep, self._plan.compact_after),
+            MaintenancePolicy(
+                self._plan.keep, self._plan.compact_after, unthinned_s=self._plan.unthinned_s
+            ),
             clock=self._clock,
             restored=None if manifest is None else manifest.at,
             writing_since=min(generations),
@@ -422,6 +425,12 @@ class CheckpointStore:
 
         self._lease.check()
         write_partition_names(self.location, names)
+
+    def save_loop_history(self, history: LoopHistory) -> None:
+        """Write the history of a job of tables alone. Raises FencedError, StoreUnavailableError."""
+        self._lease.check()
+        write_loop_history(self.location, history)
+        self._lease.check()  # a successor may have read the previous one
 
     def read_withdrawals(self) -> Withdrawals:
         return read_withdrawals(self.location)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import JobBusyError
+from trilith.cluster.coordinator.loop.barrier import paused_loop
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
 if TYPE_CHECKING:
@@ -36,7 +37,13 @@ def paused_workers(
 
     `what` prefixes error messages, and `reporter` is told what the pause is waiting for. Raises JobBusyError
     after `deadline_s`, or OperationCancelledError; the workers then continue as before.
+    In a job of tables alone, paused_loop() does all this for the user's loop.
     """
+    if job.loop is not None:
+        with paused_loop(job, what, deadline_s, reporter):
+            yield
+        return
+
     give_up_at_s = job.clock.monotonic_s() + deadline_s
     while True:
         crash_point("barrier.request")

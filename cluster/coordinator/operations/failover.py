@@ -51,8 +51,9 @@ def fail_over(
     """
     job = coordinator.job
     check_shard_exists(job, shard)
-    is_single_process = job.fleet.stops_at_checkpoints
-    if not is_single_process:
+    # Workers can read their stream again, but a user's own loop keeps its steps only if the job has standbys.
+    must_pause = job.fleet.stops_at_checkpoints or job.loop is not None
+    if not must_pause:
         return _replace_leader(coordinator, shard, requested)
     with paused_workers(job, "a failover", PAUSE_WORKERS_S, requested):
         return _replace_leader(coordinator, shard, requested)

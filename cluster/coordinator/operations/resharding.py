@@ -280,7 +280,7 @@ def _activate_leaders(
 
     def lead(_: int, process: InstanceProcess) -> ShardServerStatus:
         status = process.instance.port.lead(job.term, generation, epoch=epoch)
-        job.deletions.send_to(process.instance.port)
+        job.prepare_leader(process.instance.port)
         return status
 
     processes = {

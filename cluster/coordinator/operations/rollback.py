@@ -20,6 +20,7 @@ from trilith.base.errors import (
 )
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.context import without_worker_state
+from trilith.cluster.coordinator.loop.barrier import fence_shards
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.resharding import reshard
 from trilith.cluster.coordinator.operations.snapshot import (
@@ -258,6 +259,9 @@ def switch_to_checkpoint(
     """
     job = coordinator.job
     reporter.mark_uncancelable()
+    if job.loop is not None:
+        job.loop.begin_history()
+        fence_shards(job)
     crash_point("rollback.next_generation")
     generation = job.store.next_generation()
 
@@ -344,7 +348,8 @@ def _validate_rollback(
     """
     store = job.store.require_store("rollback")
     target = store.manifest_at(epoch)
-    if read_worker_state(target) is None and any(target.positions.values()):
+    has_workers = job.loop is None
+    if has_workers and read_worker_state(target) is None and any(target.positions.values()):
         raise SpecError(
             f"checkpoint {epoch} has no readable worker state, so training cannot resume from it; "
             "choose another checkpoint"

@@ -358,7 +358,7 @@ class LeaderElector:
                 "never committed"
             )
 
-        job.deletions.send_to(instance.port)
+        job.prepare_leader(instance.port)
         leader = Leader(shard, status.address, generation)
         crash_point("election.route")
         job.leaders.put(shard, ShardLeader(leader, instance, status.process))

@@ -77,6 +77,7 @@ class ActorPort:
     inspect_fid = _make_remote_method(ShardServer.inspect_fid, _POLL_S)
     inspect_slot = _make_remote_method(ShardServer.inspect_slot, _SLOW_S)
     expire = _make_remote_method(ShardServer.expire, _SLOW_S)
+    fence_loop = _make_remote_method(ShardServer.fence_loop, _SLOW_S)
     forget = _make_remote_method(ShardServer.forget, _SLOW_S)
     remove = _make_remote_method(ShardServer.remove, _SLOW_S)
     read_rows = _make_remote_method(ShardServer.read_rows, _SLOW_S)

@@ -44,6 +44,7 @@ class FileKind(IntEnum):
     SKIPS = 20
     NOTICE = 21
     LINKS = 22
+    LOOP_HISTORY = 23
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

@@ -18,6 +18,7 @@ from trilith.ps.store.names import (
     IDENTITY,
     LEASES,
     LINKS,
+    LOOP_HISTORY,
     NOTICES,
     PARTITIONS,
     RECENT_EXAMPLES,
@@ -39,6 +40,7 @@ from trilith.ps.store.records.definition import read_definition
 from trilith.ps.store.records.deletions import read_deletions
 from trilith.ps.store.records.identity import read_identity
 from trilith.ps.store.records.lease_record import check_lease_file
+from trilith.ps.store.records.loop_history import read_loop_history
 from trilith.ps.store.records.partition_names import read_partition_names
 from trilith.ps.store.records.retired import load_retired_offsets
 from trilith.ps.store.records.serving_record import check_serving_record
@@ -188,6 +190,7 @@ class _Verification:
         self._run_check(IDENTITY, self._check_identity)
         self._run_check(DEFINITION, partial(read_definition, self.location))
         self._run_check(PARTITIONS, partial(read_partition_names, self.location))
+        self._run_check(LOOP_HISTORY, partial(read_loop_history, self.location))
         self._run_check(SERVING, partial(check_serving_record, self.location))
         self._run_check(VERDICT, partial(check_verdict, self.location))
         self._run_check(LINKS, partial(check_links, self.location))

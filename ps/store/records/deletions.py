@@ -15,6 +15,8 @@ from trilith.ps.store.records.versioned import VersionedRecord
 if TYPE_CHECKING:
     from trilith.ps.store.location import Location
 
+# No checkpoint has an earlier model version, so an ID that is purged as of this one is in none of them.
+FIRST_EPOCH = 1
 _RECORD = VersionedRecord(DELETIONS, FileKind.DELETIONS)
 # An ID and its epoch are a uint64 each. The epoch is the one from which checkpoints lack the ID's rows, or 0 until then.
 _BYTES_PER_ID = 16
