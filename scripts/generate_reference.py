@@ -74,6 +74,14 @@ checks a job, and its messages say what to change. `*` stands for any feature, t
 """
 # The keys or words that the page prints for internal terms of the compatibility table.
 _PRINTED_TERMS = {
+    "no model.kind: dcn|torch and no tables alone": "a model other than `dcn` and `torch`",
+    "no event time and no tables alone": "a source without event time",
+    "Job.train": "`Job.train`",
+    "trilith.load": "`trilith.load`",
+    "trilith items": "`trilith items`",
+    "model or data sections": "top-level keys that concern records, events or a model",
+    "settings of the training loop": "keys under `train` other than `shards`, `standbys`, `memory`, `on_full` and `seed`",
+    "settings of predictions": "keys under `serve` that concern predictions, such as `recommend` and `impressions`",
     "recommender and no feed": "recommender without a label",
     "two known_at": "different `labels.*.known_at`",
     "different delays": "different `labels.*.delay`",

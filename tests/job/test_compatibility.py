@@ -101,6 +101,16 @@ weight.counts: true
 """)
 # The changes to the plain job that make any other term true.
 EXAMPLES = yaml.safe_load("""
+tables alone: {source: null, model: null, label: null, event_time: null, tables: {default: {dim: 4}}, store: {url: store}}
+model or data sections: {missing: ["-"]}
+settings of the training loop: {train: {batch_size: 8}}
+settings of predictions: {serve: {uncertainty: true}}
+guard settings: {guard: {window: 5m}}
+feature that is not categorical: {features: {z: {kind: numeric}}}
+features.*.column|in_requests|attribute_of: {features: {user: {column: z}}}
+cluster.workers|max_workers|staleness: {cluster: {workers: 2}}
+cluster.resources.worker: {cluster: {resources: {worker: {num_cpus: 2}}}}
+run without a store: {store: null}
 recommender: {model: {kind: recommender, user: user, item: item}, label: null}
 "model.kind: recommender": {model: {kind: recommender, user: user, item: item}}
 "model.kind: recommender": &sources {model: {kind: recommender, user: user, item: item}}
@@ -223,16 +233,20 @@ def model(keys):
 
 
 def command(*arguments):
-    result = CliRunner().invoke(app, [arguments[0], str(FILE), *arguments[1:]])
+    result = CliRunner().invoke(app, [*arguments[0].split(), str(FILE), *arguments[1:]])
     assert result.exit_code == 2, result.output
     raise JobFileError([" ".join(result.output.replace("│", "").split())])
 
 
 def challenge(keys, *host):
     plan = resolve_job_config(parse_job(json.dumps(keys_with(*host))))
-    if "computed" not in keys:
+    if "computed" not in keys and "model" in keys:
         model(keys).fit(ROWS).save("saved")
     plan.follow_model(ModelSource("", FILE.read_text(), str(FILE), ".", "saved/store"))
+
+
+def use_as_base_model(_):
+    resolve_job_config(parse_job(json.dumps(keys_with() | {"base": {"job": str(FILE)}})))
 
 
 def read_delta_table(keys):
@@ -258,6 +272,12 @@ ENTRY_POINTS = {
     "--cluster": lambda _: (
         resolve_plan(load_job(FILE), spread=ProcessCounts(), store="store").warnings
     ),
+    "--workers": lambda _: resolve_job_config(load_job(FILE), spread=ProcessCounts(workers=2)),
+    "--max-examples": lambda _: command("train", "--max-examples", "10"),
+    "trilith items": lambda _: command("items get", "lamp"),
+    "Job.train": lambda _: trilith.Job(FILE).train(),
+    "trilith.load": lambda _: trilith.load(FILE),
+    "base model": use_as_base_model,
     "Delta or Iceberg table": read_delta_table,
     "DataFrame": lambda keys: model(keys).fit(ROWS),
     "short DataFrame": lambda keys: model(keys).fit(ROWS),

@@ -1,4 +1,7 @@
-"""The job file of a job of tables alone: its spec, the keys that it rejects, and the commands that need a model."""
+"""The job file of a job of tables alone: its spec, its errors, and `trilith job validate`.
+
+tests/job/test_compatibility.py tries the commands that need a model.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,6 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-import trilith
 from tests.tables.jobs import tables_keys, write_tables_job
 from trilith.cli.app import app
 from trilith.job.errors import JobFileError
@@ -18,7 +20,6 @@ from trilith.job.planner import resolve_job_config
 from trilith.job.schema.job_file import parse_job
 from trilith.ps.optimizers import AdaGrad
 
-ALONE = "consists of tables alone"
 USER = {"name": "user", "kind": "categorical"}
 ONE_TABLE = {"default": {"dim": 8}}
 SOURCE = {"format": "csv", "path": "clicks.csv"}
@@ -149,39 +150,3 @@ def test_validate_shows_the_memory_of_each_table(tmp_path):
         ("items", 4),
     ]
     assert (facts["dense"], facts["data"]) == ([], None)
-
-
-@pytest.mark.parametrize(
-    "command",
-    [
-        "score JOB clicks.csv --out scores.csv",
-        "explain JOB --candidate user=1",
-        pytest.param("compare JOB --vary train.seed=1,2", marks=pytest.mark.system),
-        pytest.param("tune JOB --search train.seed=1..9", marks=pytest.mark.system),
-        "backtest JOB",
-        "train JOB --predictions predictions.parquet",
-        "train JOB --max-examples 10",
-        "items get JOB lamp",
-    ],
-)
-def test_command_that_needs_a_model_says_so(command, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "clicks.csv").write_text("user,item\n1,2\n")
-    result = run(*command.replace("JOB", write_tables_job(tmp_path).name).split())
-    assert result.exit_code == 2
-    assert ALONE in " ".join(result.output.split())
-
-
-def test_python_calls_that_need_a_model_say_so(tmp_path):
-    file = write_tables_job(tmp_path)
-    with pytest.raises(JobFileError, match=r"inside `with job.serve\(\)`"):
-        trilith.Job(file).train()
-    with pytest.raises(JobFileError, match=ALONE):
-        trilith.load(file)
-
-
-def test_tables_are_no_base_model(tmp_path):
-    keys = {"job": "top", "source": SOURCE, "label": {"column": "click"}, "features": [USER]}
-    keys |= {"model": {"kind": "logistic"}, "base": {"job": str(write_tables_job(tmp_path))}}
-    with pytest.raises(JobFileError, match=ALONE):
-        resolve(keys)

@@ -210,7 +210,7 @@ class _ServedJob:
         from trilith.job.schema.compatibility import require_compatible
 
         self.job = load_job(file)
-        require_compatible(self.job.document, "items")
+        require_compatible(self.job.document, "trilith items")
         self._config = resolve_job_config(self.job, follow=True)
         self.items = ItemRecords(self._config.examples)
         self.status = make_console(stderr=True).status("calling the job", spinner="line")

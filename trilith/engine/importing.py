@@ -304,7 +304,7 @@ class FileImport:
         if not row_count:
             raise SpecError(f"the files of init_from have no rows for {name}; check the path")
         # The scale matters only for vectors that come without the model that was trained with them.
-        has_its_model = self._state_dict or self._is_export[name]
+        has_its_model = self._state_dict or self._is_export[name] or not self._spec.task.has_model
         if has_its_model or not value_count:
             return
         scale = (sum_of_squares / value_count) ** 0.5

@@ -20,6 +20,7 @@ from trilith.ingest.sources.ordering.passes import (
     strip_pass_suffix,
 )
 from trilith.model.assembly.event_time import OffsetClock
+from trilith.model.models.external import NO_MODEL
 from trilith.ps.store.names import retired_offset_files
 from trilith.ps.store.records.retired import expand_retired_offsets, load_retired_offsets
 from trilith.ps.store.removals.ranges import subtract_ranges, union_ranges
@@ -43,6 +44,11 @@ def resolve_skip_ranges(
 
     Raises SpecError if `skips` names an unknown partition, or records that the checkpoint has trained on.
     """
+    if skips and not plan.task.has_model:
+        raise SpecError(
+            f"{NO_MODEL}, so it cannot skip records; run ps-admin restore instead, and leave them out "
+            "in your loop"
+        )
     if EVENT_TIME in skips and isinstance(plan.examples.event_time, OffsetClock):
         raise SpecError(
             "cannot skip a range of event times, because the job has no event_time column; give offsets "

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
         RollbackReport,
     )
     from trilith.ps.store.manifest import Skips
+    from trilith.ps.stream import Positions
 
 CheckpointArgument = Annotated[
     str,
@@ -385,11 +386,12 @@ def _format_rollback_result(report: RollbackReport) -> str:
     verb = "would go" if report.dry_run else "went"
     skips = screen.format_skips(report.skips, report.positions)
     unskipped = screen.format_skips(report.learned_again, report.positions)
+    replay = f"stream: replayed from {screen.format_positions(report.positions)}"
 
     lines = [
         f"{verb} back from epoch {report.from_epoch} to {report.to_epoch}",
         f"  replicas: {report.rows_changed:,} rows to change, {report.rows_removed:,} to remove",
-        f"  stream: replayed from {screen.format_positions(report.positions)}",
+        f"  {_format_loop_step(report.positions) or replay}",
         f"  skipped: {skips or 'nothing'}",
     ]
     if unskipped:
@@ -398,6 +400,15 @@ def _format_rollback_result(report: RollbackReport) -> str:
     if not report.dry_run:
         lines.append(f"  training was stopped for {formatting.format_seconds(report.seconds)}")
     return "\n".join(lines)
+
+
+def _format_loop_step(positions: Positions) -> str | None:
+    """Say at which step the user's own loop continues, or return None for the offsets of a stream."""
+    from trilith.ps.loop import LOOP
+
+    if positions.keys() != {LOOP}:
+        return None
+    return f"your loop continues from step {positions[LOOP]:,}"
 
 
 def _format_reshard_result(report: ReshardReport) -> str:
@@ -417,8 +428,9 @@ def _format_failover_result(report: FailoverReport) -> str:
     from trilith.cli.admin import screen
 
     source = "its standby" if report.source == "standby" else "its state in the store"
+    replay = f"the stream is replayed from {screen.format_positions(report.positions)}"
     return (
         f"shard {report.shard} was replaced by {source}, at epoch {report.epoch}, generation "
-        f"{report.generation}, in {formatting.format_seconds(report.seconds)}; the stream is replayed from "
-        f"{screen.format_positions(report.positions)}"
+        f"{report.generation}, in {formatting.format_seconds(report.seconds)}; "
+        + (_format_loop_step(report.positions) or replay)
     )

@@ -31,6 +31,7 @@ from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
+from trilith.model.features.feature import ValueFeature
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.spec import MetricsSpec
@@ -174,6 +175,7 @@ def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> Servin
             )
 
     _check_split_columns(job)
+    _check_lookup_features(job)
     resolve_access = resolve_tls_and_tokens if serve.anonymous else resolve_shared_access
     access = resolve_access(job, "serve", serve)
     with job.located_at("serve"):
@@ -212,6 +214,19 @@ def _check_split_columns(job: LoadedJob) -> None:
                 ("serve", "split_by"),
                 f"found {column}, which is not the column of a categorical feature that requests "
                 f"carry{did_you_mean(column, allowed)}; allowed: {', '.join(allowed) or 'none'}",
+            )
+
+
+def _check_lookup_features(job: LoadedJob) -> None:
+    """Raise JobFileError unless serve.lookup names only features whose IDs are raw values."""
+    for name in job.settings.serve.lookup:
+        features = (section.to_feature() for section in job.settings.features)
+        allowed = sorted(feature.name for feature in features if isinstance(feature, ValueFeature))
+        if name not in allowed:
+            job.reject(
+                ("serve", "lookup"),
+                f"found {name}, which is not a categorical, multi-valued or sequence "
+                f"feature{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",
             )
 
 
@@ -378,6 +393,8 @@ def resolve_cluster_section(job: LoadedJob, spread: ProcessCounts | None = None)
     if spread is not None:
         require_compatible(job.document, "--cluster")
     wanted = spread or ProcessCounts()
+    if wanted.workers is not None:
+        require_compatible(job.document, "--workers")
     if section.start_timeout_s == 0:
         job.reject(("cluster", "start_timeout"), "the timeout must be above 0, such as 60s")
     _check_resources(job, section)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any
 
 from trilith.job.schema.events import EVENT_TIMES
-from trilith.model.features import KINDS
+from trilith.job.schema.tables_alone import MODEL_JOB_KEYS
 from trilith.model.loss import LOSSES
 from trilith.model.models import MODELS
 
@@ -25,13 +25,18 @@ _NUMERIC = "|".join(name for name, loss in LOSSES.items() if loss.of_numbers)
 _FAKE = "fake_negative_weighted|fake_negative_calibration"
 _HEADLESS = "|".join(name for name, kind in MODELS.items() if not kind.has_heads)
 _MIXED_DIMS = "|".join(name for name, kind in MODELS.items() if kind.mixes_dims)
-_DERIVED_KINDS = "|".join(kind for kind in KINDS if kind != "categorical")
 _BATCHED = "|".join(name for name, kind in MODELS.items() if not kind.by_example)
 
 # A trait is a named fact that the job file shows. It is defined by other terms, or by a key and a test of its value.
 TRAITS: dict[str, str | tuple[str, Callable[[Any], object]]] = {
-    # Any other job without these keys fails validation. The first term locates the trait at `tables`.
-    "tables alone": "tables and no source and no model and no bandit and no label and no labels",
+    "tables alone": " and no ".join(["tables", *MODEL_JOB_KEYS]),
+    # A job of tables alone rejects a new key at the top level or under `train`, unless it is listed here.
+    "model or data sections": "!job|features|tables|train|serve|store|init_from|admin|status_page|tracing|guard|cluster",
+    "settings of the training loop": "train.!shards|standbys|memory|on_full|seed",
+    "settings of predictions": "serve.uncertainty|random_share|impressions|recommend|modules|value|split_by"
+    "|layer_sync_interval",
+    "guard settings": ("guard", lambda guard: isinstance(guard, dict)),
+    "feature that is not categorical": ("features.*.kind", lambda kind: kind != "categorical"),
     "recommender": "model.kind: recommender, candidates",
     "feed": "label, labels and recommender",
     "single-label model": f"model.kind: {_HEADLESS} and no candidates",
@@ -110,10 +115,13 @@ USES = (
     *("shards without Kalman", "cluster without Kalman"),
     *("optimizer other than Kalman", "optimizer without confidence"),
     *("challenger", "host with Predict", "host with Recommend"),
+    *("Job.train", "trilith.load", "base model", "trilith items"),
+    *("run without a store", "--workers", "--max-examples"),
     *("loss with items", "loss without items"),
 )
 
 _ALONE = "a job without source and model consists of tables alone"
+_OR_ADD_MODEL = "leave this key out, or add source and model"
 _ADD_TIME = "add event_time: {column: ..., unit: s}"
 _IN_ORDER = "its state depends on the order of events, so examples must not repeat"
 _ONE_SHARD = "without kalman, per-example updates need a single shard in the same process"
@@ -121,8 +129,23 @@ _ONE_SHARD = "without kalman, per-example updates need a single shard in the sam
 # The first rule that matches gives the error.
 REJECTED = {
     "tables alone": {
-        "features.*.kind: "
-        + _DERIVED_KINDS: f"{_ALONE}, and your loop computes their IDs; use categorical",
+        "model or data sections, settings of the training loop, guard settings, init_from.resume, "
+        "features.*.column|in_requests|attribute_of": f"{_ALONE}, and reads no records; {_OR_ADD_MODEL}",
+        "cluster.workers|max_workers|staleness, cluster.resources.worker": f"{_ALONE}, and has no workers; "
+        f"{_OR_ADD_MODEL}",
+        "settings of predictions": f"{_ALONE}, and makes no predictions; {_OR_ADD_MODEL}",
+        "feature that is not categorical": f"{_ALONE}, and your loop computes and pools the IDs; use "
+        "categorical, or add source and model",
+        "features.*.learning_rate": f"{_ALONE}, and your loop's optimizer sets the learning rate; {_OR_ADD_MODEL}",
+        "Kalman": f"{_ALONE}, and kalman needs a built-in model; use the kind of your loop's optimizer",
+        "run without a store": f"{_ALONE}, and your loop finds and restores them through a store; add store: "
+        "{url: ...}, or give --store URL",
+        "--workers, --max-examples": f"{_ALONE}, which has no workers and runs until it is stopped; leave out "
+        "--workers and --max-examples",
+        "Job.train": f"{_ALONE}, which has no stream to train on; run your loop inside `with job.serve()`",
+        "score, --predictions, explain, ONNX export, compare or tune, backtest, trilith.load, challenger, "
+        "base model, trilith items": f"{_ALONE}, so it has no model for this; read its embeddings with Lookup or "
+        "`ps-admin export --format parquet`",
     },
     "bandit": {
         "model.kind: fm|deepfm, batch-only model": "a bandit has its own model; leave the model out, or to explore "
@@ -167,7 +190,10 @@ REJECTED = {
         "dense.optimizer, tables.*.optimizer, tables.*.initializer, train.initial_bias, "
         "features.*.learning_rate, train.keep_adapting": "a recommender has no embeddings or layers to configure",
     },
-    "bandit, model.kind: recommender|counting": {"init_from.embeddings": "this model has none"},
+    "bandit, model.kind: recommender|counting": {
+        "init_from.embeddings": "this model has none",
+        "serve.lookup": "this model has no embeddings to look up",
+    },
     "label delay, Model": {
         "init_from.resume": "only a job without a label delay can resume another job's store",
     },
