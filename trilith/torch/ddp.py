@@ -153,6 +153,7 @@ class _Synchronizer:
         ]
         for accumulator in self._accumulators:
             accumulator.ddp_wrappers += 1
+            accumulator.storage.set_ranks(self.ranks)
         weakref.finalize(wrapper, _release, hooks, self._accumulators)
 
     def begin_forward(self) -> None:
@@ -214,3 +215,5 @@ def _release(hooks: Sequence[RemovableHandle], accumulators: Sequence[Accumulato
         hook.remove()
     for accumulator in accumulators:
         accumulator.ddp_wrappers -= 1
+        if not accumulator.ddp_wrappers:
+            accumulator.storage.set_ranks(None)

@@ -7,6 +7,7 @@ from typing import Any
 import torch
 
 from trilith.torch.gradients import Accumulator, unsupported_error
+from trilith.torch.storage import require_local
 from trilith.torch.torch_private import as_plain_tensors
 from trilith.torch.watched import reject_collective
 
@@ -73,8 +74,8 @@ class Handle(torch.nn.Parameter):
             # Copying or averaging from one handle to another acts on their tables.
             if name in ("copy_", "lerp_") and type(first) is cls and type(rest[0]) is cls:
                 weight = float(rest[1]) if name == "lerp_" else 1.0
-                source_storage = rest[0].table_gradient.storage
-                first.table_gradient.storage.interpolate_toward(source_storage, weight)
+                source = require_local(rest[0].table_gradient.storage, name)
+                require_local(first.table_gradient.storage, name).interpolate_toward(source, weight)
                 return first
             if name in _INITIALIZERS:
                 warnings.warn(f"trilith.torch ignores {name}; use init_std or assign", stacklevel=2)
@@ -112,9 +113,8 @@ def _resolve_handles(value: Any) -> Any:
         return value
 
     accumulator = value.table_gradient
-    rows = accumulator.track_weight_copy(
-        torch.from_numpy(accumulator.storage.state()["weights"]).to(value)
-    )
+    storage = require_local(accumulator.storage, "reading the values of its parameter")
+    rows = accumulator.track_weight_copy(torch.from_numpy(storage.state()["weights"]).to(value))
     return value + rows if value.requires_grad and torch.is_grad_enabled() else rows
 
 

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import functools
 import inspect
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from trilith.base.errors import SpecError
 from trilith.torch.gradients import Accumulator, count_optimizer_step
 from trilith.torch.torch_private import step_pre_hooks
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from trilith.torch.base_storage import BaseStorage, Step, Writer
 
 
 def _param_groups_by_table(optimizer: torch.optim.Optimizer) -> dict[Accumulator, dict[str, Any]]:
@@ -71,6 +77,7 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
             accumulator: accumulator.prepare_step(optimizer, group)
             for accumulator, group in _param_groups_by_table(optimizer).items()
         }
+        _push_remote_steps(steps)
         for accumulator, prepared in steps.items():
             accumulator.step(prepared)
         return loss
@@ -81,6 +88,23 @@ def _before_step(optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) 
     if len(args) > 1:
         return (args[0], step, *args[2:]), kwargs
     return args, {**kwargs, "closure": step}
+
+
+def _push_remote_steps(steps: Mapping[Accumulator, Step | None]) -> None:
+    """Send the steps of each job's tables together. They precede the local steps, because only they can still fail."""
+    steps_by_writer: dict[Writer, dict[BaseStorage, Step]] = {}
+    for accumulator, step in steps.items():
+        storage = accumulator.storage
+        if step is not None and storage.writer is not None:
+            steps_by_writer.setdefault(storage.writer, {})[storage] = step
+
+    if len({writer.target for writer in steps_by_writer}) < len(steps_by_writer):
+        raise SpecError(
+            "one optimizer has embeddings from several connections to the same job; call "
+            "trilith.torch.connect() once, and take every `table` from its result"
+        )
+    for writer, its_steps in steps_by_writer.items():
+        writer.push(its_steps)
 
 
 def install_step_hook() -> None:

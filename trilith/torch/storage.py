@@ -27,7 +27,7 @@ from trilith.torch import hinted
 from trilith.torch.base_storage import BaseStorage, Step, Version, select_strings
 from trilith.torch.event_clock import EventClock
 from trilith.torch.ids import common_id_type
-from trilith.torch.optimizers import clamp_rate, matching_optimizer, optimizer_settings
+from trilith.torch.optimizers import optimizer_settings
 from trilith.torch.spare_state import SpareState
 from trilith.torch.stand_ins import TrainingLookup
 
@@ -35,9 +35,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
     import numpy.typing as npt
+    import torch
 
     from trilith.base.arrays import F32, U64, Bool
     from trilith.ps.optimizers import Optimizer
+    from trilith.torch.collectives import Ranks
     from trilith.torch.ids import Ids, IdType
 
 # The arrays of a saved state. Unsigned integers are saved as signed ones, which every file format supports.
@@ -100,7 +102,12 @@ class Storage(BaseStorage):
     event_clock: The times from set_time(), or None without `ttl_s`.
     """
 
+    place = "in this process"
     state_keys = STATE_KEYS
+    incomplete_state_advice = (
+        "The shapes of an embedding's tensors depend on its IDs, so do not select them by shape; take "
+        "all of its keys from the checkpoint, or none"
+    )
 
     # Whether anything but a step may have changed the table since it was last known to equal those of the other ranks.
     was_edited = True
@@ -179,10 +186,13 @@ class Storage(BaseStorage):
         if self.event_clock is not None:
             self.table.set_clock(self.event_clock.clock_at(self.table, time_s))
 
-    def read(self, keys: U64) -> F32:
+    def contains(self, ids: Ids) -> Bool:
+        return self.table.contains(ids.keys)
+
+    def read(self, ids: Ids) -> F32:
         if self.event_clock is not None:
             self.event_clock.forget_evaluation_time()
-        return hinted.pull_with_hints(self.table, keys)[0]
+        return hinted.pull_with_hints(self.table, ids.keys)[0]
 
     def read_for_training(self, ids: Ids, kept: Bool | None) -> tuple[F32, TrainingLookup]:
         time_s = None
@@ -204,12 +214,11 @@ class Storage(BaseStorage):
         total: hinted.GradientTotal,
         strings: dict[int, str],
         time_s: int | None,
-        source: Any,
+        source: torch.optim.Optimizer,
         group: Mapping[str, Any],
     ) -> Step:
         total = self._check_step(total, time_s)
 
-        lr = float(group["lr"] if self.lr is None else self.lr)
         decay = float(group.get("weight_decay") or 0.0)
         if decay and (self.optimizer or len(self.table) > _MOST_DECAYED_ROWS):
             effect = "is ignored because of optimizer=" if self.optimizer else "slows every step"
@@ -219,14 +228,15 @@ class Storage(BaseStorage):
                 stacklevel=4,
             )
 
+        optimizer = self._optimizer_at(self.steps + 1, source, group)
         if self.optimizer is not None:
-            return Step(total, strings, time_s, self.optimizer.with_learning_rate(clamp_rate(lr)))
-        optimizer = matching_optimizer(source, group, lr, self.steps + 1)
+            return Step(total, strings, time_s, optimizer)
         if optimizer.kind != self.table.spec.optimizer.kind:
             # Each kind of optimizer counts its own steps.
-            optimizer = matching_optimizer(source, group, lr, self._steps_of(optimizer.kind) + 1)
+            optimizer = self._optimizer_at(self._steps_of(optimizer.kind) + 1, source, group)
         if group.get("decoupled_weight_decay"):
-            return Step(total, strings, time_s, optimizer, shrink=lr * decay)
+            shrink = self._learning_rate(group) * decay
+            return Step(total, strings, time_s, optimizer, shrink=shrink)
         return Step(total, strings, time_s, optimizer, l2=decay)
 
     def _check_step(self, total: hinted.GradientTotal, time_s: int | None) -> hinted.GradientTotal:
@@ -328,7 +338,6 @@ class Storage(BaseStorage):
             self.table.set_clock(clock)
 
     def assign(self, ids: Ids, weights: F32, *, is_training: bool) -> None:
-        """Write the weights of some IDs, and reset their optimizer state. Outside training, no other row expires."""
         id_type = common_id_type(self.id_type, ids.id_type)
         clock = self.event_clock
         batch_s = None if clock is None else clock.batch_s
@@ -428,7 +437,7 @@ class Storage(BaseStorage):
             "first_lr": self.first_lr,
             "id_type": self.id_type,
             "steps": self.steps,
-            "spares": self.describe_spares(),
+            "spares": self._describe_spares(),
             "clock": self.version_at(None).clock,
             "has_time": clock is not None and clock.trained_s is not None,
             "earliest_time": None if clock is None else clock.earliest_s,
@@ -454,7 +463,31 @@ class Storage(BaseStorage):
             "metadata": _encode_json(metadata),
         }
 
-    def describe_spares(self) -> list[dict[str, Any]]:
+    def options(self) -> dict[str, Any]:
+        options = asdict(self.settings)
+        del options["seed"], options["init_std"]
+        return {"place": self.place, **options, "optimizer": self.optimizer}
+
+    def copy_from_first_rank(self, ranks: Ranks) -> None:
+        state = ranks.broadcast(self.state() if ranks.is_first else {})
+        if not ranks.is_first:
+            # replicate() copies the tables in the first forward pass, whose time may be set already.
+            batch_s = None if self.event_clock is None else self.event_clock.batch_s
+            self.load(state)
+            if self.event_clock is not None:
+                self.event_clock.batch_s = batch_s
+        # load() may keep this rank's own learning rate.
+        self.lr, self.first_lr = ranks.gather((self.lr, self.first_lr))[0]
+        self.was_edited = False
+
+    def describe_steps(self) -> dict[str, Any]:
+        return {
+            "steps": self.steps,
+            **optimizer_settings(self.table.spec.optimizer),
+            "the list of other optimizers": self._describe_spares(),
+        }
+
+    def _describe_spares(self) -> list[dict[str, Any]]:
         """Return the optimizer settings and the number of steps of each spare state."""
         return [
             {"optimizer": optimizer_settings(spare.table.spec.optimizer), "steps": spare.steps}
@@ -530,20 +563,6 @@ class Storage(BaseStorage):
         if is_same_optimizer:
             self._resume_schedule(saved_lr, metadata["first_lr"])
 
-    def _resume_schedule(self, saved_lr: float | None, saved_first_lr: float | None) -> None:
-        """Adopt a checkpoint's fixed learning rate if it is the progress of this module's own schedule.
-
-        A saved rate that differs from the saved first rate shows a schedule. It is the same schedule if this module
-        began at that first rate too. Old checkpoints lack the first rate, so their rate is adopted with a warning.
-        """
-        if self.lr is None or saved_lr in (None, self.lr, saved_first_lr):
-            return
-        if saved_first_lr is None:
-            warnings.warn(f"the checkpoint sets the embedding's lr to {saved_lr}", stacklevel=3)
-            self.lr = saved_lr
-        elif saved_first_lr == self.first_lr:
-            self.lr = saved_lr
-
     def _select_optimizer(self, optimizer: Optimizer) -> SpareState | None:
         """Prepare for a step of this optimizer. Return its spare state, or None if the table's rows have its state."""
         spare = self.spares.get(optimizer.kind)
@@ -580,6 +599,16 @@ class Storage(BaseStorage):
             self._strings = select_strings(self._strings, rows.fids)
         self.table = table
         self.steps = 0
+
+
+def require_local(storage: BaseStorage, operation: str) -> Storage:
+    """Return the storage, or raise SpecError if an operation on the whole table cannot reach its rows."""
+    if not isinstance(storage, Storage):
+        raise SpecError(
+            f"an embedding {storage.place} does not support {operation}, because the job holds the "
+            "table; look up IDs, or use `trilith ps-admin` for the whole table"
+        )
+    return storage
 
 
 def is_marked(state: Mapping[str, npt.NDArray[Any]]) -> bool:

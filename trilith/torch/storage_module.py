@@ -22,7 +22,7 @@ from trilith.torch.ddp import install_ddp_hook
 from trilith.torch.gradients import Accumulator, unsupported_error
 from trilith.torch.handle import bind
 from trilith.torch.step_hooks import install_step_hook
-from trilith.torch.storage import is_marked, row_mark
+from trilith.torch.storage import Storage, is_marked, row_mark
 from trilith.torch.torch_private import as_plain_tensors
 
 if TYPE_CHECKING:
@@ -33,11 +33,6 @@ if TYPE_CHECKING:
     from trilith.base.arrays import Bool
     from trilith.torch.base_storage import BaseStorage
     from trilith.torch.ids import Ids
-
-_LOAD_WHOLE = (
-    "The shapes of an embedding's tensors depend on its IDs, so do not select them by shape; take "
-    "all of its keys from the checkpoint, or none"
-)
 
 install_step_hook()
 install_ddp_hook()
@@ -118,7 +113,7 @@ class StorageModule(nn.Module):
             if needs_gradient and self.training:
                 weights, lookup = self._storage.read_for_training(ids, kept)
             else:
-                weights = self._storage.read(ids.keys)
+                weights = self._storage.read(ids)
                 lookup = None  # in eval() mode, the gradient is dropped
             if kept is not None:
                 weights[~kept] = 0.0
@@ -139,7 +134,8 @@ class StorageModule(nn.Module):
         with as_plain_tensors():
             super()._save_to_state_dict(destination, prefix, keep_vars)
             if not keep_vars and not self.handle.is_meta:
-                mark = torch.full_like(self.handle, row_mark(state["ids"].size))
+                is_local = isinstance(self._storage, Storage)
+                mark = torch.full_like(self.handle, row_mark(state["ids"].size) if is_local else 0)
                 destination[prefix + "handle"] = (
                     accumulator.track_weight_copy(mark) if mark.is_cpu else mark
                 )
@@ -165,11 +161,13 @@ class StorageModule(nn.Module):
             return
         try:
             if missing:
-                raise SpecError(f"the state lacks {', '.join(missing)}. {_LOAD_WHOLE}")
+                advice = self._storage.incomplete_state_advice
+                raise SpecError(f"the state lacks {', '.join(missing)}. {advice}")
             state = {
                 key: state_dict[prefix + key].numpy(force=True) for key in self._storage.state_keys
             }
-            self._check_same_origin(mark, state)
+            if isinstance(self._storage, Storage):
+                self._check_same_origin(mark, state)
             self._storage.load(state)
         except (PsError, TypeError, ValueError) as error:
             error_msgs.append(f"cannot load the embedding {prefix.rstrip('.')!r}: {error}")
@@ -185,4 +183,5 @@ class StorageModule(nn.Module):
             return
         own_state = self._storage.state()
         if all(np.array_equal(state[key], own_state[key]) for key in ("ids", "weights")):
-            raise SpecError(f"its handle is from a checkpoint, but its IDs are not. {_LOAD_WHOLE}")
+            advice = self._storage.incomplete_state_advice
+            raise SpecError(f"its handle is from a checkpoint, but its IDs are not. {advice}")
