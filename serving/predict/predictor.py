@@ -528,6 +528,9 @@ class Predictor:
 
         The replica must be ready. Raises NotReadyError, or ServingError if the weights are damaged.
         """
+        if not self.has_model:
+            return
+
         touch_blas_memory()
         with self._borrow_pipeline() as (model, _):
             warm_up_pipeline(model)
