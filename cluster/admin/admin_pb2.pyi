@@ -2735,12 +2735,17 @@ Global___MakeStepsSafeRequest: _TypeAlias = MakeStepsSafeRequest  # noqa: Y015
 class MakeStepsSafeResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    SAFE_STEP_FIELD_NUMBER: _builtins.int
+    safe_step: _builtins.int
+    """It is below the requested step if some leader lacks that."""
     def __init__(
         self,
+        *,
+        safe_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["safe_step", b"safe_step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

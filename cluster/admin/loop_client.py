@@ -29,8 +29,9 @@ class LoopClient(AdminClient):
         response = self._call(self._stub.LoopHeartbeat, request, _HEARTBEAT_S)
         return report_from_proto(LoopState, response)
 
-    def make_safe(self, step: int) -> None:
-        self._call(self._stub.MakeStepsSafe, pb.MakeStepsSafeRequest(step=step), LONG_S)
+    def make_safe(self, step: int) -> int:
+        request = pb.MakeStepsSafeRequest(step=step)
+        return self._call(self._stub.MakeStepsSafe, request, LONG_S).safe_step
 
     def take_over(self, writer: str, expected: Position | None, *, continues: bool) -> WriterStart:
         request = pb.TakeOverTablesRequest(

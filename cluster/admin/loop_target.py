@@ -32,8 +32,8 @@ class LoopTarget:
     def heartbeat(self, writer: str, *, is_leaving: bool) -> LoopState:
         return requests.loop_heartbeat(self._coordinator, writer, is_leaving=is_leaving)
 
-    def make_safe(self, step: int) -> None:
-        requests.make_safe(self._coordinator, step)
+    def make_safe(self, step: int) -> int:
+        return requests.make_safe(self._coordinator, step)
 
     def take_over(self, writer: str, expected: Position | None, *, continues: bool) -> WriterStart:
         with self._operation("start the loop") as operation:

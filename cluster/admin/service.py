@@ -245,8 +245,7 @@ class AdminService(pb_grpc.AdminServicer):
         self, request: pb.MakeStepsSafeRequest, context: grpc.ServicerContext
     ) -> pb.MakeStepsSafeResponse:
         with _errors_as_status("make steps safe", context):
-            self._target.loop.make_safe(request.step)
-            return pb.MakeStepsSafeResponse()
+            return pb.MakeStepsSafeResponse(safe_step=self._target.loop.make_safe(request.step))
 
     def TakeOverTables(  # noqa: N802
         self, request: pb.TakeOverTablesRequest, context: grpc.ServicerContext

@@ -313,7 +313,9 @@ class Coordinator:
             messages += store.track_origin(plan.init_from, is_new=adapted.start is not None)
         if plan.definition is not None and not self._is_successor:
             store.save_definition(plan.definition)
-        loop = None if plan.task.has_model else LoopGate(store, clock, is_changed=recovery.is_new)
+        loop = None
+        if not plan.task.has_model:
+            loop = LoopGate(store, clock, recovery.source_epoch, is_changed=recovery.is_new)
         return _StartingPoint(
             plan, store, recovery, removals, messages, adapted.start, abandoned, loop
         )

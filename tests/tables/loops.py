@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 
+from trilith.cluster.coordinator.state.loop import SILENT_S
+from trilith.ps.exchange.loop_messages import encode_step
+from trilith.ps.exchange.messages import decode_receipts
+from trilith.ps.exchange.rounds import call_all_shards
 from trilith.ps.messages import RowGradients
+from trilith.ps.shard.buckets import even_shard_map, fid_buckets
+from trilith.tables.connection import Connection
 
 STEPS = 12
 IDS = np.arange(60, dtype=np.uint64)
@@ -46,3 +54,27 @@ def all_rows(session):
 def shard_steps(job):
     leaders = job.run.coordinator.job.leaders.by_shard()
     return [leaders[shard].instance.port.positions().get("loop", 0) for shard in sorted(leaders)]
+
+
+def send_only_to_first_shard(monkeypatch, then):
+    """Make the next step reach only shard 0 of 2, and then call `then`, whose exception the writer gets."""
+
+    def send(connection, step, token):
+        monkeypatch.undo()
+        rows = {}
+        for table, part in step.rows.items():
+            is_own = even_shard_map(2)[fid_buckets(part.fids)] == 0
+            rows[table] = gradients_of(part.fids[is_own], part.grads[is_own])
+        message = encode_step(replace(step, rows=rows), token)
+        call_all_shards(connection._leaders()[:1], message, decode_receipts)
+        then()
+
+    monkeypatch.setattr(Connection, "send_step", send)
+
+
+def let_writer_fall_silent(job, session):
+    """End a writer as a kill would, without a word to the job, and skip the time until the job notices."""
+    writer = session._writer
+    writer._connection.writer = ""
+    writer.close()
+    job.run.coordinator.job.loop.heard_s -= SILENT_S

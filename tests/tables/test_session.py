@@ -228,5 +228,5 @@ def test_a_wrong_secret_is_not_replaced_with_that_of_the_store(job):
 def test_opening_a_store_without_a_running_job_fails_at_once(tmp_path):
     with tables_job(tmp_path) as job:
         pass
-    with pytest.raises(AdminUnreachableError, match="store"):
+    with pytest.raises(AdminUnreachableError, match="no job runs on this store"):
         TableSession(job.store)

@@ -12,6 +12,7 @@ from trilith.cluster.admin.errors import AdminError, AdminUnreachableError
 from trilith.cluster.admin.loop_client import LoopClient
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.cluster.admin.secret import secret_in_store
+from trilith.ps.store.records.lease_record import active_lease
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -73,4 +74,18 @@ def _find_address(store: OfflineStore) -> str:
         return presence.admin
     if presence.is_temporary:
         raise JobBusyError(presence.reason)
-    raise AdminUnreachableError(store.location.url, presence.reason)
+
+    # The presence's own advice is about the options of ps-admin.
+    url = store.location.url
+    lease = active_lease(store.location, store.clock.now_us())
+    if lease is None:
+        raise AdminUnreachableError(
+            url, "no job runs on this store; check its path, and start the job with trilith serve"
+        )
+    if lease.holder.admin is None:
+        raise JobBusyError(f"{lease.holder} has not started its admin service yet; try again")
+    raise AdminUnreachableError(
+        url,
+        f"{lease.holder} is reachable only from its own machine; run the loop there, or give the job "
+        "admin.listen, admin.tokens and admin.tls",
+    )

@@ -71,7 +71,8 @@ class Writer:
         Once the step has been sent, any exception ends the writer, because no other step may take its number.
         """
         self._wait_while_paused()
-        if self._log.size_bytes > MOST_LOG_BYTES:
+        has_standbys = self._connection.state.safe_step is not None
+        if has_standbys and self._log.size_bytes > MOST_LOG_BYTES:
             self._connection.retry(self._shorten_log, self.position)
 
         with self._lock:
@@ -107,12 +108,11 @@ class Writer:
         """Have the job copy the logged steps, and drop them. Raises JobBusyError if some must stay."""
         self.check()
         step = self.position.step
-        self._connection.admin.call(lambda client: client.make_safe(step))
-        self._connection.refresh()
+        safe_step = self._connection.admin.call(lambda client: client.make_safe(step))
+        if safe_step < step:
+            raise JobBusyError("neither the standbys nor the store take the loop's steps")
         with self._lock:
-            self._drop_safe_steps()
-            if self._log.size_bytes > MOST_LOG_BYTES and self._log.begin < step - 1:
-                raise JobBusyError("neither the standbys nor the store take the loop's steps")
+            self._log.drop_before(min(step, self._unconfirmed))
 
     def _drop_safe_steps(self) -> None:
         """Drop the steps that no failover needs. Without standbys, the job does not promise to survive one."""

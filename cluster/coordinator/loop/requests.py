@@ -13,8 +13,11 @@ from trilith.ps.state.names import filter_name_tables
 from trilith.ps.table import SlotPolicy
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from trilith.cluster.coordinator.context import CoordinatorContext
     from trilith.cluster.coordinator.coordinator import Coordinator
+    from trilith.ps.server.port import ShardServerStatus
 
 # How long the standbys may take to apply a model version, before a checkpoint is committed instead.
 _STANDBYS_S = 2.0
@@ -65,7 +68,7 @@ def loop_heartbeat(coordinator: Coordinator, writer: str, *, is_leaving: bool) -
     token = gate.record_heartbeat(writer, is_leaving=is_leaving)
     is_paused = job.barrier.request_id is not None or coordinator.supervisor.unsaved.pauses_training
     # A rollback begins its history before it changes a shard, so the history must be read last.
-    safe_step = _safe_step(coordinator) if job.has_standbys else None
+    safe_step = _safe_step(job, coordinator.supervisor.seen) if job.has_standbys else None
     return LoopState(
         history=gate.history.number,
         routing=job.leaders.routing_table,
@@ -78,46 +81,47 @@ def loop_heartbeat(coordinator: Coordinator, writer: str, *, is_leaving: bool) -
     )
 
 
-def make_safe(coordinator: Coordinator, step: int) -> None:
-    """Give the standbys, or else the store, the steps that the leaders have, unless all before `step` are safe."""
+def make_safe(coordinator: Coordinator, step: int) -> int:
+    """Copy the leaders' steps to the standbys, or to the store if those do not reach `step`. Return the safe step."""
     job = coordinator.job
     require_loop(job)
-    if _safe_step(coordinator) >= step:
-        return
-
     coordinator.checkpoints.seal()
+
     deadline_s = job.clock.monotonic_s() + _STANDBYS_S
     while job.clock.monotonic_s() < deadline_s and not job.lifecycle.stopped.wait(_POLL_S):
-        coordinator.supervisor.poll_shards()
-        if _safe_step(coordinator) >= step:
-            return
+        statuses = {
+            candidate.instance.name: candidate.status
+            for shard in range(job.shard_count)
+            for candidate in coordinator.leadership.candidates(shard)
+        }
+        if (safe_step := _safe_step(job, statuses)) >= step:
+            return safe_step
+
     coordinator.checkpoints.commit()
+    return _safe_step(job, coordinator.supervisor.seen)
 
 
-def _safe_step(coordinator: Coordinator) -> int:
-    """Return the step that every shard has reached in the newest checkpoint or in a standby."""
-    job = coordinator.job
+def _safe_step(job: CoordinatorContext, statuses: Mapping[str, ShardServerStatus]) -> int:
+    """Return the step that every shard has in the newest checkpoint or in a standby. `statuses` is by instance."""
     newest = job.store.newest
     shard_count = job.shard_count
-    steps = [0] * shard_count
+    saved = [0] * shard_count
     if newest is not None and len(newest.shards) == shard_count:
-        steps = [chain.positions.get(LOOP, 0) for chain in newest.shards]
-
-    for shard, step in enumerate(steps):
-        steps[shard] = max(step, _standby_step(coordinator, shard))
-    return min(steps)
+        saved = [chain.positions.get(LOOP, 0) for chain in newest.shards]
+    return min(max(step, _standby_step(job, shard, statuses)) for shard, step in enumerate(saved))
 
 
-def _standby_step(coordinator: Coordinator, shard: int) -> int:
+def _standby_step(
+    job: CoordinatorContext, shard: int, statuses: Mapping[str, ShardServerStatus]
+) -> int:
     """Return the highest step that a standby has copied from the shard's current leader, or 0."""
-    job = coordinator.job
     leader = job.leaders.leader_of(shard)
     if leader is None:
         return 0
 
     steps = [0]
     for instance in job.fleet.instances(shard):
-        status = coordinator.supervisor.seen.get(instance.name)
+        status = statuses.get(instance.name)
         if status is None or status.cursor is None or instance.name == leader.instance.name:
             continue
         # A standby that has not applied a rollback yet is at a step of another history.

@@ -32,8 +32,13 @@ class LoopGate:
     heard_s: The monotonic time of the writer's last heartbeat.
     """
 
-    def __init__(self, store: CheckpointStore, clock: Clock, *, is_changed: bool) -> None:
-        """Continue the stored history, unless the job starts from a changed or older checkpoint. Raises StoreError."""
+    def __init__(
+        self, store: CheckpointStore, clock: Clock, epoch: int, *, is_changed: bool
+    ) -> None:
+        """Continue the stored history if the checkpoint from which the job starts belongs to it. Raises StoreError.
+
+        epoch: That checkpoint, or 0. is_changed: Whether it was converted, or chosen instead of the newest one.
+        """
         self._store = store
         self._clock = clock
         # `_saving` is held while a history is written, and `_lock` only while attributes change.
@@ -47,7 +52,7 @@ class LoopGate:
         # A new history is always safe. It only makes a running loop resume from its mark.
         with suppress(FileMissingError, CorruptFileError):
             self.history = read_loop_history(store.location)
-        if is_changed or not self.history.number:
+        if is_changed or not self.history.number or epoch < self.history.epoch:
             self.begin_history()
 
     @property
@@ -66,7 +71,8 @@ class LoopGate:
         with self._saving:
             # The time makes the number differ from those of other stores.
             number = max(self._clock.now_us(), self.history.number + 1)
-            history = LoopHistory(number, origin, writer)
+            newest = self._store.newest
+            history = LoopHistory(number, 0 if newest is None else newest.at.epoch, origin, writer)
             self._store.save_loop_history(history)
             with self._lock:
                 self.history = history

@@ -17,11 +17,13 @@ class LoopHistory(NamedTuple):
     """A run of steps.
 
     number: Position.history, which no other history of any store has.
+    epoch: The newest checkpoint when it began. Earlier ones may belong to other histories.
     origin: The position in an earlier history that equals the first state of this one, if any does.
     writer: The ID of the only session that may add steps, or None.
     """
 
     number: int
+    epoch: int = 0
     origin: Position | None = None
     writer: str | None = None
 
@@ -35,11 +37,12 @@ class LoopHistory(NamedTuple):
 def read_loop_history(location: Location) -> LoopHistory:
     """Return the stored history. Raises StoreError, such as FileMissingError if there is none."""
     payload = decode_record(FileKind.LOOP_HISTORY, location.read(LOOP_HISTORY), LOOP_HISTORY)
-    fields = FieldReader(LOOP_HISTORY, payload, "history", 3)
+    fields = FieldReader(LOOP_HISTORY, payload, "history", 4)
     number = fields.read_int()
+    epoch = fields.read_int()
     origin = fields.read_optional_nested("origin")
     position = None if origin is None else Position(origin.read_int(), origin.read_int())
-    return LoopHistory(number, position, fields.read_optional_str())
+    return LoopHistory(number, epoch, position, fields.read_optional_str())
 
 
 def write_loop_history(location: Location, history: LoopHistory) -> None:
