@@ -31,6 +31,7 @@ NAMES = (
     "table_growth",
     "eviction",
     "peers.shard",
+    "peers.lookup",
     "train",
     "quality",
     "sources",

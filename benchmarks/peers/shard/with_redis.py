@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F32, I64, U64
 
-_HOST = "127.0.0.1"
+HOST = "127.0.0.1"
 _FILL_ROWS = 4_096
 
 # Keys and values have fixed sizes, so a list of RESP bulk strings is an array of records.
@@ -122,27 +122,33 @@ class RedisTable:
 
 
 def _free_port() -> int:
-    with socket.create_server((_HOST, 0)) as listener:
+    with socket.create_server((HOST, 0)) as listener:
         return int(listener.getsockname()[1])
 
 
 @contextmanager
-def open_table(ids: U64) -> Iterator[RedisTable]:
-    """Start redis-server with a row for each ID."""
+def redis_server() -> Iterator[tuple[int, int]]:
+    """Run an empty redis-server without persistence, and yield its process ID and port."""
     port = _free_port()
     with tempfile.TemporaryDirectory(prefix="trilith-") as folder:
-        command = ["redis-server", "--bind", _HOST, "--port", str(port), "--dir", folder]
+        command = ["redis-server", "--bind", HOST, "--port", str(port), "--dir", folder]
         command += ["--save", "", "--appendonly", "no", "--disable-thp", "no"]
         with table.server_process(command, {"MALLOC_CONF": "thp:always"}) as server:
             # Only the log shows that the port belongs to this server, and not to another program.
             while "Ready to accept connections" not in table.next_line(server, "redis-server"):
                 pass
+            yield server.pid, port
 
-            with (
-                socket.create_connection((_HOST, port), table.TIMEOUT_S) as connection,
-                connection.makefile("rb") as responses,
-            ):
-                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                remote = RedisTable(server.pid, connection, responses, ids)
-                remote.fill()
-                yield remote
+
+@contextmanager
+def open_table(ids: U64) -> Iterator[RedisTable]:
+    """Start redis-server with a row for each ID."""
+    with (
+        redis_server() as (pid, port),
+        socket.create_connection((HOST, port), table.TIMEOUT_S) as connection,
+        connection.makefile("rb") as responses,
+    ):
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        remote = RedisTable(pid, connection, responses, ids)
+        remote.fill()
+        yield remote

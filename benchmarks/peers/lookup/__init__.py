@@ -1,0 +1,1 @@
+"""The CPU time of lookups on a replica, against that of Redis."""
