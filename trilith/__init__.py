@@ -5,7 +5,7 @@ The modules trilith.sklearn, trilith.river and trilith.torch need the extras of 
 Interface: `Model` trains and predicts on tables and records, and `load` opens a stored model. `Job` trains and
 serves a model, `Loop` is a running job, and `Client` connects to a remote job. The docstrings of these classes have
 examples. `PredictClient` and `EventsClient` each call one service. All errors derive from `TrilithError`.
-`synthetic_clicks` generates example data.
+`ChangeReader` follows the changes of a model's embeddings. `synthetic_clicks` generates example data.
 """
 
 from functools import cache
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 # This block is the only list of public names. Type checkers read it, and __getattr__ runs each import on first
 # use, so that subpackages load independently.
 if TYPE_CHECKING:
+    from trilith.api.changes import ChangeReader as ChangeReader
     from trilith.api.client import Client as Client
     from trilith.api.datasets import synthetic_clicks as synthetic_clicks
     from trilith.api.errors import DataWarning as DataWarning
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from trilith.base.errors import TrilithError as TrilithError
     from trilith.base.rpc.tls import Tls as Tls
     from trilith.cluster.admin.client import replicas_from_admin as replicas_from_admin
+    from trilith.cluster.admin.offline.change_source import Changes as Changes
     from trilith.cluster.admin.replica_addresses import replicas_from_store as replicas_from_store
     from trilith.ingest.errors import AppendError as AppendError
     from trilith.ingest.errors import RecordsError as RecordsError

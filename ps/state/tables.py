@@ -123,6 +123,17 @@ def _write_new_or_renewed(table: Table, fids: U64, rows: F32, now_s: int) -> Non
         table.upsert(fids[must_write], rows[must_write, :width], no_state, seen_s[must_write])
 
 
+def _publish_again(table: Table, fids: U64) -> None:
+    """Put the unchanged rows of IDs with a new embedding into the next block, for readers that saw the old one expire."""
+    if not fids.size:
+        return
+    rows = [*filter(None, map(table.inspect, np.unique(fids[table.contains(fids)]).tolist()))]
+    if rows:
+        weights = np.stack([row.weights for row in rows])
+        seen_s = np.array([row.last_seen_s for row in rows], np.uint32)
+        table.upsert(np.array([row.fid for row in rows], UINT64), weights, weights[:, :0], seen_s)
+
+
 def _merge_rows(table: Table, rule: MergeRule, fids: U64, updates: F32, now_s: int) -> None:
     """Read the rows of these IDs, merge the updates into them, and write them back."""
     if table.rows.is_closed:
@@ -228,9 +239,11 @@ class StateTables:
             removed = embeddings.rows.take_new_removals()
             if removed.size:
                 # An ID may have got a new embedding since. Duplicates stay, because np.unique() would hold the GIL.
-                orphans = np.sort(removed[~self._has_embedding(removed)])
+                has_embedding = self._has_embedding(removed)
+                orphans = np.sort(removed[~has_embedding])
                 for table in self._attached.values():
                     table.remove(orphans)
+                    _publish_again(table, removed[has_embedding])
 
     def without_orphans(self, tables: Mapping[str, TableDelta]) -> dict[str, TableDelta]:
         """Return exported tables without the state of expired embeddings, for computing a model hash.

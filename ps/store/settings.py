@@ -7,6 +7,8 @@ from trilith.base.section import Count, Duration, Size, Text, at_most, key, sect
 
 # Each checkpoint costs files and an fsync, and a crash repeats only the training since the last one.
 _CHECKPOINT_S = 1.0
+# A consumer of changes may poll once a minute, and take another minute to read them.
+_UNTHINNED_S = 120.0
 
 
 @section
@@ -38,7 +40,8 @@ class KeepSection:
     )
     copies: float | None = key(
         "Maximum total size of all checkpoints, as a multiple of the model's size. To meet it, recent "
-        "checkpoints are thinned out like those of `history`. Snapshots and the first 128MiB are exempt. If "
+        "checkpoints are thinned out like those of `history`. Snapshots and the first 128MiB are exempt, and so "
+        "are the last 2 minutes of checkpoints unless `checkpoint_every` is set. If "
         "null, or if `keep` is just `{checkpoints: null}`, there is no limit.",
         20,
         ge=6,
@@ -120,6 +123,11 @@ class StoreSection:
         {"blocks": 100},
         default=CompactSection(),
     )
+
+    @property
+    def unthinned_s(self) -> float | None:
+        """How long `keep.copies` spares a checkpoint. Only the default interval bounds the bytes of that time."""
+        return _UNTHINNED_S if self.checkpoint_every_s is None else None
 
     def interval_s(self, sync_interval_s: float) -> float:
         """Return the shortest time between checkpoints, given the seconds between model versions."""

@@ -1,4 +1,4 @@
 """The public Python API, which the trilith package exports.
 
-Interface: `model.Model`, `loading.load`, `job.Job`, `loop.Loop` and `client.Client`.
+Interface: `model.Model`, `loading.load`, `job.Job`, `loop.Loop`, `client.Client` and `changes.ChangeReader`.
 """

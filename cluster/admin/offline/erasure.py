@@ -15,6 +15,7 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.manifest import decode_manifest, encode_manifest, encode_snapshot
 from trilith.ps.store.merging.erasure import RowFile, row_files, write_base_without
 from trilith.ps.store.names import BASES, BLOCKS, MANIFESTS, SNAPSHOTS, snapshot_file_name
+from trilith.ps.store.records.deletions import FIRST_EPOCH
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest
 
-# No checkpoint has an earlier model version, so an ID that is purged as of this one is in none of them.
-FIRST_EPOCH = 1
 # Only the holder of the lease writes to these folders, so an unfinished file in them is left from a crash.
 _CHECKPOINT_FOLDERS = (f"{BASES}/", f"{BLOCKS}/", f"{MANIFESTS}/")
 

@@ -23,9 +23,11 @@ import pyarrow.parquet as pq
 
 from trilith.base.errors import SpecError
 from trilith.base.units import format_duration
+from trilith.cluster.admin.offline.row_batches import id_columns, row_schema, rows_to_batch
 from trilith.ps.state.counters import decode_counters, outcome_names
 from trilith.ps.state.label_counts import PAIRS
 from trilith.ps.state.names import filter_name_tables, read_checkpoint_names
+from trilith.ps.store.formats.rows import select_rows
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader, split_bucket_ranges
 from trilith.ps.store.reading.deleted_rows import NO_KEYS, stored_deleted_fids
 from trilith.ps.store.reading.inspection import (
@@ -39,7 +41,7 @@ from trilith.ps.store.removals.stored import read_removals
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from trilith.base.arrays import I64, U64, Bool
+    from trilith.base.arrays import I64, Bool
     from trilith.ps.block.block import TableDelta
     from trilith.ps.state.counters import WindowedCounters
     from trilith.ps.store.location import FileWriter, Location
@@ -49,11 +51,6 @@ DESCRIPTION = "model.json"
 _FORMAT_VERSION = 1
 _DENSE = "dense.parquet"
 _STATISTICS = "statistics.parquet"
-# Reserved slots of the statistics table. A test checks them against model.features.statistics.
-_SHARED_SLOTS = {65_533: "(all)", 65_534: "(pair)", 65_535: "(after)"}
-# A feature ID holds its slot, which numbers the feature, above this many bits that identify the value.
-_IDENTITY_BITS = 48
-_IDENTITY_MASK = (1 << _IDENTITY_BITS) - 1
 _MEMORY_BYTES = 256 << 20
 _UNSAFE_IN_FILE_NAME = re.compile(r"[^A-Za-z0-9_-]+")
 _ABOUT = (
@@ -71,12 +68,13 @@ _ABOUT = (
 )
 
 
-def _as_binary_file(out: FileWriter) -> IO[Any]:
+def as_binary_file(out: FileWriter) -> IO[Any]:
+    """Return a store's file writer as the file object that pyarrow needs."""
     return cast("IO[Any]", _Sink(out))
 
 
 class _Sink(io.RawIOBase):
-    """A store's file writer, as the file object that pyarrow needs. Closing it leaves the writer open."""
+    """A file object that writes to a store's file writer. Closing it leaves the writer open."""
 
     def __init__(self, out: FileWriter) -> None:
         self._out = out
@@ -103,11 +101,7 @@ def export_parquet(
     `beside` maps the names of extra files to their contents. model.json is written last, so a folder without
     it is incomplete. Raises SpecError if the folder is not empty, or StoreError.
     """
-    existing = destination.list()
-    if existing:
-        raise SpecError(
-            f"{destination.url} is not empty: it has {existing[0].name}; give a new folder"
-        )
+    check_is_empty(destination)
 
     deleted_fids = stored_deleted_fids(
         manifest.description.features, read_removals(source).deletions.ids
@@ -127,8 +121,8 @@ def export_parquet(
     with ExitStack() as stack:
         writers = {}
         for table, file in files.items():
-            sink = _as_binary_file(stack.enter_context(destination.writer(file)))
-            schema = _schema(manifest.description.tables[table].width)
+            sink = as_binary_file(stack.enter_context(destination.writer(file)))
+            schema = row_schema(manifest.description.tables[table].width)
             writers[table] = stack.enter_context(pq.ParquetWriter(sink, schema))
         statistics_file = _StatisticsFile(manifest, destination, stack)
 
@@ -143,13 +137,15 @@ def export_parquet(
             for table, rule in counter_tables(manifest).items():
                 rows = tables.pop(table, None)
                 if rows is not None:
-                    alive = _unexpired_mask(reader, manifest, table, rows)
+                    alive = unexpired_mask(reader, manifest, table, rows)
                     statistics_file.write(rule, rows, alive, names)
             for table, rows in tables.items():
-                alive = _unexpired_mask(reader, manifest, table, rows)
+                alive = unexpired_mask(reader, manifest, table, rows)
                 row_counts[table] += int(alive.sum())
                 if alive.any():
-                    writers[table].write_batch(_rows_to_batch(manifest, table, rows, alive, names))
+                    kept = select_rows(rows, alive, removed=np.arange(0))
+                    kept_names = read_checkpoint_names(kept.fids, names)
+                    writers[table].write_batch(rows_to_batch(manifest, table, kept, kept_names))
             on_progress(done, len(bucket_ranges))
 
     _write_dense(reader, destination)
@@ -159,6 +155,15 @@ def export_parquet(
     destination.write(DESCRIPTION, [json.dumps(description, indent=2).encode()])
     written = destination.list()
     return len(written), sum(info.size for info in written)
+
+
+def check_is_empty(destination: Location) -> None:
+    """Raise SpecError if the folder of an export has any file."""
+    existing = destination.list()
+    if existing:
+        raise SpecError(
+            f"{destination.url} is not empty: it has {existing[0].name}; give a new folder"
+        )
 
 
 class _StatisticsFile:
@@ -179,17 +184,12 @@ class _StatisticsFile:
         fids = rows.fids[alive]
         outcomes = outcome_names(rule, described.labels, described.features)
         counters = decode_counters(rule, rows.weights[alive], outcomes, now_s)
-        slots = fids >> np.uint64(_IDENTITY_BITS)
-        owners = (feature for feature in described.features or () if not feature.borrows_rows)
-        feature_names = {feature.slot: feature.name for feature in owners} | _SHARED_SLOTS
+        ids = id_columns(self._manifest, None, fids, read_checkpoint_names(fids, names))
         last_s_by_outcome = dict(zip(counters.outcomes, counters.last_s.T, strict=True))
 
         columns: dict[str, Any] = {
-            "fid": pa.array(fids),
-            "slot": pa.array(slots.astype(np.uint16)),
-            "feature": pa.array([feature_names.get(slot) for slot in slots.tolist()], pa.string()),
-            "id": pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
-            "name": pa.array(read_checkpoint_names(fids, names), pa.string()),
+            **ids,
+            "feature": ids["feature"].dictionary_decode(),
             "first_seen": _timestamp_array(counters.first_s),
             **{
                 f"last_{name}": _timestamp_array(seconds)
@@ -206,7 +206,7 @@ class _StatisticsFile:
 
         batch = pa.RecordBatch.from_pydict(columns)
         if self._writer is None:
-            sink = _as_binary_file(self._stack.enter_context(self._destination.writer(_STATISTICS)))
+            sink = as_binary_file(self._stack.enter_context(self._destination.writer(_STATISTICS)))
             self._writer = self._stack.enter_context(pq.ParquetWriter(sink, batch.schema))
         self._writer.write_batch(batch)
 
@@ -227,68 +227,6 @@ def table_file_names(manifest: Manifest) -> dict[str, str]:
     return files
 
 
-def _schema(width: int) -> pa.Schema:
-    columns = {
-        "fid": pa.uint64(),
-        "slot": pa.uint16(),
-        "feature": pa.dictionary(pa.int32(), pa.string()),
-        "id": pa.int64(),
-        "name": pa.string(),
-        "last_seen": pa.timestamp("s", "UTC"),
-        "weights": pa.list_(pa.float32(), width),
-    }
-    return pa.schema(columns)
-
-
-def _unexpired_mask(
-    reader: CheckpointReader, manifest: Manifest, table: str, rows: TableDelta
-) -> Bool:
-    """Return which rows have not expired. Each slot of the table has its own rule."""
-    alive = np.ones(rows.fids.size, np.bool_)
-    slots = rows.fids >> np.uint64(_IDENTITY_BITS)
-    for slot in manifest.description.tables[table].slots:
-        is_in_slot = slots == slot
-        if is_in_slot.any():
-            alive[is_in_slot] = unexpired_mask(reader, manifest, table, slot, rows)[is_in_slot]
-    return alive
-
-
-def _rows_to_batch(
-    manifest: Manifest, table: str, rows: TableDelta, alive: Bool, names: Mapping[str, TableDelta]
-) -> pa.RecordBatch:
-    """Convert the rows that are `alive` to the columns of _schema(). `names` holds the tables of names."""
-    width = manifest.description.tables[table].width
-    fids: U64 = rows.fids[alive]
-    slots = fids >> np.uint64(_IDENTITY_BITS)
-
-    # A slot is named after the feature that owns its rows. The table of pair counts has the slots of all features.
-    owners = (
-        feature for feature in manifest.description.features or () if not feature.borrows_rows
-    )
-    feature_names = {owner.slot: owner.name for owner in owners if table in (owner.table, PAIRS)}
-    feature_names.update(_SHARED_SLOTS.items())
-    distinct_slots, codes = np.unique(slots, return_inverse=True)
-    # In that table, each pair of ID features also has a slot.
-    other_name = "(pair)" if table == PAIRS else None
-    dictionary: Any = pa.array(
-        [feature_names.get(slot, other_name) for slot in distinct_slots.tolist()], pa.string()
-    )
-
-    weights: Any = pa.array(np.ascontiguousarray(rows.weights[alive]).reshape(-1))
-    seconds: Any = pa.array(rows.last_seen_s[alive].astype(np.int64))
-
-    arrays: list[Any] = [
-        pa.array(fids),
-        pa.array(slots.astype(np.uint16)),
-        pa.DictionaryArray.from_arrays(pa.array(codes.reshape(-1).astype(np.int32)), dictionary),
-        pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
-        pa.array(read_checkpoint_names(fids, names), pa.string()),
-        seconds.cast(pa.timestamp("s", "UTC")),
-        pa.FixedSizeListArray.from_arrays(weights, width),
-    ]
-    return pa.RecordBatch.from_arrays(arrays, schema=_schema(width))
-
-
 def _write_dense(reader: CheckpointReader, destination: Location) -> None:
     variables = reader.dense()
     columns = {
@@ -302,7 +240,7 @@ def _write_dense(reader: CheckpointReader, destination: Location) -> None:
         ),
     }
     with destination.writer(_DENSE) as out:
-        pq.write_table(pa.table(columns), _as_binary_file(out))
+        pq.write_table(pa.table(columns), as_binary_file(out))
 
 
 def _export_metadata(

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from trilith.ps.store.reading import verify
 
@@ -57,6 +57,20 @@ class ExportReport:
     generation: int
     files: int
     bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class ChangesReport:
+    """The result of exporting changes. `files` has each table's file. See trilith.Changes for the other fields."""
+
+    destination: str
+    epoch: int
+    version: str
+    is_full: bool
+    reason: str | None
+    updated: int
+    removed: int
+    files: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)

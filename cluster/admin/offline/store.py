@@ -17,7 +17,6 @@ from trilith.cluster.admin.start_notice import read_start
 from trilith.cluster.coordinator.reports import ForgetReport, LiftReport, summarize_checkpoint
 from trilith.ps.features import resolve_fid, resolve_slot
 from trilith.ps.store.catalog import CheckpointCatalog, check_is_store, find_manifest
-from trilith.ps.store.lifecycle.held_model import default_version, warn_if_held
 from trilith.ps.store.location import DEADLINE_S, Location
 from trilith.ps.store.names import IDENTITY, LAST_GOOD, is_snapshot_name
 from trilith.ps.store.opening import open_location
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from trilith.base.clock import Clock
-    from trilith.cluster.admin.offline.reports import VerifyReport
+    from trilith.cluster.admin.offline.reports import ChangesReport, VerifyReport
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport, ReshardReport
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.status import InspectedRow, InspectedSlot
@@ -156,15 +155,9 @@ class OfflineStore:
 
     def clean_manifest(self, which: str | None) -> Manifest:
         """Return a checkpoint that may leave the store, because it has trained on no skipped records."""
-        from trilith.ps.store.removals.clean import choose_clean
-        from trilith.ps.store.removals.stored import read_removals
+        from trilith.ps.store.reading.choice import choose_checkpoint
 
-        history = read_removals(self.location).skips
-        manifest = self.manifest(which or default_version(self.location, logger.warning))
-        warn_if_held(self.location, manifest.at, logger.warning)
-        return choose_clean(
-            self.location, manifest, history, logger.warning, is_default=which is None
-        )
+        return choose_checkpoint(self.location, which, logger.warning)
 
     def verify(self, which: str | None, *, on_progress: OnProgress) -> VerifyReport:
         """Check the integrity of all files, or of one checkpoint's files.
@@ -286,13 +279,13 @@ class OfflineStore:
     def forget(self, feature: str, ids: Sequence[str], *, dry_run: bool = False) -> ForgetReport:
         """Add IDs to the store's deletions, and erase them from all its checkpoints and snapshots."""
         from trilith.cluster.admin.offline.changes import hold_lease
-        from trilith.cluster.admin.offline.erasure import FIRST_EPOCH, erase_deleted_ids
+        from trilith.cluster.admin.offline.erasure import erase_deleted_ids
         from trilith.cluster.coordinator.deletion.deletion_requests import (
             remaining_data,
             resolve_ids,
         )
         from trilith.ps.store.records.definition import read_definition
-        from trilith.ps.store.records.deletions import read_deletions, write_deletions
+        from trilith.ps.store.records.deletions import FIRST_EPOCH, read_deletions, write_deletions
         from trilith.ps.store.records.serving_record import read_serving_record
         from trilith.ps.store.removals.stored import read_removals, share_stored_removals
 
@@ -433,6 +426,24 @@ class OfflineStore:
             files=files,
             bytes=n_bytes,
         )
+
+    def export_changes(
+        self,
+        since: str | None,
+        which: str | None,
+        destination: str,
+        *,
+        features: Sequence[str] | None,
+        all_names: bool,
+        on_progress: OnProgress,
+    ) -> ChangesReport:
+        """Export the changes up to a checkpoint as Parquet files. See trilith.ChangeReader for the arguments."""
+        from trilith.cluster.admin.offline.change_export import export_changes
+        from trilith.cluster.admin.offline.change_source import ChangeSource
+
+        changes = ChangeSource(self.location, features, all_names=all_names).read(since, which)
+        folder = open_location(destination, deadline_s=self.deadline_s)
+        return export_changes(changes, folder, on_progress=on_progress)
 
 
 def _store_url(target: str) -> str:

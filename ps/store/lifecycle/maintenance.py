@@ -121,6 +121,7 @@ class MaintenancePolicy:
         A smaller model is always compacted into base snapshots.
     prune_checkpoints: The number of checkpoints between two prunings.
     in_place_bytes: Smaller compactions run in the calling thread, which is faster than starting a process.
+    unthinned_s: See plan_pruning().
     retry_first_s, retry_max_s: The first and longest delay of the exponential backoff.
     """
 
@@ -131,6 +132,7 @@ class MaintenancePolicy:
     prune_checkpoints: int = 30
     retry_first_s: float = 1.0
     retry_max_s: float = 60.0
+    unthinned_s: float | None = None
 
 
 class _ChainSizes(NamedTuple):
@@ -539,6 +541,7 @@ class Maintenance:
                 chains=self._writer.chains,
                 writing_since=self._writing_since,
                 ages=self._ages,
+                unthinned_s=self._policy.unthinned_s,
                 dry_run=dry_run,
                 unused=self._claim_for_pruning,
             )

@@ -77,6 +77,7 @@ def plan_pruning(
     writing_since: int | None = None,
     unfinished: Collection[str] = (),
     ages: CheckpointAges | None = None,
+    unthinned_s: float | None = None,
 ) -> PrunePlan:
     """Return the checkpoints and files that the retention policy would delete.
 
@@ -88,6 +89,7 @@ def plan_pruning(
     chains: The running job's current files, which are kept even if no checkpoint references them.
     writing_since: The running job's first fencing token, by default the newest.
     unfinished: The names of the temporary files that this process is not writing.
+    unthinned_s: How long a checkpoint is exempt from `limits.copies` after the next one was written.
     """
     _reject_foreign_files(inventory)
     newest = inventory.newest_manifest
@@ -105,7 +107,8 @@ def plan_pruning(
     kept, reachable = _select_retained(inventory, limits, too_old, pinned)
     if limits.copies is not None:
         history_of = partial(_thin_out_checkpoints, history_s=limits.history_s)
-        kept = fit_to_size_limit(inventory, kept, pinned, limits.copies, history_of)
+        exempt = kept & _latest_checkpoints(order, unthinned_s)
+        kept = exempt | fit_to_size_limit(inventory, kept, pinned, limits.copies, history_of)
         reachable = reachable_files(inventory, kept)
     # A checkpoint that exists only inside a snapshot has no manifest file to delete.
     dropped = [
@@ -135,6 +138,7 @@ def prune(
     chains: Sequence[ShardChain] = (),
     writing_since: int | None = None,
     ages: CheckpointAges | None = None,
+    unthinned_s: float | None = None,
     dry_run: bool = False,
     unused: Callable[[tuple[Cursor, ...]], tuple[Cursor, ...]] = lambda planned: planned,
 ) -> PrunePlan:
@@ -164,6 +168,7 @@ def prune(
         writing_since=writing_since,
         unfinished=[info.name for info in unfinished],
         ages=ages,
+        unthinned_s=unthinned_s,
     )
     planned = replace(planned, leftover_bytes=_total_bytes(planned.leftovers, location, unfinished))
     if dry_run:
@@ -292,6 +297,18 @@ def _select_retained(
                 break
         keep(at)
     return kept, reachable
+
+
+def _latest_checkpoints(order: Sequence[Manifest], period_s: float | None) -> set[Cursor]:
+    """Return the checkpoints that were the newest at some moment of the period before the newest one was written."""
+    latest: set[Cursor] = set()
+    age_us = 0
+    for newer, older in pairwise(order):
+        if period_s is None or age_us >= period_s * _MICROSECONDS:
+            break
+        latest.add(older.at)
+        age_us += max(newer.created_us - older.created_us, 0)  # the clock may have been set back
+    return latest
 
 
 def _thin_out_checkpoints(order: Sequence[Manifest], history_s: float | None) -> set[Cursor]:

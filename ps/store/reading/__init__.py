@@ -1,4 +1,4 @@
 """Read the rows and variables of a checkpoint.
 
-Interface: `restore`, `whole_shard`, `inspection`, `diff` and `verify`. Most build on `checkpoint_reader`.
+Interface: `choice`, `restore`, `whole_shard`, `inspection`, `diff`, `verify`, `change_path` and `changed_rows`. Most build on `checkpoint_reader`.
 """

@@ -6,6 +6,8 @@ from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Self
 
+import numpy as np
+
 from trilith.base.errors import CorruptFileError, ShapeError
 from trilith.ps.block.block import TableDelta
 from trilith.ps.block.header import merge_dense_deltas, merge_into_base_header
@@ -17,6 +19,7 @@ from trilith.ps.store.formats.rows import (
     BucketRange,
     bucket_ranges,
     merge_newest,
+    row_buckets,
     rows_in_buckets,
 )
 from trilith.ps.store.names import block_end_version, block_name
@@ -26,11 +29,13 @@ from trilith.ps.store.removals.stored import read_removals
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from trilith.base.arrays import U64
+    from trilith.base.arrays import I64, U64
     from trilith.ps.block.block import Block, Cursor, DenseDelta
     from trilith.ps.block.codec import Pieces
     from trilith.ps.store.location import Location
     from trilith.ps.store.manifest import Manifest, ShardChain
+
+_MICROSECONDS = 1_000_000
 
 
 class ChainReader:
@@ -112,6 +117,15 @@ class ChainReader:
     def size_bytes(self) -> int:
         return self.block_bytes() + (0 if self.base is None else self.base.size_bytes)
 
+    def event_ts_us(self) -> int:
+        """Return the shard's event clock from its last file, or 0 if it has no files."""
+        if not self.chain.blocks:
+            return 0 if self.base is None else self.base.header.event_ts_us
+        head, _ = read_in_pieces(
+            self._location, self.chain.shard, self.chain.cursor, lambda _: None
+        )
+        return head.event_ts_us
+
     def header(self) -> Block | None:
         """Read all of the shard's files and return their merged header, or None if there are no files."""
         header = None if self.base is None else self.base.header
@@ -140,6 +154,7 @@ class CheckpointReader:
             for chain, buckets in zip(chains, ranges, strict=True)
         ]
         self._headers: dict[int, Block | None] = {}
+        self._clocks_s: dict[int, int] = {}
 
     @classmethod
     def without_deleted(cls, location: Location, manifest: Manifest) -> Self:
@@ -162,6 +177,25 @@ class CheckpointReader:
             chain, _ = self.chains[shard]
             self._headers[shard] = chain.header()
         return self._headers[shard]
+
+    def clock_s(self, shard: int) -> int:
+        """Return a shard's event clock in seconds, or 0 if the shard had saved nothing."""
+        if shard not in self._clocks_s:
+            chain, _ = self.chains[shard]
+            header = self._headers.get(shard)
+            event_ts_us = chain.event_ts_us() if header is None else header.event_ts_us
+            self._clocks_s[shard] = event_ts_us // _MICROSECONDS
+        return self._clocks_s[shard]
+
+    def clocks_s(self, fids: U64) -> I64:
+        """Return the event clock of each ID's shard in seconds."""
+        buckets = row_buckets(fids)
+        clocks_s = np.zeros(BUCKETS, np.int64)
+        is_used = np.bincount(buckets, minlength=BUCKETS) > 0
+        for shard, (_, owned) in enumerate(self.chains):
+            if is_used[owned.first : owned.end].any():
+                clocks_s[owned.first : owned.end] = self.clock_s(shard)
+        return clocks_s[buckets]
 
     def dense(self) -> dict[str, DenseDelta]:
         """Return all dense variables by name, reassembling those that are split across shards."""

@@ -25,6 +25,7 @@ from trilith.ps.store.reading.deleted_rows import as_never_seen
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from trilith.base.arrays import I64, Bool
     from trilith.ps.block.block import FilterDelta, TableDelta
     from trilith.ps.block.row_order import RowOrder
     from trilith.ps.store.description import TableDescription
@@ -78,6 +79,8 @@ def estimate_occurrences(state: FilterDelta, fid: int) -> int:
     return latest + min(counts[cells_per_half + place] for place in places)
 
 
+# The expiry time of a row without a TTL.
+NEVER_S = (1 << 63) - 1
 _SLOT_BITS = 48
 _MICROSECONDS = 1_000_000
 _DEFAULT_MEMORY_BYTES = 256 << 20
@@ -140,7 +143,7 @@ def inspect_slot(
         state = {name: window_rows.pop(name) for name in state_tables if name in window_rows}
         for name, stored in window_rows.items():
             places = np.flatnonzero(stored.fids >> np.uint64(_SLOT_BITS) == slot)
-            alive = places[unexpired_mask(reader, manifest, name, slot, stored)[places]]
+            alive = places[unexpired_mask(reader, manifest, name, stored)[places]]
             if alive.size == 0:
                 continue
 
@@ -178,10 +181,7 @@ def count_expired(
     counts = dict.fromkeys(embedding_tables(manifest), 0)
     for window in split_bucket_ranges(_ROW_COPIES * reader.size_bytes(), memory_bytes):
         for name, stored in reader.read_rows(*window, tuple(counts)).items():
-            slots = stored.fids >> np.uint64(_SLOT_BITS)
-            for slot in np.unique(slots).tolist():
-                alive = unexpired_mask(reader, manifest, name, slot, stored)
-                counts[name] += int(np.count_nonzero((slots == slot) & ~alive))
+            counts[name] += int(np.count_nonzero(~unexpired_mask(reader, manifest, name, stored)))
     return counts
 
 
@@ -250,26 +250,27 @@ def _ttl_s(manifest: Manifest, table: str, slot: int) -> int | None:
     return parse_slot_ttl(_slot_settings(manifest, table, slot))
 
 
+def table_ttls_s(manifest: Manifest, table: str) -> dict[int, int]:
+    """Return the TTL of each of a table's slots whose rows expire."""
+    slots = manifest.description.tables[table].slots
+    return {slot: ttl_s for slot in slots if (ttl_s := _ttl_s(manifest, table, slot)) is not None}
+
+
+def expiry_times_s(manifest: Manifest, table: str, rows: TableDelta) -> I64:
+    """Return the last second of the event clock in which each row is alive, or NEVER_S if it has no TTL."""
+    expiry_s = np.full(rows.fids.size, NEVER_S, np.int64)
+    slots = rows.fids >> np.uint64(_SLOT_BITS)
+    for slot, ttl_s in table_ttls_s(manifest, table).items():
+        in_slot = slots == slot
+        expiry_s[in_slot] = rows.last_seen_s[in_slot].astype(np.int64) + ttl_s
+    return expiry_s
+
+
 def unexpired_mask(
-    reader: CheckpointReader, manifest: Manifest, table: str, slot: int, rows: TableDelta
-) -> np.ndarray:
-    """Return a mask of a feature's rows whose TTL has not passed, by each shard's latest event time."""
-    ttl_s = _ttl_s(manifest, table, slot)
-    alive = np.ones(rows.fids.size, dtype=np.bool_)
-    if ttl_s is not None:
-        buckets = row_buckets(rows.fids)
-        for shard, (_, owned) in enumerate(reader.chains):
-            in_shard = (buckets >= owned.first) & (buckets < owned.end)
-            if in_shard.any():
-                expire_s = rows.last_seen_s[in_shard].astype(np.int64) + ttl_s
-                alive[in_shard] = expire_s >= _clock_s(reader, shard)
-    return alive
-
-
-def _clock_s(reader: CheckpointReader, shard: int) -> int:
-    """Return a shard's event clock in seconds, or 0 if the shard had saved nothing."""
-    header = reader.header(shard)
-    return 0 if header is None else header.event_ts_us // _MICROSECONDS
+    reader: CheckpointReader, manifest: Manifest, table: str, rows: TableDelta
+) -> Bool:
+    """Return a mask of the rows whose TTL has not passed, by each shard's latest event time."""
+    return expiry_times_s(manifest, table, rows) >= reader.clocks_s(rows.fids)
 
 
 def _inspect_row(
@@ -310,7 +311,7 @@ def _inspect_row(
     ttl_s = _ttl_s(manifest, table, slot)
     last_seen_s = int(rows.last_seen_s[place])
     expires_s = None if ttl_s is None else last_seen_s + ttl_s
-    if expires_s is not None and expires_s < _clock_s(reader, shard):
+    if expires_s is not None and expires_s < reader.clock_s(shard):
         return absent
     return replace(
         absent,

@@ -15,7 +15,7 @@ from trilith.ps.store.settings import StoreSection
 GIB, DAY_S, KEEP = 1 << 30, 86_400, StoreSection("store").keep
 
 
-def simulate_pruning(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=()):
+def simulate_pruning(times_s, per_base, model=lambda _: GIB, keep=KEEP, **options):
     """Write checkpoints whose blocks reach the model's size `per_base` at a time.
 
     Yield the store's size in GiB before each pruning, and the checkpoints' ages after it.
@@ -31,7 +31,7 @@ def simulate_pruning(times_s, per_base, model=lambda _: GIB, keep=KEEP, pinned=(
         if number % per_base == 0:
             size = sum([*bases.values(), *blocks.values()]) / GIB
             found = Inventory(blocks, bases, kept, kept)
-            planned = plan_pruning(found, keep, now_us=made.created_us, pinned=pinned)
+            planned = plan_pruning(found, keep, now_us=made.created_us, **options)
             for at in planned.checkpoints:
                 del kept[at]
             for name in planned.files:
@@ -58,6 +58,27 @@ def test_tight_size_limit_thins_checkpoints_but_keeps_their_time_span():
     *_, (size, ages) = simulate_pruning(range(0, DAY_S, 600), 1, keep=replace(KEEP, copies=12))
     assert size <= 12
     assert ages[-1] == DAY_S - 600
+
+
+def test_a_small_hot_model_keeps_every_checkpoint_of_the_last_two_minutes_and_its_history():
+    times_s = [*range(0, 2 * DAY_S, 2_400), *range(2 * DAY_S, 2 * DAY_S + 200)]
+    options = {"per_base": 1, "model": lambda _: 5 << 20}
+    *_, (_, thinned) = simulate_pruning(times_s, **options)
+    *_, (_, ages) = simulate_pruning(times_s, **options, unthinned_s=StoreSection("s").unthinned_s)
+    assert 60 not in thinned
+    assert ages[:121] == [*range(121)]
+    assert len(ages) <= 121 + len(thinned)
+    assert ages[-1] >= DAY_S
+
+
+def test_the_checkpoint_before_an_idle_time_is_not_thinned_at_once():
+    times_s = [*range(0, 6_000, 60), *range(DAY_S, DAY_S + 100)]
+    *_, (_, ages) = simulate_pruning(times_s, 1, unthinned_s=120.0)
+    assert ages[:101] == [*range(100), DAY_S + 99 - 5_940]
+
+
+def test_a_fixed_interval_of_checkpoints_gets_no_exemption_from_the_size_limit():
+    assert StoreSection("store", checkpoint_every_s=1.0).unthinned_s is None
 
 
 def test_a_small_store_is_not_thinned():

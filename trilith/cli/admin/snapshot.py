@@ -26,7 +26,12 @@ if TYPE_CHECKING:
 
     from rich.console import RenderableType
 
-    from trilith.cluster.admin.offline.reports import ExportReport, SnapshotDeletion, VerifyReport
+    from trilith.cluster.admin.offline.reports import (
+        ChangesReport,
+        ExportReport,
+        SnapshotDeletion,
+        VerifyReport,
+    )
     from trilith.cluster.coordinator.reports import Checkpoint, PruneReport
 
 _HELP = """Manage checkpoints and snapshots (named checkpoints that are never pruned).
@@ -36,6 +41,9 @@ Examples:
   ps-admin snapshot create before-launch
   ps-admin snapshot list -t runs/clicks/store
 """
+
+# The version of a consumer of changes that has no embeddings yet.
+_START = "start"
 
 snapshot_app = typer.Typer(help=_HELP, no_args_is_help=True)
 
@@ -212,22 +220,51 @@ def prune(
 @session_command
 def export(
     session: Session,
-    which: Annotated[str, typer.Argument(metavar="EPOCH|NAME", help="The checkpoint to export.")],
-    destination: Annotated[
-        str, typer.Argument(metavar="FOLDER", help="The destination: an empty folder or URL.")
+    which: Annotated[
+        str,
+        typer.Argument(
+            metavar="EPOCH|NAME", help="The checkpoint to export. With --since, it is optional."
+        ),
     ],
+    destination: Annotated[
+        str | None,
+        typer.Argument(metavar="FOLDER", help="The destination: an empty folder or URL."),
+    ] = None,
     kind: Annotated[
-        ExportFormat,
+        ExportFormat | None,
         typer.Option(
             "--format",
             help="Output format: store to resume training, parquet for analysis, onnx for inference "
-            "elsewhere.",
+            "elsewhere. Default: store, or parquet with --since.",
         ),
-    ] = ExportFormat.STORE,
+    ] = None,
     job: Annotated[
         Path | None,
         typer.Option(metavar="JOB.yaml", help="Job file, for --format onnx."),
     ] = None,
+    since: Annotated[
+        str | None,
+        typer.Option(
+            metavar="VERSION",
+            help="Export only the embeddings that have changed since this version, which an earlier "
+            f"export printed. Give '{_START}' to get all embeddings and a first version.",
+        ),
+    ] = None,
+    features: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--feature",
+            metavar="NAME",
+            help="With --since, a feature to export. Repeat for several.",
+        ),
+    ] = None,
+    all_names: Annotated[
+        bool,
+        typer.Option(
+            "--all-names",
+            help="With --since, include the original string of every ID, and not only of new ones.",
+        ),
+    ] = False,
 ) -> None:
     """Export a checkpoint as a new checkpoint store, as Parquet files, or as an ONNX model.
 
@@ -235,13 +272,40 @@ def export(
     of every table, the dense weights, and a description in model.json. An ONNX export adds model.onnx and the
     script score.py, which runs it.
 
+    With --since, the export has the updated and removed embeddings up to the newest checkpoint that may be served,
+    and changes.json has the next version. If its is_full is true, the files replace all earlier ones.
+
     \b
     Examples:
       ps-admin export before-launch s3://backup/clicks -t runs/clicks/store
       ps-admin export 1200 /mnt/usb/clicks -t 127.0.0.1:8600
       ps-admin export 1200 clicks-1200 --format parquet -t runs/clicks/store
       ps-admin export 1200 clicks-1200 --format onnx --job clicks.yaml -t runs/clicks/store
+      ps-admin export --since start changes-1 --feature item -t runs/clicks/store
+      ps-admin export --since "$(jq -r .version changes-1/changes.json)" changes-2 --feature item
     """
+    if since is not None:
+        if kind not in (None, ExportFormat.PARQUET) or job is not None:
+            raise SpecError("--since writes only Parquet files; omit --format and --job")
+        # A single argument is the folder.
+        checkpoint, folder = (None, which) if destination is None else (which, destination)
+        with show_progress("reading") as step:
+            changes = session.store().export_changes(
+                None if since == _START else since,
+                checkpoint,
+                folder,
+                features=features or None,
+                all_names=all_names,
+                on_progress=step,
+            )
+        session.show(changes, lambda: _format_changes_result(changes))
+        return
+
+    if features or all_names:
+        raise SpecError(f"--feature and --all-names need --since; add --since {_START}")
+    if destination is None:
+        raise SpecError("the export needs a checkpoint and a folder: ps-admin export EPOCH FOLDER")
+    kind = kind or ExportFormat.STORE
     if (kind is ExportFormat.ONNX) != (job is not None):
         raise SpecError(
             "--format onnx and --job must be given together: the store has the weights, and the job "
@@ -367,6 +431,14 @@ def _format_delete_result(report: SnapshotDeletion) -> str:
     verb = "would delete" if report.dry_run else "deleted"
     description = "which is damaged" if report.epoch is None else f"of epoch {report.epoch}"
     return f"{verb} snapshot {report.snapshot}, {description}"
+
+
+def _format_changes_result(report: ChangesReport) -> str:
+    updated = formatting.format_count(report.updated, "embedding")
+    contents = f"{updated} updated, {report.removed:,} removed"
+    if report.is_full:
+        contents = f"all {updated}, because {report.reason}"
+    return f"epoch {report.epoch} written to {report.destination}: {contents}\nversion: {report.version}"
 
 
 def _format_export_result(report: ExportReport, kind: ExportFormat) -> str:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Self
 from trilith.base.errors import (
     CorruptFileError,
     FileMissingError,
-    ForeignFileError,
     IncompatibleModelError,
     NoCheckpointError,
     NoStoreError,
@@ -24,17 +23,15 @@ from trilith.job.plan import JobConfig
 from trilith.job.recipe.trained_before import spec_of_loaded_model
 from trilith.ps.dense.store import DenseStore
 from trilith.ps.shard.headers import check_weights_finite
-from trilith.ps.store.catalog import CheckpointCatalog, find_manifest
+from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.changes.compatibility import find_incompatibilities
 from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.formats.rows import ALL_BUCKETS
-from trilith.ps.store.lifecycle.held_model import default_version, warn_if_held
 from trilith.ps.store.opening import open_location
+from trilith.ps.store.reading.choice import choose_checkpoint
 from trilith.ps.store.reading.restore import adapt_block, reslice_dense
 from trilith.ps.store.reading.whole_shard import read_shard_pieces
-from trilith.ps.store.records.serving_record import HeldModels, read_serving_record
-from trilith.ps.store.removals.clean import choose_clean
 from trilith.ps.store.removals.stored import read_removals
 from trilith.serving.replica.served_blocks import build_replica
 from trilith.serving.sharded.part import NO_BUCKETS
@@ -178,27 +175,8 @@ def open_checkpoint(
     if url is None:
         raise NoStoreError("reading a model")
     location = open_location(url)
-    is_default = version is None
-
-    if is_served and version is None:
-        held = _read_held_models(location, notify)
-        if held is not None and held.is_paused and held.checkpoint is not None:
-            version = str(held.checkpoint.epoch)
-            notify("publishing is paused, so its checkpoint is used; choose another with --epoch")
-
-    manifest = find_manifest(location, version or default_version(location, notify), notify)
-    warn_if_held(location, manifest.at, notify)
-    history = read_removals(location).skips
-    manifest = choose_clean(location, manifest, history, notify, is_default=is_default)
+    manifest = choose_checkpoint(location, version, notify, is_served=is_served)
     return Checkpoint.of(spec, location, manifest, notify, source_job)
-
-
-def _read_held_models(location: Location, notify: Callable[[str], None]) -> HeldModels | None:
-    try:
-        return read_serving_record(location).held
-    except (CorruptFileError, ForeignFileError) as error:
-        notify(f"{error}; ignoring any pause of publishing")
-        return None
 
 
 def _read_weights(
