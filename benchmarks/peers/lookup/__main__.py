@@ -57,7 +57,7 @@ _FULL = Scale(1_000_000, {1: 300, 100: 150, 1_000: 50}, rounds=9)
 _QUICK = Scale(20_000, {1: 5, 100: 5, 1_000: 5}, rounds=1)
 
 
-def _measure_us(reader: Reader, calls: Sequence[I64], expected: F32) -> float:
+def measure_us(reader: Reader, calls: Sequence[I64], expected: F32) -> float:
     """Return the CPU time of a call. Raises BenchmarkError unless the last call returns `expected`."""
     keys = [reader.keys(ids) for ids in calls]
     embeddings = reader.read(keys[0])
@@ -72,7 +72,7 @@ def _measure_us(reader: Reader, calls: Sequence[I64], expected: F32) -> float:
     return 1e6 * cpu_s / len(calls)
 
 
-def _case_metrics(size: int, costs_us: Mapping[str, float]) -> Figures:
+def case_metrics(size: int, costs_us: Mapping[str, float]) -> Figures:
     """Return each client's cost in one round, and its ratio to that of Redis if Redis took part."""
     metrics = {}
     for name, cost_us in sorted(costs_us.items()):
@@ -95,8 +95,8 @@ def _run_rounds(readers: Mapping[str, Reader], workload: Workload, scale: Scale)
             rows = [workload.draw_call(size) for _ in range(count)]
             calls = [ids[call_rows] for call_rows in rows]
             expected = weights[rows[-1]]
-            costs_us = {name: _measure_us(readers[name], calls, expected) for name in names}
-            metrics |= _case_metrics(size, costs_us)
+            costs_us = {name: measure_us(readers[name], calls, expected) for name in names}
+            metrics |= case_metrics(size, costs_us)
         rounds.append(metrics)
         names.append(names.pop(0))  # each client takes its turn at going first
     return medians(rounds[1:])

@@ -13,12 +13,15 @@ from tests.e2e.jobs import write_job
 from tests.e2e.processes import start
 from tests.e2e.served_models import DEADLINE_S, is_ready
 from tests.e2e.servers.test_serving_process import ready_replica, served
+from tests.tables.jobs import tables_job, write_tables_job
 from trilith.cluster.admin.client import AdminClient
 from trilith.job import load_job
 from trilith.job.planner import resolve_plan
+from trilith.model.fids import make_fid
 from trilith.ps.store.records.serving_record import ModelSource
 from trilith.serving.client import PredictClient
 from trilith.serving.errors import RequestRefusedError
+from trilith.tables.session import TableSession
 
 __all__ = ["start"]
 
@@ -103,6 +106,42 @@ def test_the_serving_jobs_list_applies_to_a_challenger_and_after_its_promotion(t
         admin.promote("other", max_behind_s=1e9)
         assert_serves(client, trained)
         assert client.get_model().lookup[0].dim == 6
+
+
+@pytest.mark.parametrize("serve", [{}, {"parts": 2}], ids=["whole", "parts"])
+def test_a_job_of_tables_alone_serves_what_its_loop_reads(tmp_path, serve):
+    ids = [*range(20), "lamp", "new"]
+    options = {"shards": 2, "ttl": "1h", "serve": {"lookup": ["item"], **serve}}
+    with tables_job(tmp_path, **options) as job, TableSession(job.store) as session:
+        fids = np.array([make_fid(session.features["item"].slot, id_) for id_ in ids], np.uint64)
+        weights = np.arange(4 * len(ids), dtype=np.float32).reshape(-1, 4)
+        session.assign({"items": (fids[:10], weights[:10])}, time_s=1_000)
+        session.assign({"items": (fids[10:-1], weights[10:-1])}, time_s=10_000)
+
+        def look_up():
+            return job.loop.lookup("item", ids, timeout_s=DEADLINE_S)
+
+        until(lambda: look_up().found.tolist() == [False] * 10 + [True] * 11 + [False])
+        on_shards = session.read({"items": fids})["items"].weights
+        np.testing.assert_array_equal(look_up().embeddings, on_shards)
+        assert look_up().weights.shape == (len(ids), 0)
+
+
+@pytest.mark.parametrize("processes", [None, 2], ids=["child", "processes"])
+def test_serving_processes_read_tables_without_a_model(start, tmp_path, processes):
+    job = write_tables_job(tmp_path, serve={"lookup": ["item"], "processes": processes})
+    target = start("serve", job, "--plain").wait_for(r"serving feed on (\S+:\d+)")[1]
+    with (
+        TableSession(tmp_path / "store") as session,
+        PredictClient(target, timeout_s=DEADLINE_S) as client,
+    ):
+        fid = make_fid(session.features["item"].slot, "lamp")
+        session.assign({"items": (np.array([fid], np.uint64), np.ones((1, 4), np.float32))})
+
+        until(lambda: client.lookup("item", "lamp").found.all())
+        assert client.lookup("item", "lamp").embeddings.tolist() == [[1.0] * 4]
+        with pytest.raises(RequestRefusedError, match="read its embeddings with Lookup"):
+            client.predict({}, [{"item": "lamp"}])
 
 
 @pytest.mark.parametrize(
