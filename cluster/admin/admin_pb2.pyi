@@ -2846,18 +2846,56 @@ class MarkTablesResponse(_message.Message):
 Global___MarkTablesResponse: _TypeAlias = MarkTablesResponse  # noqa: Y015
 
 @_typing.final
+class LocateMarkRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MARK_FIELD_NUMBER: _builtins.int
+    mark: _builtins.str
+    def __init__(
+        self,
+        *,
+        mark: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mark", b"mark"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LocateMarkRequest: _TypeAlias = LocateMarkRequest  # noqa: Y015
+
+@_typing.final
+class LocateMarkResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def position(self) -> Global___LoopPosition:
+        """It is absent if the tables are in another state."""
+
+    def __init__(
+        self,
+        *,
+        position: Global___LoopPosition | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LocateMarkResponse: _TypeAlias = LocateMarkResponse  # noqa: Y015
+
+@_typing.final
 class RestoreMarkRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     MARK_FIELD_NUMBER: _builtins.int
     WRITER_FIELD_NUMBER: _builtins.int
-    READ_ONLY_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     mark: _builtins.str
     writer: _builtins.str
     """The caller's ID, if it is the writer."""
-    read_only: _builtins.bool
-    """Fail instead of rolling back."""
     force: _builtins.bool
     """Roll back even if another writer is running."""
     def __init__(
@@ -2865,12 +2903,11 @@ class RestoreMarkRequest(_message.Message):
         *,
         mark: _builtins.str = ...,
         writer: _builtins.str = ...,
-        read_only: _builtins.bool = ...,
         force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "mark", b"mark", "read_only", b"read_only", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "mark", b"mark", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

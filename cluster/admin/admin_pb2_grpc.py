@@ -165,6 +165,11 @@ class AdminStub:
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesRequest.SerializeToString,
                 response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesResponse.FromString,
                 _registered_method=True)
+        self.LocateMark = channel.unary_unary(
+                '/trilith.admin.v1.Admin/LocateMark',
+                request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LocateMarkRequest.SerializeToString,
+                response_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LocateMarkResponse.FromString,
+                _registered_method=True)
         self.RestoreMark = channel.unary_unary(
                 '/trilith.admin.v1.Admin/RestoreMark',
                 request_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.RestoreMarkRequest.SerializeToString,
@@ -354,6 +359,13 @@ class AdminServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LocateMark(self, request, context):
+        """Return the tables' position if they are in the state of a mark.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RestoreMark(self, request, context):
         """Roll the tables back to a mark, unless they are there.
         """
@@ -478,6 +490,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.MarkTables,
                     request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesRequest.FromString,
                     response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesResponse.SerializeToString,
+            ),
+            'LocateMark': grpc.unary_unary_rpc_method_handler(
+                    servicer.LocateMark,
+                    request_deserializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LocateMarkRequest.FromString,
+                    response_serializer=trilith_dot_cluster_dot_admin_dot_admin__pb2.LocateMarkResponse.SerializeToString,
             ),
             'RestoreMark': grpc.unary_unary_rpc_method_handler(
                     servicer.RestoreMark,
@@ -1122,6 +1139,33 @@ class Admin:
             '/trilith.admin.v1.Admin/MarkTables',
             trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesRequest.SerializeToString,
             trilith_dot_cluster_dot_admin_dot_admin__pb2.MarkTablesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LocateMark(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/trilith.admin.v1.Admin/LocateMark',
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.LocateMarkRequest.SerializeToString,
+            trilith_dot_cluster_dot_admin_dot_admin__pb2.LocateMarkResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -106,6 +106,8 @@ class AdminStub:
     """Become the only writer of the tables, and fence the previous one."""
     MarkTables: _grpc.UnaryUnaryMultiCallable[_admin_pb2.MarkTablesRequest, _admin_pb2.MarkTablesResponse]
     """Return the name of the snapshot of the current step, after creating it if there is none."""
+    LocateMark: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LocateMarkRequest, _admin_pb2.LocateMarkResponse]
+    """Return the tables' position if they are in the state of a mark."""
     RestoreMark: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreMarkRequest, _admin_pb2.LoopPosition]
     """Roll the tables back to a mark, unless they are there."""
 
@@ -179,6 +181,8 @@ class AdminAsyncStub(AdminStub):
     """Become the only writer of the tables, and fence the previous one."""
     MarkTables: _aio.UnaryUnaryMultiCallable[_admin_pb2.MarkTablesRequest, _admin_pb2.MarkTablesResponse]  # type: ignore[assignment]
     """Return the name of the snapshot of the current step, after creating it if there is none."""
+    LocateMark: _aio.UnaryUnaryMultiCallable[_admin_pb2.LocateMarkRequest, _admin_pb2.LocateMarkResponse]  # type: ignore[assignment]
+    """Return the tables' position if they are in the state of a mark."""
     RestoreMark: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreMarkRequest, _admin_pb2.LoopPosition]  # type: ignore[assignment]
     """Roll the tables back to a mark, unless they are there."""
 
@@ -387,6 +391,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.MarkTablesResponse, _abc.Awaitable[_admin_pb2.MarkTablesResponse]]:
         """Return the name of the snapshot of the current step, after creating it if there is none."""
+
+    @_abc_1.abstractmethod
+    def LocateMark(
+        self,
+        request: _admin_pb2.LocateMarkRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.LocateMarkResponse, _abc.Awaitable[_admin_pb2.LocateMarkResponse]]:
+        """Return the tables' position if they are in the state of a mark."""
 
     @_abc_1.abstractmethod
     def RestoreMark(

@@ -44,8 +44,12 @@ class LoopClient(AdminClient):
         request = pb.MarkTablesRequest(position=encode_position(position))
         return self._call(self._stub.MarkTables, request, LONG_S, changes_job=True).mark
 
-    def restore(self, mark: str, writer: str, *, read_only: bool, force: bool) -> Position:
-        request = pb.RestoreMarkRequest(mark=mark, writer=writer, read_only=read_only, force=force)
+    def locate(self, mark: str) -> Position | None:
+        response = self._call(self._stub.LocateMark, pb.LocateMarkRequest(mark=mark), LONG_S)
+        return decode_position(response.position) if response.HasField("position") else None
+
+    def restore(self, mark: str, writer: str, *, force: bool) -> Position:
+        request = pb.RestoreMarkRequest(mark=mark, writer=writer, force=force)
         response = self._call(
             self._stub.RestoreMark, request, LONG_S, changes_job=True, grows_with_model=True
         )

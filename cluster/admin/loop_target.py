@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import TablesInUseError
 from trilith.base.units import RoutineMessage
 from trilith.cluster.coordinator.loop import operations, requests
 from trilith.cluster.coordinator.loop.barrier import require_loop
@@ -49,17 +48,18 @@ class LoopTarget:
         with self._operation("mark the tables") as operation:
             return operations.create_mark(self._coordinator, position, operation)
 
-    def restore(self, mark: str, writer: str, *, read_only: bool, force: bool) -> Position:
-        job = self._job
-        if position := operations.position_at_mark(job, mark):
+    def locate(self, mark: str) -> Position | None:
+        """Return the tables' position if they are at a mark, or None if they could be restored to it."""
+        position = operations.position_at_mark(self._job, mark)
+        if position is None:
+            operations.check_snapshot_exists(self._job, mark)
+        return position
+
+    def restore(self, mark: str, writer: str, *, force: bool) -> Position:
+        if position := self.locate(mark):
             return position
 
-        operations.marked_epoch(job, mark)  # a missing snapshot is reported first
-        if read_only:
-            raise TablesInUseError(
-                f"the tables of job {job.plan.name!r} are not at the mark {mark}, and a read-only "
-                "session cannot roll them back; load the newest checkpoint of the loop instead"
-            )
+        job = self._job
         with self._operation(f"restore the mark {mark}", "rolling back") as operation:
             if not force:
                 operations.check_no_other_writer(job, mark, writer, operation)

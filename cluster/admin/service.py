@@ -14,7 +14,7 @@ from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.base.rpc.metadata import abort_call
 from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin import admin_pb2_grpc as pb_grpc
-from trilith.cluster.admin.loop_messages import decode_position
+from trilith.cluster.admin.loop_messages import decode_position, encode_position
 from trilith.cluster.admin.messages import decode_pause_target, decode_ranges, report_to_proto
 from trilith.ps.net.grpc_errors import error_metadata, grpc_status_code
 from trilith.ps.store.names import is_snapshot_name
@@ -270,13 +270,18 @@ class AdminService(pb_grpc.AdminServicer):
 
         return self._run_operation("mark the tables", context, handle_request)
 
+    def LocateMark(  # noqa: N802
+        self, request: pb.LocateMarkRequest, context: grpc.ServicerContext
+    ) -> pb.LocateMarkResponse:
+        with _errors_as_status("locate a mark", context):
+            position = self._target.loop.locate(request.mark)
+            return pb.LocateMarkResponse(position=encode_position(position))
+
     def RestoreMark(  # noqa: N802
         self, request: pb.RestoreMarkRequest, context: grpc.ServicerContext
     ) -> pb.LoopPosition:
         def handle_request() -> pb.LoopPosition:
-            position = self._target.loop.restore(
-                request.mark, request.writer, read_only=request.read_only, force=request.force
-            )
+            position = self._target.loop.restore(request.mark, request.writer, force=request.force)
             return pb.LoopPosition(history=position.history, step=position.step)
 
         return self._run_operation("restore a mark", context, handle_request)

@@ -72,9 +72,13 @@ def send_only_to_first_shard(monkeypatch, then):
     monkeypatch.setattr(Connection, "send_step", send)
 
 
+def kill_writer(session):
+    """End a writer as a kill would, without a word to the job."""
+    session._writer._connection.writer = ""
+    session._writer.close()
+
+
 def let_writer_fall_silent(job, session):
-    """End a writer as a kill would, without a word to the job, and skip the time until the job notices."""
-    writer = session._writer
-    writer._connection.writer = ""
-    writer.close()
+    """Kill a writer, and skip the time until the job counts it as gone."""
+    kill_writer(session)
     job.run.coordinator.job.loop.heard_s -= SILENT_S

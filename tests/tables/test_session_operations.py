@@ -17,18 +17,21 @@ from tests.tables.loops import (
     batch_gradients,
     fids,
     gradients_of,
+    kill_writer,
     let_writer_fall_silent,
     send_only_to_first_shard,
     shard_steps,
     train,
 )
 from trilith.base.errors import (
+    JobBusyError,
     NoCheckpointError,
     ResumeError,
     ShardUnavailableError,
     TablesInUseError,
 )
 from trilith.cluster.admin.offline.store import OfflineStore
+from trilith.cluster.coordinator.state.loop import SILENT_S
 from trilith.ps.kernels.pull import INITIAL_ROW, STORED_ROW
 from trilith.ps.store.lifecycle.snapshots import delete_snapshot
 from trilith.tables.retries import Retries
@@ -132,6 +135,43 @@ def test_only_a_session_that_may_write_rolls_back_a_loop_that_has_ended(
         successor.restore(mark)
         train(successor, 3, STEPS)
         assert all_rows(successor) == undisturbed[STEPS]
+
+
+def test_a_loop_that_has_just_been_killed_is_awaited_and_then_rolled_back(
+    job, session, undisturbed
+):
+    train(session, 0, 3)
+    mark = session.mark()
+    train(session, 3, 5)
+    kill_writer(session)
+    operations = job.run.coordinator.operations
+
+    with TableSession(job.store) as successor, ThreadPoolExecutor(1) as pool:
+        restoring = pool.submit(successor.restore, mark)
+        until(lambda: restoring.done() or any(op.waits_for for op in operations.list_running()))
+        job.run.coordinator.job.loop.heard_s -= SILENT_S
+        restoring.result()
+        assert all_rows(successor) == undisturbed[3]
+
+
+def test_another_rank_waits_for_the_restore_of_a_mark(job, session, undisturbed):
+    train(session, 0, 3)
+    mark = session.mark()
+    train(session, 3, 5)
+
+    with TableSession(job.store, timeout_s=0) as impatient:
+        with pytest.raises(JobBusyError, match="have not returned to the mark"):
+            impatient.follow_mark(mark)
+        with pytest.raises(NoCheckpointError):
+            impatient.follow_mark("step-3-1")
+    assert all_rows(session) == undisturbed[5]
+
+    with TableSession(job.store, timeout_s=60) as reader, ThreadPoolExecutor(1) as pool:
+        following = pool.submit(reader.follow_mark, mark)
+        session.restore(mark)
+        following.result()
+        assert reader.position == session.position
+        assert all_rows(reader) == undisturbed[3]
 
 
 def test_a_restored_loop_does_not_start_if_another_has_trained_since(job, session):

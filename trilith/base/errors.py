@@ -309,8 +309,8 @@ class ResumeError(PsError, OperationalError):
 
     def __init__(self, reason: str) -> None:
         super().__init__(
-            f"{reason}; to resume, load the loop's last checkpoint, which restores its mark, or tell "
-            "the loop to continue from the current rows"
+            f"{reason}; to resume, load the loop's last checkpoint with load_state_dict(), which restores "
+            "its mark, or keep the current rows with trilith.torch.connect(..., continue_training=True)"
         )
 
 

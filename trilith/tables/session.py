@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import CloseOnExit
-from trilith.base.errors import JobBusyError, SpecError
+from trilith.base.errors import JobBusyError, SpecError, TablesInUseError
 from trilith.cluster.coordinator.loop.marks import parse_mark
 from trilith.ps.loop import LoopRead
 from trilith.tables.admin_link import AdminLink
@@ -158,16 +158,32 @@ class TableSession(CloseOnExit):
 
         force: Roll back even if another loop is running. Otherwise that raises TablesInUseError.
         """
-        self._check_open()
         parse_mark(mark)
         writer = "" if self._writer is None else self._writer.id
+        if not self._read_only:
+            self._resume_at(self._call(lambda client: client.restore(mark, writer, force=force)))
+        elif position := self._call(lambda client: client.locate(mark)):
+            self._resume_at(position)
+        else:
+            raise TablesInUseError(
+                f"the tables are not at the mark {mark}, and a read-only session cannot roll them "
+                "back; load the loop's newest checkpoint, or connect without read_only"
+            )
 
-        position = self._call(
-            lambda client: client.restore(mark, writer, read_only=self._read_only, force=force)
-        )
-        if self._writer is not None and self._writer.has_failed:
-            self._end_writing()
-        self.follow(position)
+    def follow_mark(self, mark: str) -> None:
+        """Wait until another process has restored a mark, and adopt that position. Raises NoCheckpointError at once."""
+        parse_mark(mark)
+
+        def request(client: LoopClient) -> Position:
+            position = client.locate(mark)
+            if position is None:
+                raise JobBusyError(
+                    f"the tables have not returned to the mark {mark}; make all ranks load the same "
+                    "checkpoint, and check the first rank for an error"
+                )
+            return position
+
+        self._resume_at(self._call(request))
 
     def continue_training(self) -> None:
         """Become the writer at whatever state the tables are in, and fence any other writer."""
@@ -194,6 +210,11 @@ class TableSession(CloseOnExit):
     def _call[T](self, request: Callable[[LoopClient], T]) -> T:
         self._check_open()
         return self._reader.retry(lambda: self._admin.call(request))
+
+    def _resume_at(self, position: Position) -> None:
+        if self._writer is not None and self._writer.has_failed:
+            self._end_writing()
+        self.follow(position)
 
     def _write(self, step: LoopStep) -> None:
         self._check_usable()

@@ -113,7 +113,7 @@ class StepBuilder:
         if time_s is None and (expiring := self._expiring.intersection(tables)):
             raise SpecError(
                 f"table {min(expiring)!r} has a feature with a ttl, but the step has no time; give each "
-                "batch its event time, or remove the ttl from the job file"
+                "batch its event time with set_time(seconds), or remove the ttl from the job file"
             )
         return whole_seconds(time_s) * _US_PER_S
 

@@ -125,7 +125,8 @@ def check_no_other_writer(
         if gate.heard_s > heard_s:
             raise TablesInUseError(
                 f"another loop is training the tables of job {job.plan.name!r}, so they were not "
-                f"rolled back to the mark {mark}; stop that loop first"
+                f"rolled back to the mark {mark}; stop that loop first, or replace it with "
+                "trilith.torch.connect(..., take_over=True)"
             )
         reporter.report_waiting("a sign of life from the previous loop")
         if job.lifecycle.stopped.wait(_POLL_S):
@@ -133,17 +134,17 @@ def check_no_other_writer(
     reporter.end_wait()
 
 
-def marked_epoch(job: CoordinatorContext, mark: str) -> int:
-    """Return the checkpoint of a mark. Raises NoCheckpointError if the store lacks its snapshot."""
+def check_snapshot_exists(job: CoordinatorContext, mark: str) -> None:
+    """Raise NoCheckpointError if the store lacks the snapshot of a mark."""
     store = job.store.require_store("restoring a mark")
     with store.open_catalog() as catalog:
         if not catalog.has_snapshot(mark):
             raise NoCheckpointError(
                 f"store {store.url} has no snapshot {mark}, so the tables cannot return to that mark: "
                 "it was deleted, or belongs to another store. Load another checkpoint of the loop (see "
-                "ps-admin list), or tell the loop to continue from the current rows"
+                "ps-admin list), or keep the current rows with trilith.torch.connect(..., "
+                "continue_training=True)"
             )
-        return catalog.find(mark).epoch
 
 
 def restore_mark(coordinator: Coordinator, mark: str, reporter: WaitReporter) -> Position:
@@ -151,7 +152,9 @@ def restore_mark(coordinator: Coordinator, mark: str, reporter: WaitReporter) ->
     job = coordinator.job
     gate = require_loop(job)
     marked = parse_mark(mark)
-    roll_back(coordinator, marked_epoch(job, mark), {}, reporter)
+    with job.store.require_store("restoring a mark").open_catalog() as catalog:
+        epoch = catalog.find(mark).epoch
+    roll_back(coordinator, epoch, {}, reporter)
 
     gate.begin_history(origin=marked)
     position = Position(gate.history.number, marked.step)
