@@ -297,11 +297,11 @@ def gathered_values_may_grow_and_shrink(group):
     ranks = collectives.Ranks.of(group, torch.device("cpu"))
     # A value needs a second round if it is much larger than the largest of the previous message.
     sizes_by_message = [(0, 5_000, 900), (5_100, 0, 0), (1, 2, 3), (0, 0, 1_020), (9_000, 9_000, 0)]
-    with mock.patch.object(dist, "all_gather", wraps=dist.all_gather) as all_gather:
+    with mock.patch.object(dist, "all_to_all_single", wraps=dist.all_to_all_single) as send:
         for sizes in sizes_by_message:
             values = [np.random.default_rng(size).bytes(size) for size in sizes]
             assert ranks.gather(values[group.rank()], topic="test") == values
-    assert all_gather.call_count == 2 + 1 + 1 + 2 + 2
+    assert send.call_count == 2 + 1 + 1 + 2 + 2
 
 
 @scenario

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     import numpy.typing as npt
 
-    from trilith.base.arrays import I64, Bool
+    from trilith.base.arrays import I64, U64, Bool
 
 
 class Bags(NamedTuple):
@@ -56,11 +56,11 @@ class FlatBags(NamedTuple):
     """Validated bags with n IDs in all."""
 
     ids: npt.NDArray[Any]  # [n] integers or str objects
-    lengths: I64 | None  # [examples], or None if each bag has one ID
+    lengths: I64 | None  # the size of each bag, or None if each bag has one ID
     weights: torch.Tensor | None  # [n]
 
     @property
-    def examples(self) -> int:
+    def bag_count(self) -> int:
         return self.ids.size if self.lengths is None else self.lengths.size
 
     def all_lengths(self) -> I64:
@@ -74,6 +74,25 @@ class FlatBags(NamedTuple):
         lengths = np.diff(np.searchsorted(positions, bounds))
         weights = None if self.weights is None else self.weights[torch.from_numpy(positions)]
         return FlatBags(self.ids[positions], lengths, weights)
+
+
+def join_bags(keys: U64, features: Sequence[FlatBags]) -> FlatBags:
+    """Return the bags of some features one after another, given the keys of all their IDs in that order."""
+    lengths = None
+    if any(feature.lengths is not None for feature in features):
+        lengths = np.concatenate([feature.all_lengths() for feature in features])
+
+    given = [feature.weights for feature in features if feature.weights is not None]
+    if not given:
+        return FlatBags(keys, lengths, None)
+    first = given[0]
+    weights = [
+        first.new_ones(feature.ids.size)
+        if feature.weights is None
+        else feature.weights.to(first.device)
+        for feature in features
+    ]
+    return FlatBags(keys, lengths, torch.cat(weights))
 
 
 def read_features(
@@ -130,6 +149,9 @@ def bag_bounds(shape: tuple[int, ...], offsets: Any, *, include_last_offset: boo
 def _read_bags(value: Any, include_last_offset: bool) -> FlatBags:
     if isinstance(value, FlatBags):
         return value
+    if isinstance(value, torch.Tensor) and value.ndim == 1:  # the usual case, which must be fast
+        return FlatBags(as_id_array(value), None, None)
+
     bags = _as_bags(value)
     ids = as_id_array(bags.ids)
 
@@ -228,10 +250,10 @@ def _as_int64(name: str, values: Any) -> I64:
 
 def _check_same_examples(bags: Mapping[str, FlatBags]) -> None:
     first, *others = bags
-    examples = bags[first].examples
+    examples = bags[first].bag_count
     for feature in others:
-        if bags[feature].examples != examples:
+        if bags[feature].bag_count != examples:
             raise ValueError(
-                f"feature {feature!r} has {bags[feature].examples} bags, but {first!r} has "
+                f"feature {feature!r} has {bags[feature].bag_count} bags, but {first!r} has "
                 f"{examples}; pass one bag of each feature for each example"
             )

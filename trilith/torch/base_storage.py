@@ -118,10 +118,6 @@ class BaseStorage(ABC):
     def has_rows(self, keys: U64, version: Version) -> Bool:
         """Return which keys have a row in a version from version_at()."""
 
-    @abstractmethod
-    def with_own_hints(self, total: GradientTotal, version: Version) -> GradientTotal:
-        """Return a total from other ranks with hints for this storage. Its hints already show which keys have a row."""
-
     @property
     @abstractmethod
     def last_step_clock(self) -> int:

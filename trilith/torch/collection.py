@@ -11,17 +11,20 @@ import torch
 from torch import nn
 
 from trilith.base.errors import SpecError
-from trilith.model.fids import IDENTITY_BITS, SLOTS
-from trilith.torch.bags import read_features
-from trilith.torch.fids import array_fids, original_ids, parse_fids
-from trilith.torch.ids import Ids
+from trilith.model.fids import IDENTITY_BITS, IDENTITY_MASK, SLOTS
+from trilith.torch.bags import join_bags, read_features
+from trilith.torch.fids import join_fids, original_ids, parse_fids
 from trilith.torch.modules import Embedding
 from trilith.torch.pooling import PooledEmbeddings, pool
+from trilith.torch.storage import require_local
 
 if TYPE_CHECKING:
     import numpy.typing as npt
 
+    from trilith.base.arrays import Bool
     from trilith.torch.bags import FlatBags
+    from trilith.torch.ids import Ids
+    from trilith.torch.remote.tables import RemoteTables
 
 Mode = Literal["sum", "mean"]
 
@@ -42,7 +45,7 @@ class EmbeddingBagCollection(nn.Module):
 
     Args:
         features: The embedding size of each feature, or the name of another feature whose embeddings it shares.
-        tables: The result of `connect()`, to keep the embeddings on a job's shards.
+        tables: The result of `connect()`, to train on a job's shards, or of `connect_replicas()`.
         mode: How bags are pooled, for all features or by feature. The default is "sum".
         include_last_offset: Whether `offsets` end with the number of IDs.
         padding_idx: An ID that is left out of the bags of every feature.
@@ -64,7 +67,7 @@ class EmbeddingBagCollection(nn.Module):
         self,
         features: Mapping[str, int | str],
         *,
-        tables: Any = None,
+        tables: RemoteTables | None = None,
         mode: Mode | Mapping[str, Mode] = "sum",
         include_last_offset: bool = False,
         padding_idx: int | str | None = None,
@@ -81,9 +84,11 @@ class EmbeddingBagCollection(nn.Module):
         self._mean_features = _mean_features(mode, features)
         self.include_last_offset = include_last_offset
 
-        if padding_idx is not None and parse_fids(padding_idx, 0).shape:
+        padding = parse_fids(0 if padding_idx is None else padding_idx, slot=0)
+        if padding.shape:
             raise SpecError(f"padding_idx is {padding_idx!r}; set it to a single ID")
         self._padding_idx = padding_idx
+        self._padding_identity = padding.keys[0]
 
         self._features_by_table: dict[str, list[str]] = {}
         for name, place in self._places.items():
@@ -93,8 +98,8 @@ class EmbeddingBagCollection(nn.Module):
         self.tables = nn.ModuleDict()
         for name, place in places.items():
             if place.table not in self.tables:
-                location = {} if tables is None else {"table": tables[name]}
-                self.tables[place.table] = Embedding(place.dim, **location, **options)
+                remote = None if tables is None else tables[name]
+                self.tables[place.table] = Embedding(place.dim, table=remote, **options)
 
     @property
     def embedding_dims(self) -> dict[str, int]:
@@ -153,7 +158,8 @@ class EmbeddingBagCollection(nn.Module):
         fids = keys.view(np.uint64)  # those of an empty table are int64
         rows = np.flatnonzero(fids >> IDENTITY_BITS == place.slot)
 
-        ids = original_ids(fids[rows], embedding._storage.names(fids[rows]))  # noqa: SLF001
+        storage = require_local(embedding._storage, "export()")  # noqa: SLF001
+        ids = original_ids(fids[rows], storage.names(fids[rows]))
         order = np.argsort(ids)
         return ids[order], weights[torch.from_numpy(rows[order])]
 
@@ -164,8 +170,8 @@ class EmbeddingBagCollection(nn.Module):
         values = torch.as_tensor(weights)
 
         # Weights of a wrong shape are left for the embedding to reject.
-        if self._padding_idx is not None and values.shape == (*fids.shape, place.dim):
-            kept = fids.keys != self._padding_key(place)
+        kept = self._non_padding_mask(fids)
+        if kept is not None and values.shape == (*fids.shape, place.dim):
             values = values.reshape(-1, place.dim)[torch.from_numpy(kept)]
             fids = fids._replace(keys=fids.keys[kept], shape=(len(values),))
         self._embedding(place.table).assign(fids, values)
@@ -211,39 +217,35 @@ class EmbeddingBagCollection(nn.Module):
             raise ValueError(f"{feature!r} is no feature; choose one of {', '.join(self._places)}")
         return self._places[feature]
 
-    def _padding_key(self, place: _Place) -> np.uint64:
-        return np.uint64(parse_fids(self._padding_idx, place.slot).keys[0])
+    def _non_padding_mask(self, fids: Ids) -> Bool | None:
+        """Return a mask of the feature IDs that are not padding, or None if there is no padding among them."""
+        if self._padding_idx is None:
+            return None
+        kept: Bool = fids.keys & np.uint64(IDENTITY_MASK) != self._padding_identity
+        return None if kept.all() else kept
 
     def _look_up(self, table: str, bags: Mapping[str, FlatBags]) -> torch.Tensor:
         """Return the pooled embeddings of one table's features, with shape (examples, features * dim)."""
-        strings: dict[int, str] = {}
-        keyed = []
-        for name, feature in bags.items():
-            fids = array_fids(feature.ids, self._places[name].slot)
-            strings |= fids.strings
-            keyed.append(self._prepare(name, feature._replace(ids=fids.keys)))
+        for name in self._mean_features.intersection(bags):
+            if bags[name].weights is not None:
+                raise ValueError(f"feature {name!r} has weights; set its mode to sum, or omit them")
 
-        # With one ID in each bag, the rows of a lookup in this order are the result already.
+        features = list(bags.values())
+        slots = [self._places[name].slot for name in bags]
+        fids = join_fids([feature.ids for feature in features], slots)
+        joined = join_bags(fids.keys, features)
+        if (kept := self._non_padding_mask(fids)) is not None:
+            joined = joined.select(kept)
+
+        # With one ID in each bag, the rows of a lookup by example are the result already.
         embedding = self._embedding(table)
-        if all(feature.lengths is None and feature.weights is None for feature in keyed):
-            keys = np.stack([feature.ids for feature in keyed], axis=1)
-            rows: torch.Tensor = embedding(Ids(keys.reshape(-1), keys.shape, "fid", strings))
+        if joined.lengths is None and joined.weights is None:
+            keys = joined.ids.reshape(len(features), -1).T
+            rows: torch.Tensor = embedding(fids._replace(keys=keys.flatten(), shape=keys.shape))
             return rows.flatten(1)
 
-        keys = np.concatenate([feature.ids for feature in keyed])
-        rows = embedding(Ids(keys, keys.shape, "fid", strings))
-        return pool(rows, keyed, [name in self._mean_features for name in bags])
-
-    def _prepare(self, name: str, bags: FlatBags) -> FlatBags:
-        """Check a feature's bags of feature IDs against its mode, and drop their padding."""
-        if bags.weights is not None and name in self._mean_features:
-            raise ValueError(
-                f"feature {name!r} has weights; set its mode to sum, or leave them out"
-            )
-        if self._padding_idx is None:
-            return bags
-        kept = bags.ids != self._padding_key(self._places[name])
-        return bags if kept.all() else bags.select(kept)
+        rows = embedding(fids._replace(keys=joined.ids, shape=joined.ids.shape))
+        return pool(rows, joined, [name in self._mean_features for name in bags])
 
 
 def _own_dims(features: Mapping[str, int | str]) -> dict[str, int]:
@@ -277,7 +279,7 @@ def _local_places(dims: Mapping[str, int]) -> dict[str, _Place]:
     }
 
 
-def _places_on_shards(dims: Mapping[str, int], tables: Any) -> dict[str, _Place]:
+def _places_on_shards(dims: Mapping[str, int], tables: RemoteTables) -> dict[str, _Place]:
     places = {}
     for name, dim in dims.items():
         feature = tables[name]

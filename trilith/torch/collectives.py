@@ -58,24 +58,23 @@ class Ranks:
 
         topic: Names a recurring message, whose first round then has the size that the previous one needed.
         """
-        data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
+        data = memoryview(pickle.dumps(value, pickle.HIGHEST_PROTOCOL))
         first_bytes = self._first_bytes.get(topic or "", _FEWEST_FIRST_BYTES)
-        header = len(data).to_bytes(_SIZE_BYTES, "little")
-        first_data = memoryview(data)[:first_bytes]
-        parts = self._gather_bytes([header, first_data], _SIZE_BYTES + first_bytes)
+        header = memoryview(len(data).to_bytes(_SIZE_BYTES, "little"))
+        parts = self._exchange([header, data[:first_bytes]], _SIZE_BYTES + first_bytes)
 
-        most_bytes = max(int.from_bytes(part[:_SIZE_BYTES].data, "little") for part in parts)
+        sizes = [int.from_bytes(part[:_SIZE_BYTES].data, "little") for part in parts]
+        most_bytes = max([len(data), *sizes])
         if most_bytes > first_bytes:
-            rests = self._gather_bytes([memoryview(data)[first_bytes:]], most_bytes - first_bytes)
+            rests = self._exchange([data[first_bytes:]], most_bytes - first_bytes)
             parts = np.hstack([parts, rests])
         if topic:
             self._first_bytes[topic] = max(int(most_bytes * _GROWTH_MARGIN), _FEWEST_FIRST_BYTES)
 
         # Unpickling ignores the padding.
-        return [
-            value if rank == self.group.rank() else pickle.loads(part[_SIZE_BYTES:].data)  # noqa: S301
-            for rank, part in enumerate(parts)
-        ]
+        values = [pickle.loads(part[_SIZE_BYTES:].data) for part in parts]  # noqa: S301
+        values.insert(self.group.rank(), value)
+        return values
 
     def broadcast(self, arrays: dict[str, npt.NDArray[Any]]) -> dict[str, npt.NDArray[Any]]:
         """Return the first rank's arrays. The other ranks pass an empty dict."""
@@ -88,13 +87,21 @@ class Ranks:
             received[name] = array
         return received
 
-    def _gather_bytes(self, pieces: Sequence[bytes | memoryview], size: int) -> U8:
-        """Return uint8[ranks, size], in which each rank's pieces are joined and padded with zeros."""
-        padding = bytes(size - sum(map(len, pieces)))
-        sent = torch.frombuffer(bytearray().join([*pieces, padding]), dtype=torch.uint8)
-        parts = torch.empty((self.group.size(), size), dtype=torch.uint8, device=self.device)
-        dist.all_gather(list(parts), sent.to(self.device), self.group)
-        return parts.numpy(force=True)
+    def _exchange(self, pieces: Sequence[memoryview], size: int) -> U8:
+        """Send some pieces, joined and padded to a size. Return those of the other ranks as uint8[ranks - 1, size].
+
+        With Gloo, an all-gather would take twice the CPU time, because it copies all data through a buffer of its own.
+        """
+        sizes = [size] * self.group.size()
+        sizes[self.group.rank()] = 0
+        other_ranks = self.group.size() - 1
+
+        padding = memoryview(bytes(size - sum(map(len, pieces))))
+        copies = np.frombuffer(bytearray().join([*pieces, padding] * other_ranks), np.uint8)
+        sent = torch.from_numpy(copies).to(self.device)
+        received = torch.empty_like(sent)
+        dist.all_to_all_single(received, sent, sizes, sizes, self.group)
+        return received.numpy(force=True).reshape(other_ranks, size)
 
     def _broadcast_in_place(self, data: npt.NDArray[np.uint8]) -> None:
         source = dist.get_global_rank(self.group, 0)

@@ -25,29 +25,32 @@ _NO_MISSING = MissingStrings((), ())
 
 def parse_fids(ids: Any, slot: int) -> Ids:
     """Convert IDs like parse_ids(), but to the feature IDs of a slot. Only hashed IDs and strings get a string."""
-    return ids if isinstance(ids, Ids) else array_fids(as_id_array(ids), slot)
+    if isinstance(ids, Ids):
+        return ids
+    array = as_id_array(ids)
+    return join_fids([array.reshape(-1)], [slot])._replace(shape=array.shape)
 
 
-def array_fids(array: npt.NDArray[Any], slot: int) -> Ids:
-    """Convert the result of as_id_array() like parse_fids()."""
-    values = array.reshape(-1)
-    prefix = np.uint64(slot << IDENTITY_BITS)
+def join_fids(columns: Sequence[npt.NDArray[Any]], slots: Sequence[int]) -> Ids:
+    """Return the feature IDs of some flat results of as_id_array(), one after another. Each has its own slot."""
+    prefixes = np.array(slots, np.uint64) << np.uint64(IDENTITY_BITS)
 
-    if array.dtype == object:
-        strings = values.tolist()
-        keys = column_fids(prefix, _string_column(strings), _NO_MISSING)
-        return Ids(keys, array.shape, "fid", dict(zip(keys.tolist(), strings, strict=True)))
+    # Small integers are their own identities. A negative one wraps around, and so is hashed like a large one.
+    if not any(column.dtype.hasobject for column in columns):
+        keys = np.concatenate(columns, dtype=np.uint64, casting="unsafe")
+        if keys.max(initial=0) <= IDENTITY_MASK:
+            keys |= prefixes.repeat([column.size for column in columns])
+            return Ids(keys, keys.shape, "fid", {})
 
-    # A negative ID wraps around, and so is hashed like a large one.
-    words = values.astype(np.uint64)
-    if not words.size or words.item(words.argmax()) <= IDENTITY_MASK:
-        words |= prefix
-        return Ids(words, array.shape, "fid", {})
-
-    keys = integer_fids(prefix, words.view(np.int64))
-    is_hashed = words > IDENTITY_MASK
-    integers = dict(zip(keys[is_hashed].tolist(), values[is_hashed].tolist(), strict=True))
-    return Ids(keys, array.shape, "fid", {key: str(value) for key, value in integers.items()})
+    parts = []
+    strings: dict[int, str] = {}
+    for column, prefix in zip(columns, prefixes, strict=True):
+        convert = _from_strings if column.dtype.hasobject else _from_integers
+        fids, names = convert(column, prefix)
+        parts.append(fids)
+        strings.update(names)
+    keys = np.concatenate(parts)
+    return Ids(keys, keys.shape, "fid", strings)
 
 
 def original_ids(fids: U64, names: Sequence[str | None]) -> npt.NDArray[Any]:
@@ -73,10 +76,21 @@ def _is_hashed_integer(name: str) -> bool:
     return is_integer and not 0 <= int(name) <= IDENTITY_MASK
 
 
-def _string_column(strings: list[str]) -> pa.StringArray:
+def _from_integers(column: npt.NDArray[Any], prefix: np.uint64) -> tuple[U64, dict[int, str]]:
+    words = column.astype(np.uint64)
+    fids = integer_fids(prefix, words.view(np.int64))
+
+    is_hashed = words > IDENTITY_MASK
+    integers = dict(zip(fids[is_hashed].tolist(), column[is_hashed].tolist(), strict=True))
+    return fids, {fid: str(integer) for fid, integer in integers.items()}
+
+
+def _from_strings(column: npt.NDArray[Any], prefix: np.uint64) -> tuple[U64, dict[int, str]]:
+    strings = column.tolist()
     try:
-        return pa.array(strings, pa.string())
+        fids = column_fids(prefix, pa.array(strings, pa.string()), _NO_MISSING)
     except UnicodeEncodeError as error:
         raise ValueError(
             f"the ID {error.object!r} is not valid Unicode; encode binary IDs as text, such as hex"
         ) from None
+    return fids, dict(zip(fids.tolist(), strings, strict=True))

@@ -55,20 +55,17 @@ class PooledEmbeddings:
             return self.to_dict()
 
 
-def pool(rows: torch.Tensor, bags: Sequence[FlatBags], are_means: Sequence[bool]) -> torch.Tensor:
+def pool(rows: torch.Tensor, bags: FlatBags, are_means: Sequence[bool]) -> torch.Tensor:
     """Return the pooled embeddings of some features side by side, with shape (examples, features * dim).
 
-    rows: The embedding of each ID of the first feature, followed by those of the next, with shape (n, dim).
+    rows: The embedding of each ID, with shape (n, dim).
+    bags: The bags of the first feature, followed by those of the next.
     are_means: Whether each feature takes the mean of its bags, and not their sum.
     """
-    if any(feature.weights is not None for feature in bags):
-        factors = [
-            rows.new_ones(feature.ids.size) if feature.weights is None else feature.weights.to(rows)
-            for feature in bags
-        ]
-        rows = rows * torch.cat(factors)[:, None]
+    if bags.weights is not None:
+        rows = rows * bags.weights.to(rows)[:, None]
 
-    lengths = np.stack([feature.all_lengths() for feature in bags])
+    lengths = bags.all_lengths().reshape(len(are_means), -1)
     sums = _SumBags.apply(rows, torch.from_numpy(lengths.reshape(-1)).to(rows.device))
     pooled: torch.Tensor = sums.view(*lengths.shape, rows.shape[1])
 

@@ -165,10 +165,6 @@ class Storage(BaseStorage):
     def has_rows(self, keys: U64, version: Version) -> Bool:
         return self.table.rows.contains(keys, version.clock)
 
-    def with_own_hints(self, total: hinted.GradientTotal, version: Version) -> hinted.GradientTotal:
-        self.table.set_clock(version.clock)
-        return total._replace(hints=hinted.pull_with_hints(self.table, total.keys)[1])
-
     def _steps_of(self, kind: int) -> int:
         """Return the number of steps that a kind of optimizer has taken."""
         if kind == self.table.spec.optimizer.kind:

@@ -105,12 +105,13 @@ def _mean(
         if report.gradient is None:
             continue
         keys, grads, counts, had_row, _ = report.gradient
+        # A key can be in another row on each rank, so these hints only show whether it has one.
         total = hinted.GradientTotal(keys, had_row.astype(np.int64) - 1, grads, counts)
         # A rank with an earlier time may have read a row that has expired by the time of the step.
         totals.append(total if report.time_s == time_s else valid_total(total, storage, version))
 
-    # A key can be in another row on each rank, so hints are never sent.
-    return storage.with_own_hints(hinted.merge_totals(totals, 1 / len(reports)), version)
+    storage.preview(time_s)
+    return hinted.merge_totals(totals, 1 / len(reports))
 
 
 def _check_same_options(tables: Tables, ranks: Ranks) -> None:

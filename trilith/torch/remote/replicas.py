@@ -137,4 +137,4 @@ class ReplicaStorage(RemoteStorage):
             "requires_grad_(False), or train it through trilith.torch.connect()"
         )
 
-    read_for_training = has_rows = with_own_hints = prepare_step = step = assign = _reject_training
+    read_for_training = has_rows = prepare_step = step = assign = _reject_training

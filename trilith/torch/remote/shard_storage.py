@@ -94,9 +94,6 @@ class ShardStorage(RemoteStorage):
         _, kinds = self._read_in_training(keys, version.clock or None)
         return np.equal(kinds, STORED_ROW)
 
-    def with_own_hints(self, total: GradientTotal, version: Version) -> GradientTotal:  # noqa: ARG002
-        return total
-
     def _read(self, keys: U64, time_s: int | None) -> tuple[F32, U8]:
         """Return the weights and the kind of row of each key. A repeated key is requested once."""
         if self._loaded_mark not in (None, self._session.restored_mark):
