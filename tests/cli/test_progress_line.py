@@ -192,3 +192,14 @@ def test_compact_counts_keep_three_digits(value, text) -> None:
 def test_the_three_most_frequent_reasons_are_shown_with_a_total_of_the_rest(reasons, text) -> None:
     counts = {reason: count for count, reason in enumerate(reasons, start=1)}
     assert formatting.summarize_reason_counts(counts, "; ") == text
+
+
+def test_job_of_tables_alone_shows_steps_instead_of_metrics() -> None:
+    progress = RunProgress(steps=1_200, examples=76_800, examples_per_s=640.0, has_labels=False)
+    assert progress_line(progress).split()[2:6] == ["1,200", "steps", "640", "examples/s"]
+
+    console = Console(record=True, width=80, file=io.StringIO())
+    console.print(progress_panel("feed", progress))
+    panel = console.export_text()
+    assert "1,200" in panel
+    assert not any(word in panel for word in ("AUC", "quarantined"))

@@ -30,6 +30,7 @@ from trilith.cluster.coordinator.state.skips import SkipList
 from trilith.cluster.coordinator.state.store import NoStore
 from trilith.cluster.coordinator.state.stored_sample import StoredSample
 from trilith.ingest.stream.source import Source
+from trilith.job.tasks.task import Task
 from trilith.ps.block.block import Cursor
 from trilith.ps.net.routing_table import Leader
 from trilith.ps.server.port import ShardServerStatus
@@ -92,6 +93,7 @@ class Job:
             mover=None,
         )
         self.plan = SimpleNamespace(
+            task=Task(),
             shards=(SimpleNamespace(evicts=False),),
             name="job",
             code_hash="",
@@ -109,6 +111,7 @@ class Job:
         )
         self.store, self.source = NoStore(), ListedSource(names, is_live=is_live)
         self.plan.source = self.source
+        self.loop = None
         self.leaders, self.epochs = LeaderRegistry(1, shards), EpochSequence()
         self.members, self.barrier, self.publishing = Members(clock), PauseBarrier(), Publishing()
         self.lifecycle, self.compatibility = (

@@ -278,6 +278,7 @@ def status_of(job, *, doing=None, paused=(), seen=(), **parts):
         | parts
     )
     coordinator.supervisor.seen = {instance.name: instance.status for instance in seen}
+    coordinator.supervisor.loop_progress = None
     coordinator.leadership.sources = {}
     coordinator.standbys.errors = {}
     return job_status(coordinator, started_us=0, doing=doing, paused=paused), standby_faults(

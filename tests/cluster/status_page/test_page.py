@@ -61,6 +61,17 @@ def served(synthetic: tuple[JobSnapshot, StatusHistory, IncidentLog]) -> Iterato
         server.close()
 
 
+def test_job_of_tables_alone_shows_its_steps_and_no_workers(browser: Browser) -> None:
+    job, history, incidents = healthy_job()
+    status = replace(job.status, steps=1_200)
+    job = replace(job, status=status, workers=[], wanted=replace(job.wanted, workers=0))
+    with served((job, history, incidents)) as url, open_page(browser, url, "light") as page:
+        page.locator("#charts", has_text="your loop has taken 1,200 steps").wait_for()
+        page.locator("#facts", has_text="of your training loop").wait_for()
+        assert "Worker" not in page.locator("#members").inner_text()
+        assert "Quarantined" not in page.locator("#facts").inner_text()
+
+
 def test_running_operation_shows_why_it_is_waiting(browser: Browser) -> None:
     job, history, incidents = healthy_job()
     waiting = Operation("reshard to 3", "room for shard 2", job.status.now_us - 40_000_000, True)

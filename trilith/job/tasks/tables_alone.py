@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.job.model_recipe import Decision
+from trilith.job.schema.features import FidFeatureSection
 from trilith.job.tasks.task import Presets, Task
 from trilith.model.assembly.explode import LABEL
 from trilith.model.labeling.labels import LabelSpec
@@ -35,7 +36,10 @@ class TablesAlone(Task):
             problem = "your loop reaches a job of tables alone through its admin service; leave this key out"
             self.job.reject(("admin",), problem)
 
-        used = {getattr(feature, "table", None) for feature in settings.features}
+        used = {
+            feature.table for feature in settings.features if isinstance(feature, FidFeatureSection)
+        }
+        # A table that `tables` lacks, other than the default one, gets the error that any job gets.
         for name in sorted(used & {"default", *settings.tables}):
             if name not in settings.tables or settings.tables[name].dim is None:
                 self.job.reject(

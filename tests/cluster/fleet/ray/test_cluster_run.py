@@ -129,7 +129,9 @@ def test_a_coordinator_of_another_release_is_called_with_keywords_only() -> None
 
 def test_unchanged_job_is_polled_less_often(ray) -> None:
     counts, waits = [5] * 10 + [6], []
-    ray.glances = [JobPoll("first", None, (), SimpleNamespace(examples=n)) for n in counts]
+    ray.glances = [
+        JobPoll("first", None, (), SimpleNamespace(examples=n, steps=None)) for n in counts
+    ]
     stop = SimpleNamespace(is_set=lambda: not ray.glances, wait=waits.append)
     ray._run().monitor(stop, print, hold=True)
     assert waits == [0.25] * 8 + [1.0, 1.0, 0.25]
