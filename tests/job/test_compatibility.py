@@ -60,6 +60,7 @@ negatives: {}
 negatives.correction: weight
 negatives.draw: {columns: [item]}
 serve.impressions: {item: item}
+serve.lookup: [item]
 serve.random_share: 0.1
 serve.recommend: {item: item}
 serve.recommend.selection: {}
