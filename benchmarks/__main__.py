@@ -41,6 +41,7 @@ NAMES = (
     "streams",
     "staleness",
     "snapshot",
+    "changes",
     "idle",
     "feed",
     "coordinator",

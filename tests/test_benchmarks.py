@@ -12,7 +12,7 @@ import psutil
 import pyarrow.parquet as pq
 import pytest
 
-from benchmarks import deletion, eviction
+from benchmarks import changes, deletion, eviction
 from benchmarks.__main__ import NAMES, run
 from benchmarks.peers import __main__ as peers
 from benchmarks.peers.ranker import HISTORY, SPARSE, job_of_size
@@ -57,6 +57,12 @@ def test_deletion_benchmark_runs_without_a_failed_request(tmp_path: Path) -> Non
     figures = deletion.measure(tmp_path, items=500, users=50, least_s=0.0)
     assert figures["failed_requests"] == 0
     assert min(figures["requests"], figures["withdrawals"], figures["max_weights_age_s"]) > 0
+
+
+@pytest.mark.system
+def test_changes_benchmark_reads_each_rounds_updates(tmp_path: Path) -> None:
+    figures = changes.measure(tmp_path, rows=2_000, changes=200, rounds=2)
+    assert {"plain_ratio", "expiring_ratio", "cold_ratio"} <= figures.keys()
 
 
 @pytest.mark.parametrize("grain", ["example", "batch"])

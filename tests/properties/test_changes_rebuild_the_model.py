@@ -219,3 +219,29 @@ def test_a_dictionary_that_applies_the_changes_equals_the_model(number, monkeypa
         "evicted",
         "deleted",
     } == followers.seen.keys()
+
+
+@pytest.mark.parametrize(("checkpoint_every_s", "is_thinned"), [(None, False), (1.0, True)])
+def test_the_size_limit_spares_a_version_if_checkpoints_have_the_default_interval(
+    checkpoint_every_s, is_thinned, monkeypatch
+):
+    use_changing_job(monkeypatch, seed=0)
+    setup = Setup(
+        lengths={"p": RECORDS},
+        pace_s=1.0,
+        checkpoint_every_s=checkpoint_every_s,
+        keep_copies=6.0,
+        prune_after_checkpoints=5,
+        compact_least_bytes=0,
+    )
+    with simulated_cluster(setup, seed=0) as cluster:
+        world = World(cluster, checker=None)
+        source = ChangeSource(cluster.store, None, all_names=False)
+        consumer = Consumer()
+        world.start()
+        world.scheduler.sleep(5.0)
+        with world.scheduler.atomic():
+            consumer.apply(source.read(None))
+        world.scheduler.sleep(30.0)
+        with world.scheduler.atomic():
+            assert source.read(consumer.version).is_full == is_thinned

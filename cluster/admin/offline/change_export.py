@@ -52,9 +52,10 @@ def export_changes(
 
         for table, batch in changes.by_table():
             writers[table].write_batch(batch)
-            removals = batch.column("removed").true_count
-            removed += removals
-            updated += batch.num_rows - removals
+            if batch["removed"][0].as_py():
+                removed += batch.num_rows
+            else:
+                updated += batch.num_rows
             on_progress(f"writing, {updated + removed:,} rows")
 
     report = ChangesReport(

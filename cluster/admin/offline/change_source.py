@@ -22,9 +22,9 @@ from trilith.ps.deletions import sorted_union
 from trilith.ps.features import resolve_slot
 from trilith.ps.state.names import read_checkpoint_names
 from trilith.ps.store.catalog import CheckpointCatalog
+from trilith.ps.store.lifecycle.choice import choose_checkpoint
 from trilith.ps.store.reading.change_path import ANOTHER_MODEL, PRUNED, NoPathError, find_path
 from trilith.ps.store.reading.changed_rows import ChangedRows, Since, look_up_names
-from trilith.ps.store.reading.choice import choose_checkpoint
 from trilith.ps.store.reading.deleted_rows import NO_KEYS, stored_deleted_fids
 from trilith.ps.store.reading.inspection import embedding_tables
 from trilith.ps.store.records.deletions import FIRST_EPOCH

@@ -69,7 +69,7 @@ def removals_to_batch(
     manifest: Manifest, table: str, fids: U64, names: Sequence[str | None]
 ) -> pa.RecordBatch:
     """Convert removed IDs to the columns of change_schema()."""
-    schema = change_schema(manifest.description.tables[table].width)
+    schema: Any = change_schema(manifest.description.tables[table].width)
     arrays = [
         *id_columns(manifest, table, fids, names).values(),
         pa.nulls(fids.size, schema.field("last_seen").type),
@@ -95,13 +95,14 @@ def id_columns(
 
     slots = (fids >> np.uint64(_IDENTITY_BITS)).astype(np.uint16)
     distinct_slots, codes = np.unique(slots, return_inverse=True)
+    indexes: Any = pa.array(codes.astype(np.int32))
     dictionary: Any = pa.array(
         [feature_names.get(slot, other_name) for slot in distinct_slots.tolist()], pa.string()
     )
     return {
         "fid": pa.array(fids),
         "slot": pa.array(slots),
-        "feature": pa.DictionaryArray.from_arrays(pa.array(codes.astype(np.int32)), dictionary),
+        "feature": pa.DictionaryArray.from_arrays(indexes, dictionary),
         "id": pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
         "name": pa.array(names, pa.string()),
     }

@@ -155,7 +155,7 @@ class OfflineStore:
 
     def clean_manifest(self, which: str | None) -> Manifest:
         """Return a checkpoint that may leave the store, because it has trained on no skipped records."""
-        from trilith.ps.store.reading.choice import choose_checkpoint
+        from trilith.ps.store.lifecycle.choice import choose_checkpoint
 
         return choose_checkpoint(self.location, which, logger.warning)
 

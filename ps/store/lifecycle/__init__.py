@@ -1,4 +1,4 @@
 """Decide how long each checkpoint is kept, and delete the others.
 
-Interface: `maintenance` applies `retention` in the background, and `snapshots` are exempt from it.
+Interface: `maintenance` applies `retention` in the background, and `snapshots` are exempt from it. `choice` selects the checkpoint for a reader.
 """

@@ -1,4 +1,4 @@
 """Read the rows and variables of a checkpoint.
 
-Interface: `choice`, `restore`, `whole_shard`, `inspection`, `diff`, `verify`, `change_path` and `changed_rows`. Most build on `checkpoint_reader`.
+Interface: `restore`, `whole_shard`, `inspection`, `diff`, `verify`, `change_path` and `changed_rows`. Most build on `checkpoint_reader`.
 """

@@ -28,8 +28,8 @@ from trilith.ps.store.changes.compatibility import find_incompatibilities
 from trilith.ps.store.changes.reset_filter import build_reset_filter
 from trilith.ps.store.description import describe_model
 from trilith.ps.store.formats.rows import ALL_BUCKETS
+from trilith.ps.store.lifecycle.choice import choose_checkpoint
 from trilith.ps.store.opening import open_location
-from trilith.ps.store.reading.choice import choose_checkpoint
 from trilith.ps.store.reading.restore import adapt_block, reslice_dense
 from trilith.ps.store.reading.whole_shard import read_shard_pieces
 from trilith.ps.store.removals.stored import read_removals

@@ -38,7 +38,9 @@ def choose_checkpoint(
         held = _read_held_models(location, notify)
         if held is not None and held.is_paused and held.checkpoint is not None:
             version = str(held.checkpoint.epoch)
-            notify("publishing is paused, so its checkpoint is used; choose another with --epoch")
+            notify(
+                "publishing is paused, so its checkpoint is used; to use another, give its epoch"
+            )
 
     manifest = find_manifest(location, version or default_version(location, notify), notify)
     warn_if_held(location, manifest.at, notify)
