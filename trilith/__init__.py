@@ -29,9 +29,11 @@ if TYPE_CHECKING:
     from trilith.base.errors import NoCheckpointError as NoCheckpointError
     from trilith.base.errors import NonFiniteGradientError as NonFiniteGradientError
     from trilith.base.errors import OperationalError as OperationalError
+    from trilith.base.errors import ResumeError as ResumeError
     from trilith.base.errors import SpecError as SpecError
     from trilith.base.errors import StoreError as StoreError
     from trilith.base.errors import StoreInUseError as StoreInUseError
+    from trilith.base.errors import TablesInUseError as TablesInUseError
     from trilith.base.errors import TemporaryError as TemporaryError
     from trilith.base.errors import TrilithError as TrilithError
     from trilith.base.rpc.tls import Tls as Tls

@@ -10,7 +10,7 @@ from trilith.base.errors import JobBusyError, PsError, SpecError
 from trilith.cluster.admin import journal, operation_names
 from trilith.cluster.admin.journal import OperationLog
 from trilith.cluster.admin.loop_target import LoopTarget
-from trilith.cluster.coordinator.loop.barrier import interrupt_loop
+from trilith.cluster.coordinator.checkpointing.loop_barrier import interrupt_loop
 from trilith.cluster.coordinator.operations import inspection, models, scaling, snapshot
 from trilith.cluster.coordinator.operations.failover import check_shard_exists, fail_over
 from trilith.cluster.coordinator.operations.resharding import plan_reshard, reshard

@@ -51,7 +51,7 @@ def encode_access(access: DataAccess) -> pb.ShardAccess:
         cert=_read_pem(tls.cert),
         key=_read_pem(tls.key),
         ca=_read_pem(tls.ca),
-        server_name=tls.server_name,
+        server_name=tls.server_name or "",
     )
 
 
@@ -62,8 +62,8 @@ def decode_access(message: pb.ShardAccess) -> DataAccess:
     return DataAccess(message.token, tls)
 
 
-def _read_pem(pem: Pem | None) -> bytes | None:
-    return pem.read_bytes() if isinstance(pem, Path) else pem
+def _read_pem(pem: Pem | None) -> bytes:
+    return pem.read_bytes() if isinstance(pem, Path) else pem or b""
 
 
 def encode_optimizer(optimizer: Optimizer) -> pb.TableOptimizer:

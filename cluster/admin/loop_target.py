@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from trilith.base.units import RoutineMessage
+from trilith.cluster.coordinator.checkpointing.loop_barrier import require_loop
 from trilith.cluster.coordinator.loop import operations, requests
-from trilith.cluster.coordinator.loop.barrier import require_loop
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

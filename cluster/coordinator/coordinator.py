@@ -419,7 +419,11 @@ class Coordinator:
             "save-early": partial(self.schedule.early_save_loop, unsaved),
         }
         if self.plan.store is not None:
-            threads["commit"] = partial(self.schedule.checkpoint_loop, lambda: unsaved.size_bytes)
+            threads["commit"] = partial(
+                self.schedule.checkpoint_loop,
+                lambda: unsaved.size_bytes,
+                lambda: self.supervisor.loop_progress,
+            )
             threads["lease"] = self.schedule.lease_loop
         # Replicas and standbys need regular model versions. Without such readers, the versions that checkpoints
         # create are enough. A job with neither readers nor a store still seals, but at a slower pace. So does one

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.checkpointing.checkpoints import Checkpoints
     from trilith.cluster.coordinator.checkpointing.unsaved_changes import UnsavedChanges
     from trilith.cluster.coordinator.context import CoordinatorContext
+    from trilith.cluster.coordinator.loop_progress import LoopProgress
 
 # Renew the lease at least this often, for observers that cannot see whether this process is alive.
 _RENEW_S = 5.0
@@ -176,10 +177,15 @@ class Schedule:
             if is_due and self._try_task(self._checkpoints.seal) is None:
                 published = reached
 
-    def checkpoint_loop(self, unsaved_bytes: Callable[[], int] = lambda: 0) -> None:
+    def checkpoint_loop(
+        self,
+        unsaved_bytes: Callable[[], int] = lambda: 0,
+        loop_progress: Callable[[], LoopProgress | None] = lambda: None,
+    ) -> None:
         """Commit checkpoints at the store's interval. Unless the user has set it, large ones come less often.
 
         unsaved_bytes: Returns the most memory that any process needs for its unsaved changes.
+        loop_progress: Returns the progress of the user's own loop, if that trains the job.
         """
         job = self._job
         store = job.plan.store
@@ -200,6 +206,8 @@ class Schedule:
             # The budget does not apply to an interval that the user has set.
             if store is None or store.checkpoint_every_s is not None:
                 return True
+            if progress := loop_progress():
+                budget.record_loop_step(progress.steps, now_s)
             if budget.allows_checkpoint(job.members.worker_heartbeats().values(), now_s):
                 return True
             # Save anyway before the block outgrows the memory of its compaction.

@@ -6,8 +6,10 @@ import secrets
 
 import numpy as np
 import pytest
+import yaml
 
-from tests.tables.jobs import tables_job
+import trilith
+from tests.tables.jobs import tables_job, tables_keys
 from tests.tables.loops import (
     IDS,
     all_rows,
@@ -26,6 +28,7 @@ from trilith.base.errors import (
     UnknownTableError,
 )
 from trilith.cluster.admin.errors import AdminRefusedError, AdminUnreachableError
+from trilith.cluster.admin.loop_client import LoopClient
 from trilith.model.batch import IdTexts
 from trilith.ps.kernels.pull import INITIAL_ROW, STORED_ROW, ZERO_ROW
 from trilith.ps.optimizers import AdaGrad, Sgd
@@ -223,6 +226,24 @@ def test_the_admin_token_guards_the_tables(tmp_path):
 def test_a_wrong_secret_is_not_replaced_with_that_of_the_store(job):
     with pytest.raises(AdminRefusedError):
         TableSession(job.store, token=secrets.token_hex(16))
+
+
+def test_a_job_with_a_model_of_its_own_lends_no_tables(tmp_path):
+    keys = tables_keys(
+        source={"format": "csv", "path": "clicks.csv"},
+        label={"column": "click"},
+        model={"kind": "logistic"},
+        features=[{"name": "user", "kind": "categorical"}],
+    )
+    del keys["tables"]
+    (tmp_path / "clicks.csv").write_text("user,click\n1,1\n2,0\n")
+    (tmp_path / "job.yaml").write_text(yaml.safe_dump(keys))
+
+    with trilith.Job(tmp_path / "job.yaml").serve() as loop:
+        with pytest.raises(SpecError, match="trains its own model"):
+            TableSession(tmp_path / "store")
+        with LoopClient(loop.admin_address) as client, pytest.raises(SpecError):
+            client.heartbeat("")
 
 
 def test_opening_a_store_without_a_running_job_fails_at_once(tmp_path):

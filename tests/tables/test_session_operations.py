@@ -31,6 +31,7 @@ from trilith.base.errors import (
     TablesInUseError,
 )
 from trilith.cluster.admin.offline.store import OfflineStore
+from trilith.cluster.coordinator.checkpointing import unsaved_changes
 from trilith.cluster.coordinator.state.loop import SILENT_S
 from trilith.ps.kernels.pull import INITIAL_ROW, STORED_ROW
 from trilith.ps.store.lifecycle.snapshots import delete_snapshot
@@ -241,7 +242,9 @@ def test_an_operators_rollback_stops_the_loop(job, session, undisturbed, steps_s
     assert all_rows(session) == undisturbed[STEPS]
 
 
-def test_a_paused_loop_waits_and_then_continues(job, session, undisturbed, monkeypatch):
+@pytest.fixture
+def is_waiting(monkeypatch):
+    """An event that is set once a step waits because training is paused."""
     is_waiting = threading.Event()
     wait = Retries.wait
 
@@ -251,6 +254,28 @@ def test_a_paused_loop_waits_and_then_continues(job, session, undisturbed, monke
         wait(retries, reason)
 
     monkeypatch.setattr(Retries, "wait", record_wait)
+    return is_waiting
+
+
+def test_a_loop_waits_while_the_shards_have_no_memory_for_unsaved_changes(
+    job, session, undisturbed, is_waiting
+):
+    unsaved = job.run.coordinator.supervisor.unsaved
+    with ThreadPoolExecutor(1) as pool:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(
+                unsaved_changes, "_measure_process", lambda _: unsaved_changes._Usage(1, fill=1.0)
+            )
+            until(lambda: unsaved.pauses_training, "the job to notice")
+            training = pool.submit(train, session, 0, STEPS)
+            until(is_waiting.is_set, "the loop to wait")
+            assert shard_steps(job) == [0, 0]
+        training.result()
+
+    assert all_rows(session) == undisturbed[STEPS]
+
+
+def test_a_paused_loop_waits_and_then_continues(job, session, undisturbed, is_waiting):
     train(session, 0, 3)
     job.run.target.pause("training")
 

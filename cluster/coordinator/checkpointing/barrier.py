@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from trilith.base.crash_points import crash_point
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.loop.barrier import paused_loop
+from trilith.cluster.coordinator.checkpointing.loop_barrier import paused_loop
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 
 if TYPE_CHECKING:

@@ -47,6 +47,8 @@ class SavingBudget:
         self._pace = pace
         # The total training time in the last heartbeat, by worker number and process.
         self._reported_s: dict[tuple[int, str], float] = {}
+        # The step of a user's own loop at the last call of record_loop_step(), and the time of that call.
+        self._loop_sample: tuple[int, float] | None = None
         self.spend(n_bytes=0, began_s=0.0)
 
     def spend(self, n_bytes: int, began_s: float) -> None:
@@ -55,6 +57,14 @@ class SavingBudget:
         self._began_s = began_s
         self._training_s = 0.0
         self._idle_since_s = began_s
+
+    def record_loop_step(self, step: int, now_s: float) -> None:
+        """Count the time since the last call as training time if a user's own loop has made a step in it."""
+        earlier_step, earlier_s = self._loop_sample or (step, now_s)
+        self._loop_sample = step, now_s
+        if step != earlier_step:
+            self._training_s += now_s - earlier_s
+            self._idle_since_s = now_s
 
     def allows_checkpoint(self, heartbeats: Iterable[WorkerHeartbeat], now_s: float) -> bool:
         """Count the training time in the workers' latest heartbeats, and return whether to save now."""

@@ -1,4 +1,4 @@
-"""The coordinator's side of a user's own training loop: its barrier, its requests and its marks.
+"""The coordinator's side of a user's own training loop: its requests, its operations and its marks.
 
-Interface: `barrier`, `requests`, `operations`, `marks` and `reports`.
+Interface: `requests`, `operations`, `marks` and `reports`.
 """

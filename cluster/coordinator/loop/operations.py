@@ -8,7 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, NoCheckpointError, ResumeError, TablesInUseError
-from trilith.cluster.coordinator.loop.barrier import fence_shards, paused_loop, require_loop
+from trilith.cluster.coordinator.checkpointing.loop_barrier import (
+    fence_shards,
+    paused_loop,
+    require_loop,
+)
 from trilith.cluster.coordinator.loop.marks import mark_name, parse_mark
 from trilith.cluster.coordinator.loop.reports import WriterStart
 from trilith.cluster.coordinator.operations.rollback import roll_back

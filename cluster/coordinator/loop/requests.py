@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.loop.barrier import require_loop
+from trilith.cluster.coordinator.checkpointing.loop_barrier import require_loop
 from trilith.cluster.coordinator.loop.reports import FeatureInfo, LoopState, TableInfo, TablesSchema
 from trilith.ps.admission import admits_all
 from trilith.ps.loop import LOOP

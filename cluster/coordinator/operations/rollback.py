@@ -19,8 +19,8 @@ from trilith.base.errors import (
     TableFullError,
 )
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
+from trilith.cluster.coordinator.checkpointing.loop_barrier import fence_shards
 from trilith.cluster.coordinator.context import without_worker_state
-from trilith.cluster.coordinator.loop.barrier import fence_shards
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
 from trilith.cluster.coordinator.operations.resharding import reshard
 from trilith.cluster.coordinator.operations.snapshot import (

@@ -10,12 +10,20 @@ from trilith.cluster.admin import admin_pb2 as pb
 from trilith.cluster.admin.messages import PAIRS, ReportCodec, report_from_proto, report_to_proto
 from trilith.cluster.coordinator.reports import Problem
 
+# Protobuf cannot declare that a nested message is required.
+ALWAYS_SET = {
+    "TableInfo": {"optimizer"},
+    "LoopState": {"routing", "access"},
+    "WriterStart": {"position"},
+}
+
 
 @pytest.mark.parametrize("pair", PAIRS.values(), ids=PAIRS)
 def test_optional_report_fields_match_optional_protobuf_fields(pair: ReportCodec) -> None:
     described = pair.message.DESCRIPTOR.fields_by_name
     none = {field.name for field in fields(pair.report) if str(field.type).endswith("| None")}
-    assert none == {name for name, field in described.items() if field.has_presence}
+    optional = {name for name, field in described.items() if field.has_presence}
+    assert none == optional - ALWAYS_SET.get(pair.report.__name__, set())
 
 
 def test_field_without_a_protobuf_counterpart_is_rejected() -> None:
