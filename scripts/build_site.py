@@ -29,11 +29,13 @@ _MAIN_NAMES = ("Model", "Job", "Client", "Loop", "load", "synthetic_clicks")
 _LINK = re.compile(r"\]\((?!https?:|#)([^)\s#]+)(#[^)\s]*)?\)")
 _FENCE = re.compile(r"^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _MENU_ROW = re.compile(r"^\| (?:\*\*(.+?)\*\* )?\| \[(.+?)\]\((.+?)\) \|", re.MULTILINE)
-# The public classes that `trilith` does not export, by the module that defines them.
+# The public classes and functions that `trilith` does not export, by the module that defines them.
 _NEED_EXTRAS = {
     "sklearn": ("Classifier", "Regressor"),
     "river": ("Classifier", "Regressor"),
     "torch.modules": ("Embedding", "EmbeddingBag"),
+    "torch.remote.shards": ("connect",),
+    "torch.remote.replicas": ("connect_replicas",),
 }
 _LANGUAGES = {".yaml": "yaml", ".py": "python", ".proto": "protobuf", ".service": "ini"}
 # Tables keep short cells whole, and scroll on a phone.

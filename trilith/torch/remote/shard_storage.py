@@ -111,8 +111,8 @@ class ShardStorage(RemoteStorage):
         """Read like _read(). Under DDP, a failure gives NaN, and is raised on all ranks at the end of backward()."""
         if self.ranks is None:
             return self._read(keys, time_s)
-        with self._session.deferring_failure():
-            return self._read(keys, time_s)
+        if rows := self._session.call_or_defer(lambda: self._read(keys, time_s)):
+            return rows
 
         weights = np.full((keys.size, self.embedding_dim), np.nan, np.float32)
         return weights, np.full(keys.size, ZERO_ROW, np.uint8)
@@ -206,9 +206,9 @@ class ShardStorage(RemoteStorage):
         description: dict[str, Any] = {"steps": self._steps}
         if self._last_optimizer is not None:
             description |= optimizer_settings(self._last_optimizer)
-        with self._session.deferring_failure():
-            description["the position on the shards"] = self._session.position()
-        return description
+
+        self._session.call_or_defer(self._session.catch_up)
+        return description | {"the position on the shards": self._session.position}
 
     def take_failure(self) -> TrilithError | None:
         return self._session.take_failure()

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from trilith.base.arrays import U64
-    from trilith.tables.schema import Position
-    from trilith.tables.session import Rows, TableSession
+    from trilith.tables.schema import Position, Rows
+    from trilith.tables.session import TableSession
     from trilith.torch.collectives import Ranks
 
 logger = logging.getLogger(__name__)
@@ -60,19 +60,24 @@ class SharedSession:
         with self._caught_up() as session:
             return session.mark()
 
+    @property
     def position(self) -> Position | None:
-        with self._caught_up() as session:
-            return session.position
+        return self._session.position
 
-    @contextmanager
-    def deferring_failure(self) -> Iterator[None]:
-        """Keep an error of the block for take_failure(). Until then, every read raises it."""
+    def catch_up(self) -> None:
+        """Wait until the first rank has restored the mark that this rank has loaded, if there is one."""
+        with self._caught_up():
+            pass
+
+    def call_or_defer[T](self, call: Callable[[], T]) -> T | None:
+        """Return a call's result, or else None and keep its error for take_failure(). Until then, every read raises it."""
         try:
-            yield
+            return call()
         except TrilithError as error:
             if self.failure is None:
                 logger.error("%s. Every rank raises this error at the end of backward()", error)  # noqa: TRY400
             self.failure = error
+            return None
 
     def take_failure(self) -> TrilithError | None:
         failure = self.failure
@@ -125,7 +130,7 @@ class SharedSession:
             except Exception as error:  # noqa: BLE001  # it is raised below
                 failure = error
 
-        outcome = (self._session.position, self.restored_mark, _picklable(failure))
+        outcome = (self.position, self.restored_mark, _picklable(failure))
         position, self.restored_mark, first_failure = ranks.gather(outcome)[0]
         if not ranks.is_first:
             self._awaited_mark = None
