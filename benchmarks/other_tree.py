@@ -90,6 +90,11 @@ class Child:
             self._process.wait()
 
     @property
+    def pid(self) -> int:
+        """Its process ID."""
+        return self._process.pid
+
+    @property
     def runs(self) -> bool:
         """Whether it still does. Does not reap it, which finish() has to do."""
         if self._process.returncode is not None:

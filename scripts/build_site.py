@@ -34,6 +34,9 @@ _NEED_EXTRAS = {
     "sklearn": ("Classifier", "Regressor"),
     "river": ("Classifier", "Regressor"),
     "torch.modules": ("Embedding", "EmbeddingBag"),
+    "torch.collection": ("EmbeddingBagCollection",),
+    "torch.bags": ("Bags",),
+    "torch.pooling": ("PooledEmbeddings",),
     "torch.remote.shards": ("connect",),
     "torch.remote.replicas": ("connect_replicas",),
 }

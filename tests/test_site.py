@@ -81,7 +81,9 @@ def test_api_reference_covers_all_public_names(site: Path) -> None:
         for module in ("sklearn", "river")
         for name in ("Classifier", "Regressor")
     ]
-    names = [*trilith.__all__, *adapters, "torch.Embedding", "torch.EmbeddingBag"]
+    in_torch = ["Embedding", "EmbeddingBag", "connect", "connect_replicas"]
+    in_torch += ["EmbeddingBagCollection", "Bags", "PooledEmbeddings"]
+    names = [*trilith.__all__, *adapters, *(f"torch.{name}" for name in in_torch)]
     listed = re.findall(r"<h2 [^>]*>\s*trilith\.([\w.]+)", text)
     assert sorted(listed) == sorted(names)
     assert listed[:3] == ["Model", "Job", "Client"]

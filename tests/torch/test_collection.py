@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import copy
+import doctest
 import pickle
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from torch import nn, optim  # noqa: E402
 from trilith.base.errors import SpecError  # noqa: E402
 from trilith.model.fids import make_fid  # noqa: E402
 from trilith.torch import Bags, EmbeddingBag, EmbeddingBagCollection  # noqa: E402
+from trilith.torch import collection as collection_module  # noqa: E402
 from trilith.torch.fids import parse_fids  # noqa: E402
 
 FEATURES = {"user": 4, "tags": 3, "item": 4, "history": "item", "device": 5}
@@ -140,6 +143,18 @@ def test_training_equals_that_of_separate_bags(make_optimizer, options):
     assert_same_embeddings(collection.export("history"), collection.export("item"))
     batch = batch_of(11)
     torch.testing.assert_close(embed(collection.eval(), batch), embed(separate.eval(), batch))
+
+
+def test_the_example_in_the_docstring_runs():
+    assert doctest.testmod(collection_module, verbose=False) == (0, 7)
+
+
+def test_the_example_in_the_guide_runs():
+    guide = (Path(__file__).parents[2] / "docs/guides/pytorch.md").read_text("utf-8")
+    code = guide.split("### Many features at once")[1].split("```python")[1].split("```")[0]
+    names = {}
+    exec(code, names)  # noqa: S102
+    assert names["pooled"].values().shape == (2, 96)
 
 
 def test_features_of_one_size_have_one_table():

@@ -6,7 +6,10 @@
 
     torchrec  DistributedModelParallel, with fused tables of 200,000 rows that the ranks divide
     local     trilith.torch.EmbeddingBagCollection under DistributedDataParallel, with all rows on each rank
-    shards    the same on the two shards of `trilith serve`, with its default replica, syncs and checkpoints
+    shards    the same on the two shards of `trilith train`, which saves checkpoints at its default pace
+    served    the same with `trilith serve`, which also keeps a replica fresh
+
+TorchRec saves and serves nothing here, and allocates its tables before the timing. Trilith's tables start empty.
 
 Each example has one ID of each feature, from a Zipf distribution. The embeddings have 16 floats, and feed a layer of 64
 units. AdaGrad trains everything. Each rank has batches of 128 or 2,048 examples, and the ranks use Gloo over loopback.
@@ -33,7 +36,7 @@ from typing import TYPE_CHECKING
 from benchmarks.harness import Options, check_installed, finish, medians, notify
 from benchmarks.other_tree import ROOT, Child, ChildError, this_tree
 from benchmarks.peers.many_tables import DIM, FEATURES, RANKS
-from benchmarks.peers.many_tables.job import running_job
+from benchmarks.tables_job import job_keys, running_job
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -42,23 +45,24 @@ if TYPE_CHECKING:
     from benchmarks.other_tree import Tree
 
 _PACKAGE = "benchmarks.peers.many_tables"
-_SYSTEMS = ("torchrec", "local", "shards")
+_SYSTEMS = ("torchrec", "local", "shards", "served")
 # The steps for each batch size. They take several seconds, so that they include several of the job's syncs.
 _STEPS = {128: 2_000, 2_048: 400}
 _QUICK_STEPS = {128: 60, 2_048: 10}
 
 
-def _measure(tree: Tree, system: str, peer_python: Path, batch_size: int, steps: int) -> Figures:
+def measure(tree: Tree, system: str, peer_python: str, batch_size: int, steps: int) -> Figures:
     """Train one system from new tables. Raises ChildError."""
     is_peer = system == "torchrec"
     program = f"{_PACKAGE}.with_{'torchrec' if is_peer else 'trilith'}"
-    python = str(peer_python) if is_peer else sys.executable
+    python = peer_python if is_peer else sys.executable
 
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="trilith-")))
         job_options = []
-        if system == "shards":
-            pid, store = stack.enter_context(running_job(folder, FEATURES, DIM))
+        if system in ("shards", "served"):
+            job = running_job(folder, job_keys(FEATURES, DIM, "adagrad"), serves=system == "served")
+            pid, store = stack.enter_context(job)
             job_options = ["--store", str(store), "--job-pid", str(pid)]
 
         children = []
@@ -93,7 +97,7 @@ def round_metrics(runs: Mapping[str, Figures], batch_size: int) -> Figures:
     return metrics
 
 
-def _run_rounds(systems: Sequence[str], peer_python: Path, *, rounds: int, quick: bool) -> Figures:
+def _run_rounds(systems: Sequence[str], peer_python: str, *, rounds: int, quick: bool) -> Figures:
     tree = this_tree()
     metrics: Figures = {}
     for batch_size, steps in (_QUICK_STEPS if quick else _STEPS).items():
@@ -101,7 +105,7 @@ def _run_rounds(systems: Sequence[str], peer_python: Path, *, rounds: int, quick
         for number in range(rounds):
             runs = {}
             for system in systems[:: -1 if number % 2 else 1]:
-                runs[system] = _measure(tree, system, peer_python, batch_size, steps)
+                runs[system] = measure(tree, system, peer_python, batch_size, steps)
                 values = ", ".join(f"{name} {value:.3g}" for name, value in runs[system].items())
                 notify(f"batches of {batch_size:,}, round {number + 1}, {system}: {values}")
             results.append(round_metrics(runs, batch_size))
@@ -139,7 +143,7 @@ def main() -> None:
     os.environ |= dict.fromkeys(["OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"], "1")
     rounds = options.rounds or (1 if options.quick else 3)
     try:
-        metrics = _run_rounds(systems, peer_python, rounds=rounds, quick=options.quick)
+        metrics = _run_rounds(systems, str(peer_python), rounds=rounds, quick=options.quick)
     except ChildError as error:
         sys.exit(str(error))
     finish(Options(options.quick, options.json), metrics)

@@ -9,6 +9,7 @@ import trilith.torch
 from benchmarks.peers.many_tables import DIM, FEATURES, LEARNING_RATE
 from benchmarks.peers.many_tables.ranks import Ranker, joined_rank, train
 from benchmarks.peers.shard.measuring import process_cpu_s
+from benchmarks.tables_job import SEED
 
 
 def tree_cpu_s(pid: int | None) -> float:
@@ -22,9 +23,12 @@ def tree_cpu_s(pid: int | None) -> float:
 def main() -> None:
     """Run the rank."""
     with joined_rank() as options:
-        tables = None if options.store is None else trilith.torch.connect(options.store)
         dims = dict.fromkeys(FEATURES, DIM)
-        collection = trilith.torch.EmbeddingBagCollection(dims, tables=tables)
+        if options.store is None:
+            collection = trilith.torch.EmbeddingBagCollection(dims, seed=SEED)
+        else:
+            tables = trilith.torch.connect(options.store)
+            collection = trilith.torch.EmbeddingBagCollection(dims, tables=tables)
         model = torch.nn.parallel.DistributedDataParallel(Ranker(collection))
         optimizer = torch.optim.Adagrad(model.parameters(), LEARNING_RATE)
 
