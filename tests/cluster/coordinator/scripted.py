@@ -72,6 +72,7 @@ class Job:
     """A CoordinatorContext in which each shard has a leader. `processes` holds the ID of each live worker."""
 
     term, record = 1, CoordinatorContext.record
+    prepare_leader = CoordinatorContext.prepare_leader
 
     def __init__(
         self, clock, *, workers=0, shards=1, standbys=0, names="pq", is_live=False, **train
