@@ -208,11 +208,11 @@ def the_ranks_must_agree_on_the_place_of_a_table(store, tables):
 # The parts of a run on a cluster. They meet the test through files beside the store.
 
 
-def wait_for_test(store, event):
-    """Ask the test to cause an event, and wait until it has begun."""
+def wait_for_test(store, point):
+    """Tell the test that the loop has reached a point, and wait until it may continue."""
     if is_first():
-        Path(store).with_name(f"{event}.wanted").touch()
-        until(Path(store).with_name(f"{event}.begun").exists, f"the {event}")
+        Path(store).with_name(f"{point}.reached").touch()
+        until(Path(store).with_name(f"{point}.passed").exists, f"the test to pass {point}")
 
 
 def train_through_a_kill_and_a_reshard_and_die(store):
@@ -220,6 +220,8 @@ def train_through_a_kill_and_a_reshard_and_die(store):
     wait_for_test(store, "kill")
     loop.train_until(6)
     wait_for_test(store, "reshard")
+    loop.train_until(9)
+    wait_for_test(store, "checkpoint")
     loop.train_until(10)
 
     if is_first():
