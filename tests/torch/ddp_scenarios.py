@@ -305,6 +305,17 @@ def gathered_values_may_grow_and_shrink(group):
 
 
 @scenario
+def the_first_rank_hears_any_flag_and_sends_values_of_any_size(group):
+    ranks = collectives.Ranks.of(group, torch.device("cpu"))
+    for flags in [(False, False), (False, True), (True, False)]:
+        assert ranks.any_at_first(flags[group.rank()]) == (ranks.is_first and any(flags))
+
+    for size in [0, *range(1_000, 1_030), 50_000]:
+        value = np.random.default_rng(size).bytes(size)
+        assert ranks.from_first(value if ranks.is_first else None) == value
+
+
+@scenario
 def a_model_that_returns_a_dataclass_may_skip_tables(group):
     @dataclass(frozen=True, slots=True)
     class Output:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pickle
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 import torch
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 # A table can be larger than a GPU's memory, so it passes through the device in pieces of this size.
 _PIECE_BYTES = 1 << 26
-# A gathered message starts with its size. Its first round has space for at least a small value.
+# A pickled message starts with its size. Its first round has space for at least a small value.
 _SIZE_BYTES = 8
 _FEWEST_FIRST_BYTES = 1 << 10
 # The sizes of a topic's messages vary with the batches, and padding is cheaper than a second round.
@@ -76,12 +76,36 @@ class Ranks:
         values.insert(self.group.rank(), value)
         return values
 
+    def from_first[T](self, value: T) -> T:
+        """Return the first rank's value. This takes less than half the CPU time of gather()."""
+        data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL) if self.is_first else b""
+        message = bytearray(len(data).to_bytes(_SIZE_BYTES, "little") + data)
+
+        first_round_bytes = _SIZE_BYTES + _FEWEST_FIRST_BYTES
+        message = message.ljust(first_round_bytes, b"\0")
+        self._broadcast_in_place(np.frombuffer(message, np.uint8, first_round_bytes))
+
+        # The rest is empty for a small value, and then nothing is sent.
+        size = int.from_bytes(message[:_SIZE_BYTES], "little")
+        message = message.ljust(_SIZE_BYTES + size, b"\0")
+        self._broadcast_in_place(np.frombuffer(message, np.uint8)[first_round_bytes:])
+        return value if self.is_first else cast("T", pickle.loads(message[_SIZE_BYTES:]))  # noqa: S301
+
+    def any_at_first(self, flag: bool) -> bool:
+        """On the first rank, wait for all ranks and return whether any has set its flag. The others get False at once."""
+        sent = torch.tensor([flag], dtype=torch.uint8, device=self.device)
+        flags = [torch.empty_like(sent) for _ in range(self.group.size())] if self.is_first else []
+        dist.gather(sent, flags or None, dist.get_global_rank(self.group, 0), self.group)
+        return any(flags)
+
     def broadcast(self, arrays: dict[str, npt.NDArray[Any]]) -> dict[str, npt.NDArray[Any]]:
         """Return the first rank's arrays. The other ranks pass an empty dict."""
-        layouts = self.gather({name: (array.shape, array.dtype) for name, array in arrays.items()})
+        layouts = self.from_first(
+            {name: (array.shape, array.dtype) for name, array in arrays.items()}
+        )
 
         received = {}
-        for name, (shape, dtype) in layouts[0].items():
+        for name, (shape, dtype) in layouts.items():
             array = np.ascontiguousarray(arrays[name]) if self.is_first else np.empty(shape, dtype)
             self._broadcast_in_place(array.reshape(-1).view(np.uint8))
             received[name] = array

@@ -111,8 +111,6 @@ class SharedSession:
             change(session)
 
         if ranks is not None:
-            # Another rank may still be reading the rows that are about to change.
-            _raise_first(ranks.gather(self.take_failure()))
             self._run_on_first(ranks, write_as_first)
         elif _is_first(None):
             with self._caught_up() as session:
@@ -122,16 +120,23 @@ class SharedSession:
 
     def _run_on_first(self, ranks: Ranks, action: Callable[[TableSession], None]) -> None:
         """Run an action on the first rank. The others wait for it, and adopt its position and its error."""
+        # The first rank waits here, because another one may still be reading the rows that are about to change.
+        deferred = self.take_failure()
+        has_deferred = ranks.any_at_first(deferred is not None)
+
         failure = None
-        if ranks.is_first:
+        if ranks.is_first and not has_deferred:
             try:
                 with self._caught_up() as session:
                     action(session)
             except Exception as error:  # noqa: BLE001  # it is raised below
                 failure = error
 
-        outcome = (self.position, self.restored_mark, _picklable(failure))
-        position, self.restored_mark, first_failure = ranks.gather(outcome)[0]
+        outcome = (self.position, self.restored_mark, _picklable(failure), has_deferred)
+        position, self.restored_mark, first_failure, has_deferred = ranks.from_first(outcome)
+        if has_deferred:
+            _raise_first(ranks.gather(deferred))
+
         if not ranks.is_first:
             self._awaited_mark = None
             self._has_missed_write = False
