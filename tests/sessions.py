@@ -24,7 +24,11 @@ ROOT = Path(__file__).parents[1]
 BY_FILE = ("-n2", "--dist=loadfile", "--no-loadscope-reorder")
 # The tests whose libraries the Makefile installs into a separate folder of .venv, by that folder.
 SEPARATE = {
-    "pandas": ("tests/ingest/sources/test_ray_data.py", "tests/api/with_pandas"),
+    "pandas": (
+        "tests/ingest/sources/test_ray_data.py",
+        "tests/api/with_pandas",
+        "tests/torch/test_own_loop_example.py",
+    ),
     "clouds": ("tests/ps/store/test_google_and_azure.py",),
 }
 # The demo starts a second Ray cluster and runs in real time. Linux shares the CPUs between sessions, so beside other tests
