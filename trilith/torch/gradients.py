@@ -227,12 +227,9 @@ class Accumulator:
         return PartialGradient(local.keys, local.grads, local.counts, local.hints >= 0, strings)
 
     def replace_local_gradient(
-        self, mean: GradientTotal | None, strings: dict[int, str], device: torch.device
+        self, mean: GradientTotal, strings: dict[int, str], device: torch.device
     ) -> None:
-        """Replace local_gradient() with its mean over all ranks, which is None if no rank has one."""
-        if mean is None:
-            return
-
+        """Replace local_gradient() with its mean over all ranks."""
         shared = self._shared if self._has_local_gradient else self._total
         total = mean if shared is None else add_gradient_totals(shared, mean)
         # _align_gradient_rows() depends on the expired rows that are not yet freed, which may differ between ranks.

@@ -65,7 +65,11 @@ def valid_gradient(
 
 def valid_total(total: GradientTotal, storage: BaseStorage, version: Version) -> GradientTotal:
     """Drop the gradients of the keys that have lost or gained a row. No step may have run since they were summed."""
-    has_row = storage.has_rows(total.keys, version)
+    return match_rows(total, storage.has_rows(total.keys, version))
+
+
+def match_rows(total: GradientTotal, has_row: Bool) -> GradientTotal:
+    """Return the result of valid_total(), given which keys have a row now."""
     grads = _zero_where((total.hints >= 0) != has_row, total.grads)
     return GradientTotal(total.keys, _match_hints(total.hints, has_row), grads, total.counts)
 

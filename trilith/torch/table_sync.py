@@ -17,14 +17,13 @@ from xxhash import xxh3_64
 from trilith.base.errors import SpecError
 from trilith.torch import hinted
 from trilith.torch.ids import common_id_type
-from trilith.torch.stand_ins import valid_total
+from trilith.torch.stand_ins import match_rows
 from trilith.torch.storage import Storage
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from trilith.base.errors import TrilithError
-    from trilith.torch.base_storage import BaseStorage, Version
+    from trilith.base.arrays import Bool
     from trilith.torch.collectives import Ranks
     from trilith.torch.gradients import Accumulator, PartialGradient
     from trilith.torch.handle import Handle
@@ -42,7 +41,6 @@ class _Report(NamedTuple):
     time_s: int | None  # the latest time of the gradient's lookups, if they had one
     last_step: dict[str, Any]  # the number of steps, and the optimizer settings of the latest
     was_edited: bool  # see Storage.was_edited
-    failure: TrilithError | None  # see BaseStorage.take_failure()
 
 
 def copy_from_first_rank(tables: Tables, ranks: Ranks) -> None:
@@ -55,62 +53,95 @@ def copy_from_first_rank(tables: Tables, ranks: Ranks) -> None:
 
 def average_gradients(tables: Tables, ranks: Ranks) -> None:
     """Give each table the mean of the ranks' gradients. Raises SpecError if the ranks' tables differ."""
-    reports_by_rank = ranks.gather(
-        [_report(handle.table_gradient) for handle in tables.values()], topic="gradients"
-    )
+    accumulators = [handle.table_gradient for handle in tables.values()]
+    own_reports = [_report(accumulator) for accumulator in accumulators]
+    reports_by_table = _exchange(tables, own_reports, ranks)
 
-    for index, (name, handle) in enumerate(tables.items()):
-        reports = [rank_reports[index] for rank_reports in reports_by_rank]
-        storage = handle.table_gradient.storage
-        _check_same_steps(name, reports)
-        for report in reports:
-            if report.failure is not None:
-                raise report.failure
+    for name, accumulator, reports in zip(tables, accumulators, reports_by_table, strict=True):
+        storage = accumulator.storage
         storage.id_type = functools.reduce(common_id_type, [report.id_type for report in reports])
         if isinstance(storage, Storage) and any(report.was_edited for report in reports):
             _check_same_contents(name, storage, ranks)
+        accumulator.advance_to(_latest_time(reports))
 
+    # A rank with an earlier time may have read a row that has expired by the time of the step. Each rank checks only
+    # its own keys, because that takes a request if the table is on shards.
+    rows_by_rank: list[list[Bool | None]] = [[None] * len(tables)] * ranks.group.size()
+    if any(_has_earlier_gradient(reports) for reports in reports_by_table):
+        own_rows = list(map(_rows_at_step, accumulators, own_reports, strict=True))
+        rows_by_rank = ranks.gather(own_rows, topic="rows")
+
+    for index, handle in enumerate(tables.values()):
+        reports = reports_by_table[index]
         gradients = [report.gradient for report in reports if report.gradient is not None]
+        if not gradients:
+            continue
         strings = {key: text for gradient in gradients for key, text in gradient.strings.items()}
-        version = handle.table_gradient.advance_to(_latest_time(reports))
-        mean = _mean(storage, version, reports) if gradients else None
+        mean = _mean(reports, [rows[index] for rows in rows_by_rank])
+        handle.table_gradient.storage.preview(_latest_time(reports))
         handle.table_gradient.replace_local_gradient(mean, strings, handle.device)
 
 
 def _report(accumulator: Accumulator) -> _Report:
     storage = accumulator.storage
     gradient = accumulator.local_gradient()
-    last_step = storage.describe_steps()
     return _Report(
         gradient=gradient,
         id_type=storage.id_type,
         time_s=accumulator.time_s,
-        last_step=last_step,
+        last_step=storage.describe_steps(),
         was_edited=isinstance(storage, Storage) and storage.was_edited,
-        failure=storage.take_failure(),
     )
+
+
+def _exchange(
+    tables: Tables, own_reports: Sequence[_Report], ranks: Ranks
+) -> list[tuple[_Report, ...]]:
+    """Return each table's reports by rank. Raises an error if the ranks' steps differ, or if a rank has deferred one."""
+    own_failures = [handle.table_gradient.storage.take_failure() for handle in tables.values()]
+    messages = ranks.gather((own_reports, own_failures), topic="gradients")
+    reports_by_table = list(zip(*(reports for reports, _ in messages), strict=True))
+
+    for name, reports in zip(tables, reports_by_table, strict=True):
+        _check_same_steps(name, reports)
+    for _, failures in messages:
+        for failure in failures:
+            if failure is not None:
+                raise failure
+    return reports_by_table
 
 
 def _latest_time(reports: Sequence[_Report]) -> int | None:
     return max((report.time_s for report in reports if report.time_s is not None), default=None)
 
 
-def _mean(
-    storage: BaseStorage, version: Version, reports: Sequence[_Report]
-) -> hinted.GradientTotal:
-    """Average the gradients, and sum the occurrences. Every rank adds in the same order, so all get the same bits."""
+def _has_earlier_gradient(reports: Sequence[_Report]) -> bool:
     time_s = _latest_time(reports)
+    return any(report.gradient is not None and report.time_s != time_s for report in reports)
+
+
+def _rows_at_step(accumulator: Accumulator, report: _Report) -> Bool | None:
+    """Return which keys of this rank's report have a row at the time of the step, or None if none can have changed."""
+    storage = accumulator.storage
+    version = storage.version_at(accumulator.time_s)
+    if report.gradient is None or version == storage.version_at(report.time_s):
+        return None
+    return storage.has_rows(report.gradient.keys, version)
+
+
+def _mean(reports: Sequence[_Report], rows: Sequence[Bool | None]) -> hinted.GradientTotal:
+    """Average the gradients, and sum the occurrences. Every rank adds in the same order, so all get the same bits.
+
+    rows: The result of _rows_at_step() on each rank.
+    """
     totals = []
-    for report in reports:
+    for report, has_row in zip(reports, rows, strict=True):
         if report.gradient is None:
             continue
         keys, grads, counts, had_row, _ = report.gradient
         # A key can be in another row on each rank, so these hints only show whether it has one.
         total = hinted.GradientTotal(keys, had_row.astype(np.int64) - 1, grads, counts)
-        # A rank with an earlier time may have read a row that has expired by the time of the step.
-        totals.append(total if report.time_s == time_s else valid_total(total, storage, version))
-
-    storage.preview(time_s)
+        totals.append(total if has_row is None else match_rows(total, has_row))
     return hinted.merge_totals(totals, 1 / len(reports))
 
 

@@ -162,7 +162,7 @@ class SharedSession:
             _raise_first([self.failure])
             if self._has_missed_write:
                 raise SpecError(
-                    "only rank 0 writes to the shards, so this rank cannot know when its assign() is "
+                    "only rank 0 writes to the shards, so this rank cannot know when its change is "
                     "done; wrap the model in DistributedDataParallel before you use it"
                 )
             if self._awaited_mark is not None:
