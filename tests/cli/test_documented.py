@@ -231,6 +231,12 @@ def test_the_ranker_of_the_readme_learns_from_its_sequence(
     assert float(gauc) > 0.6
 
 
+def test_the_readme_shows_the_tested_loop_of_the_guide() -> None:
+    [section] = _README_RANKER.findall(text_of(Path("README.md")))
+    [loop] = (step for step in steps(Path("README.md"), section) if step[1] == "loop.py")
+    assert loop in steps(Path("docs/guides/open-tables.md"))
+
+
 def test_the_readme_has_the_ray_commands_of_the_cluster_config(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
