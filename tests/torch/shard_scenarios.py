@@ -167,6 +167,17 @@ def a_push_that_fails_raises_on_all_ranks(store, tables):
 
 
 @scenario
+def a_read_that_fails_after_the_backward_pass_prevents_the_push(store, tables):
+    loop = Loop(Model("sgd", tables)).wrap().train_until(1)
+    loop.backward()
+    if not is_first():
+        tables.session.failure = ResumeError("the read has failed")
+    with pytest.raises(ResumeError, match="the read has failed"):
+        loop.optimizer.step()
+    assert_equals_local_run(loop.train_until(2))
+
+
+@scenario
 def a_rank_may_read_until_it_steps(store, tables):
     loop = Loop(Model("sgd", tables)).wrap().train_until(1)
     loop.backward()
