@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.ingest.stream.source import Source
+    from trilith.job.plan import Plan
+    from trilith.ps.store.removals.board import EventLogBoard
 
 # The maximum number of records per write. A live iterable is written one record at a time.
 _AT_ONCE = 1_000
@@ -70,6 +73,18 @@ class IterableEvents:
             self.write(at_once=1)
         except Exception as error:  # noqa: BLE001  # re-raised in the thread that runs the loop
             self.error = error
+
+
+def without_log_link(plan: Plan) -> Plan:
+    """Keep a store from recording a temporary log, with which later commands would try to share their removals."""
+    return plan if plan.store is None else replace(plan, source=_UnsharedSource(plan.source))
+
+
+class _UnsharedSource(WrappedSource):
+    """A log that no other job reads."""
+
+    def removal_boards(self) -> Sequence[EventLogBoard]:
+        return ()
 
 
 class _RenamedSource(WrappedSource):

@@ -17,7 +17,7 @@ from trilith.api.errors import NotFittedError, notify_trainer, warn
 from trilith.api.frames import is_table
 from trilith.api.inline.saving import EngineCopy
 from trilith.api.input_data import plan_for_data, with_another_pass
-from trilith.api.iterable_events import IterableEvents
+from trilith.api.iterable_events import IterableEvents, without_log_link
 from trilith.api.loading import load, model_from_state_copy
 from trilith.api.loop import Loop
 from trilith.api.model_keys import job_from_keys, to_json_types
@@ -151,6 +151,8 @@ class Job:
                 writer = IterableEvents(events, folder, SystemClock())
             with progress_line():
                 plan = resolve_plan(job, follow=True)
+                if writer is not None:
+                    plan = without_log_link(plan)
                 notify = _warn_about_settings(plan)
                 resume = ResumeSpec(accepts_change=accept_change)
                 loop = Loop(plan, writer, actions=plan.actions, say=notify, resume_from=resume)
@@ -178,7 +180,7 @@ class Job:
         job = self._load_and_validate(log)
         plan = resolve_plan(job)
         plan = replace(plan, source=writer.with_stable_name(plan.source), open_source=None)
-        return with_another_pass(plan, job, writer.records)
+        return with_another_pass(without_log_link(plan), job, writer.records)
 
     def _read_job_keys(self) -> tuple[dict[str, Any], Path]:
         """Return the job's keys, and the folder to which their paths are relative."""
