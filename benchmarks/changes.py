@@ -5,13 +5,15 @@
 Each round trains 10,000 random rows of dimension 32 in both stores, commits a checkpoint, and times the reads. The goal
 is a ratio of at most 1.5.
 
-plain        The feature has no TTL, and each read uses a new reader, as ps-admin export does.
+plain        The feature has no TTL, and each read uses a new reader.
 expiring     The feature has a TTL and original strings, and about 1,000 rows expire in each round. One reader makes all reads.
-cold         The same, but each read uses a new reader, which must scan the table for expired rows. It has no goal.
+export       The same store, read by ps-admin export --since FOLDER. The start of its process is not counted.
+cold         The same store, but each read has only a version, and must scan the table for expired rows. It has no goal.
 """
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections import defaultdict
 from contextlib import ExitStack, closing
@@ -24,6 +26,7 @@ import numpy as np
 import trilith
 from benchmarks.harness import finish, median, notify, parse_options
 from trilith.base.clock import SystemClock
+from trilith.cluster.admin.offline import OfflineStore
 from trilith.ps.block.header import block_header
 from trilith.ps.features import FeatureDescription
 from trilith.ps.messages import Push, RowGradients
@@ -133,13 +136,32 @@ class Consumer:
         return time.process_time() - began_s, updates
 
 
+class Exporter:
+    """Exports a store's changes, each time since the previous export."""
+
+    def __init__(self, store: TrainedStore) -> None:
+        self._store = store.folder
+        self._folders = (f"{store.folder}-export-{number}" for number in itertools.count())
+        self._previous: str | None = None
+
+    def read(self) -> tuple[float, int]:
+        """Return the CPU seconds of an export, and the number of its updates."""
+        folder = next(self._folders)
+        began_s = time.process_time()
+        report = OfflineStore.open(str(self._store)).export_changes(
+            self._previous, None, folder, features=None, all_names=False, on_progress=lambda _: None
+        )
+        self._previous = folder
+        return time.process_time() - began_s, report.updated
+
+
 def measure(folder: Path, *, rows: int, changes: int, rounds: int) -> Figures:
     """Time the reads from stores of `rows` rows and of ten times as many, in alternating rounds."""
     sizes = {"small": rows, "large": 10 * rows}
     times_s: dict[tuple[str, str], list[float]] = defaultdict(list)
     with ExitStack() as stack:
         stores = []
-        consumers = {}
+        consumers: dict[tuple[str, str], Consumer | Exporter] = {}
         for size, count in sizes.items():
             notify(f"writing two stores of {count:,} rows")
             plain = TrainedStore(folder / f"plain-{size}", count, expires=False)
@@ -148,6 +170,7 @@ def measure(folder: Path, *, rows: int, changes: int, rounds: int) -> Figures:
             stores.append(stack.enter_context(closing(expiring)))
             consumers["plain", size] = Consumer(plain, keeps_reader=False)
             consumers["expiring", size] = Consumer(expiring, keeps_reader=True)
+            consumers["export", size] = Exporter(expiring)
             consumers["cold", size] = Consumer(expiring, keeps_reader=False)
         for consumer in consumers.values():
             consumer.read()
@@ -162,7 +185,7 @@ def measure(folder: Path, *, rows: int, changes: int, rounds: int) -> Figures:
                 times_s[key].append(took_s)
 
     figures: Figures = {}
-    for case in ("plain", "expiring", "cold"):
+    for case in ("plain", "expiring", "export", "cold"):
         small_s, large_s = (median(times_s[case, size]) for size in sizes)
         figures[f"{case}_small_ms"] = 1_000 * small_s
         figures[f"{case}_large_ms"] = 1_000 * large_s

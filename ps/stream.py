@@ -16,6 +16,8 @@ Positions = dict[str, int]
 
 # In the ranges to skip, this name stands for all partitions, and its ranges are event times in microseconds.
 EVENT_TIME = "@event_time_us"
+# A pseudo-partition whose owner is the generation of the latest rollback, so that blocks carry it to their readers.
+ROLLBACK = "@rollback"
 # The column of shuffled records that holds their numbers in the file.
 FILE_RECORD = "@trilith:record"
 

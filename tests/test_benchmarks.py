@@ -62,7 +62,7 @@ def test_deletion_benchmark_runs_without_a_failed_request(tmp_path: Path) -> Non
 @pytest.mark.system
 def test_changes_benchmark_reads_each_rounds_updates(tmp_path: Path) -> None:
     figures = changes.measure(tmp_path, rows=2_000, changes=200, rounds=2)
-    assert {"plain_ratio", "expiring_ratio", "cold_ratio"} <= figures.keys()
+    assert {"plain_ratio", "expiring_ratio", "export_ratio", "cold_ratio"} <= figures.keys()
 
 
 @pytest.mark.parametrize("grain", ["example", "batch"])

@@ -35,6 +35,7 @@ from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.example_push import OutputStages
 from trilith.ps.shard.headers import check_weights_finite
 from trilith.ps.status import ShardStatus
+from trilith.ps.stream import ROLLBACK
 from trilith.ps.table.sealing import unpublished_bytes
 
 if TYPE_CHECKING:
@@ -62,9 +63,6 @@ _FLOAT_BYTES = 4
 _UNLIMITED = 1 << 62
 # If another call holds the lock longer than this, poll() returns the previous status.
 _POLL_S = 0.02
-# A pseudo-partition whose owner is the generation of the latest rollback, so that blocks carry it to
-# standbys.
-_ROLLBACK = "@rollback"
 
 
 @dataclass(frozen=True, slots=True)
@@ -485,7 +483,7 @@ class ConcurrentShard:
                 # After an error below, this copy neither publishes nor can be elected.
                 self.is_leader = False
                 self._has_led = True
-                shard.fence({_ROLLBACK: generation})
+                shard.fence({ROLLBACK: generation})
                 shard.rewind_non_row_state(earlier)
                 write()
 
@@ -515,7 +513,7 @@ class ConcurrentShard:
 
                 head = self._shard.current_header()
                 self._shard.finish_restore(
-                    replace(head, positions=new, owners={_ROLLBACK: generation})
+                    replace(head, positions=new, owners={ROLLBACK: generation})
                 )
                 self._shard.promote(
                     generation, epoch=max(epoch, head.epoch), follows=self.uncommitted.newest_cursor
@@ -645,6 +643,6 @@ def _read_status(shard: Shard, aligner: SharedAligner) -> RecentShardStatus:
             expiry_gap="" if gap is None else gap.text,
             refilled_us=0 if gap is None else gap.refilled_us,
         ),
-        rolled_back_at=shard.owners().get(_ROLLBACK, 0),
+        rolled_back_at=shard.owners().get(ROLLBACK, 0),
         layer_lag=shard.layer_lag(),
     )

@@ -24,12 +24,22 @@ from trilith.ps.store.reading import changed_rows, expiry_schedule
 from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
 from trilith.ps.table import SlotPolicy
 
-RECORDS = 900
+RECORDS = 1_000
 # The stream has one record per second. Groups never expire.
 TTL_S = 40
 SLOTS = {"record": 1, "group": 2}
 ID_COUNTS = {"record": 70, "group": 150}
-OPERATIONS = ["forget", "failover", "kill", "reshard", "rollback", "restart", "compact", "pause"]
+OPERATIONS = [
+    "forget",
+    "failover",
+    "kill",
+    "reshard",
+    "rollback",
+    "undo",
+    "restart",
+    "compact",
+    "pause",
+]
 
 
 def random_id(column, draw):
@@ -159,6 +169,16 @@ def perform(operation, world, followers):
             train(world, followers, 30)
             world.target.rollback(good.epoch, {}, dry_run=False)
             followers.expect_restart()
+        case "undo":
+            good = world.target.create_snapshot(f"good-{world.stream.limit}")
+            train(world, followers, TTL_S // 2)
+            later = world.target.create_snapshot(f"later-{world.stream.limit}")
+            world.target.pause("training")
+            for checkpoint in (good, later):
+                world.target.rollback(checkpoint.epoch, {}, dry_run=False)
+                followers.expect_restart()
+                followers.poll()
+            world.target.resume("training")
         case "pause":
             world.target.pause("publishing")
             train(world, followers, 30)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import struct
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from contextlib import suppress
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 
 # Consumers keep versions across upgrades, so another layout needs another prefix.
 _PREFIX = "v1-"
+_VERSION_LIKE = re.compile(rf"{_PREFIX}[\w=-]{{40,}}")
 _FIELDS = struct.Struct("<7Q")
 _CHECKSUM_BYTES = 4
 
@@ -48,6 +50,11 @@ class ChangeVersion(NamedTuple):
 def format_version(version: ChangeVersion) -> str:
     fields = _FIELDS.pack(*version)
     return _PREFIX + urlsafe_b64encode(fields + xxh32_digest(fields)).decode()
+
+
+def is_version(text: str) -> bool:
+    """Return whether a string is meant as a version. A folder may have the same prefix, but is much shorter."""
+    return _VERSION_LIKE.fullmatch(text) is not None
 
 
 def parse_version(text: object) -> ChangeVersion:

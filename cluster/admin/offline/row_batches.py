@@ -95,14 +95,13 @@ def id_columns(
 
     slots = (fids >> np.uint64(_IDENTITY_BITS)).astype(np.uint16)
     distinct_slots, codes = np.unique(slots, return_inverse=True)
-    indexes: Any = pa.array(codes.astype(np.int32))
-    dictionary: Any = pa.array(
+    names_by_slot: Any = pa.array(
         [feature_names.get(slot, other_name) for slot in distinct_slots.tolist()], pa.string()
     )
     return {
         "fid": pa.array(fids),
         "slot": pa.array(slots),
-        "feature": pa.DictionaryArray.from_arrays(indexes, dictionary),
+        "feature": names_by_slot.dictionary_encode().take(codes),
         "id": pa.array((fids & np.uint64(_IDENTITY_MASK)).astype(np.int64)),
         "name": pa.array(names, pa.string()),
     }

@@ -437,13 +437,21 @@ class OfflineStore:
         all_names: bool,
         on_progress: OnProgress,
     ) -> ChangesReport:
-        """Export the changes up to a checkpoint as Parquet files. See trilith.ChangeReader for the arguments."""
+        """Export the changes up to a checkpoint as Parquet files. See trilith.ChangeReader for the arguments.
+
+        `since` may also be the folder of an earlier export.
+        """
         from trilith.cluster.admin.offline.change_export import export_changes
         from trilith.cluster.admin.offline.change_source import ChangeSource
+        from trilith.cluster.admin.offline.change_version import is_version
 
-        changes = ChangeSource(self.location, features, all_names=all_names).read(since, which)
+        start: str | Location | None = since
+        if since is not None and not is_version(since):
+            start = open_location(since, deadline_s=self.deadline_s)
+
+        source = ChangeSource(self.location, features, all_names=all_names)
         folder = open_location(destination, deadline_s=self.deadline_s)
-        return export_changes(changes, folder, on_progress=on_progress)
+        return export_changes(source, start, which, folder, on_progress=on_progress)
 
 
 def _store_url(target: str) -> str:

@@ -45,6 +45,7 @@ class FileKind(IntEnum):
     NOTICE = 21
     LINKS = 22
     LOOP_HISTORY = 23
+    EXPIRY_SCHEDULES = 24
 
 
 def encode_record(kind: FileKind, fields: list[object]) -> bytes:

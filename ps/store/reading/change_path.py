@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import CorruptFileError, FileMissingError, StoreError
 from trilith.ps.block.block import Cursor
+from trilith.ps.store.formats.block_file import read_in_pieces
 from trilith.ps.store.formats.rows import bucket_ranges
 from trilith.ps.store.inventory import age_sort_key
 from trilith.ps.store.manifest import decode_manifest
@@ -22,6 +23,7 @@ from trilith.ps.store.names import (
     manifest_name,
     parse_cursor,
 )
+from trilith.ps.stream import ROLLBACK
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.manifest import Manifest, ShardChain
 
 ANOTHER_MODEL = "the store holds another model, or the model's definition has changed"
-ROLLED_BACK = "the model has returned to an earlier state"
+ROLLED_BACK = "the model was rolled back to an earlier state"
 PRUNED = "the store no longer has all changes since the version"
 
 
@@ -58,28 +60,39 @@ def find_path(location: Location, first: Manifest, last: Manifest) -> list[PathB
     if age_sort_key(last.at) < age_sort_key(first.at):
         raise NoPathError(ROLLED_BACK)
 
-    blocks: list[tuple[int, Cursor, BucketRange]] = []
     checkpoints = chain([first], _checkpoints_between(location, first.at, last.at), [last])
-    for earlier, later in pairwise(checkpoints):
-        if not _has_same_model(earlier, later):
-            raise NoPathError(ANOTHER_MODEL)
-        if _is_resharding(earlier, later):
-            continue
-        if len(earlier.shards) != len(later.shards):
-            raise NoPathError(PRUNED)
-        if _is_behind(earlier, later):
-            raise NoPathError(ROLLED_BACK)
-
-        for shard, buckets in enumerate(bucket_ranges(len(later.shards))):
-            blocks += [(shard, at, buckets) for at in _added_blocks(earlier, later, shard)]
-
     try:
+        blocks = [
+            block
+            for earlier, later in pairwise(checkpoints)
+            for block in _blocks_between(location, earlier, later)
+        ]
         sizes = location.sizes([block_name(shard, at) for shard, at, _ in blocks])
     except FileMissingError as error:
         raise NoPathError(PRUNED) from error
     return [
         PathBlock(shard, at, buckets, sizes[block_name(shard, at)]) for shard, at, buckets in blocks
     ]
+
+
+def _blocks_between(
+    location: Location, earlier: Manifest, later: Manifest
+) -> Iterator[tuple[int, Cursor, BucketRange]]:
+    """Yield the blocks that a checkpoint has added to the one before it. Raises NoPathError, or another StoreError."""
+    if not _has_same_model(earlier, later):
+        raise NoPathError(ANOTHER_MODEL)
+    if _is_resharding(earlier, later):
+        return
+    if len(earlier.shards) != len(later.shards):
+        raise NoPathError(PRUNED)
+    if _is_behind(earlier, later):
+        raise NoPathError(ROLLED_BACK)
+
+    for shard, buckets in enumerate(bucket_ranges(len(later.shards))):
+        for at in _added_blocks(earlier, later, shard):
+            if _restores_rows(location, earlier.shards[shard], at):
+                raise NoPathError(ROLLED_BACK)
+            yield shard, at, buckets
 
 
 def _checkpoints_between(location: Location, first: Cursor, last: Cursor) -> Iterator[Manifest]:
@@ -120,6 +133,16 @@ def _is_behind(earlier: Manifest, later: Manifest) -> bool:
         for partition, offset in before.positions.items()
     )
     return has_lower_offset or later.event_ts_us < earlier.event_ts_us
+
+
+def _restores_rows(location: Location, before: ShardChain, at: Cursor) -> bool:
+    """Return whether a shard's next block holds a rollback, which may also lead forward to an abandoned state."""
+    generation = before.cursor.generation
+    if block_end_version(at).generation == generation:
+        return False
+    head, pieces = read_in_pieces(location, before.shard, at, lambda _: None)
+    # Retiring input files leaves the same mark, but writes no rows.
+    return head.owners.get(ROLLBACK, 0) > generation and any(rows.fids.size for _, rows in pieces)
 
 
 def _added_blocks(earlier: Manifest, later: Manifest, shard: int) -> tuple[Cursor, ...]:

@@ -116,7 +116,7 @@ class ChangedRows:
         scanned = [
             table
             for table, schedule in self.schedules.items()
-            if max(self._clocks_s()) > schedule.horizon_s
+            if self._latest_clock_s() > schedule.horizon_s
         ]
 
         for buckets in _passes(sum(block.size_bytes for block in since.path)):
@@ -130,16 +130,15 @@ class ChangedRows:
 
         for table, schedule in self.schedules.items():
             if table not in scanned:
-                clocks_s = self._clocks_s()
-                expired = schedule.take_expired(self._reader.clocks_s, min(clocks_s), max(clocks_s))
+                expired = schedule.take_expired(self._reader.clocks_s, self._latest_clock_s())
                 yield self._removal(table, expired)
         if scanned:
             for table, rows, is_alive, _ in self._scan(scanned):
                 was_alive = expiry_times_s(self._manifest, table, rows) >= since.next_expiry_s
                 yield self._removal(table, rows.fids[was_alive & ~is_alive])
 
-    def _clocks_s(self) -> list[int]:
-        return [self._reader.clock_s(shard) for shard in range(len(self._manifest.shards))]
+    def _latest_clock_s(self) -> int:
+        return max(map(self._reader.clock_s, range(len(self._manifest.shards))))
 
     def _removal(self, table: str, fids: U64) -> RowChange:
         no_rows = empty_delta(self._manifest.description.tables[table].width, state_width=0)

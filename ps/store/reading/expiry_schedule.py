@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import I64, U64
 
-# A listed row takes 33 bytes. A table is read again whenever this many of its rows have expired.
+# A listed row takes 16 bytes. A table is read again whenever this many of its rows have expired.
 _MOST_ROWS = 1 << 20
 _NO_FIDS: U64 = np.empty(0, np.uint64)
 _NO_TIMES: I64 = np.empty(0, np.int64)
@@ -25,61 +25,42 @@ _NO_TIMES: I64 = np.empty(0, np.int64)
 class ExpirySchedule:
     """The rows of one table that expire before `horizon_s`. Nothing is known about the later ones.
 
-    Each call costs only as much as the rows that it gets or returns.
+    fids: uint64[n], sorted.
+    expiry_s: int64[n], owned by the schedule. It is NEVER_S for a row that is gone.
     """
 
     def __init__(self, horizon_s: int, fids: U64 = _NO_FIDS, expiry_s: I64 = _NO_TIMES) -> None:
         self.horizon_s = horizon_s
-        # An entry is an index into these three arrays, which are sorted by ID.
-        by_fid = np.argsort(fids)
-        self._fids = fids[by_fid]
-        self._expiry_s = expiry_s[by_fid]
-        self._is_listed = np.ones(fids.size, np.bool_)
-        # The entries whose times the clock has not passed, earliest first, and their times.
-        self._queue = np.argsort(self._expiry_s)
-        self._queue_s = self._expiry_s[self._queue]
+        self.fids = fids
+        self.expiry_s = expiry_s
 
     @property
     def next_expiry_s(self) -> int:
         """A time before which no row expires."""
-        return int(self._queue_s[:1].min(initial=self.horizon_s))
+        return int(self.expiry_s.min(initial=self.horizon_s))
 
     def update(self, fids: U64, expiry_s: I64) -> None:
-        """Record the expiry times of changed rows."""
-        places, entries = self._find(fids)
-        has_same_time = self._expiry_s[entries] == expiry_s[places]
-        self._is_listed[entries[~has_same_time]] = False
+        """Record the expiry times of changed rows, which are NEVER_S for removed ones."""
+        entries = self.fids.searchsorted(fids)
+        is_listed = entries < self.fids.size
+        is_listed[is_listed] = self.fids[entries[is_listed]] == fids[is_listed]
+        self.expiry_s[entries[is_listed]] = expiry_s[is_listed]
 
         # A new time is usually a whole TTL away, so lowering the horizon is cheaper than inserting the row.
-        unlisted_s = np.delete(expiry_s, places[has_same_time])
-        self.horizon_s = int(unlisted_s.min(initial=self.horizon_s))
+        self.horizon_s = int(expiry_s[~is_listed].min(initial=self.horizon_s))
 
     def remove(self, fids: U64) -> None:
-        _, entries = self._find(fids)
-        self._is_listed[entries] = False
+        self.update(fids, np.full(fids.size, NEVER_S))
 
-    def take_expired(self, clocks_s: Callable[[U64], I64], earliest_s: int, latest_s: int) -> U64:
+    def take_expired(self, clocks_s: Callable[[U64], I64], latest_s: int) -> U64:
         """Remove and return the rows that have expired.
 
-        clocks_s: Returns the event clock of each ID's shard. All clocks are from earliest_s to latest_s.
+        clocks_s: Returns the event clock of each ID's shard. No clock is past `latest_s`.
         """
-        due = self._queue[: self._queue_s.searchsorted(latest_s)]
-        due = due[self._is_listed[due]]
-        expired = due[self._expiry_s[due] < clocks_s(self._fids[due])]
-        self._is_listed[expired] = False
-
-        passed = self._queue_s.searchsorted(earliest_s)
-        self._queue = self._queue[passed:]
-        self._queue_s = self._queue_s[passed:]
-        return self._fids[expired]
-
-    def _find(self, fids: U64) -> tuple[I64, I64]:
-        """Return the indexes of the given IDs that are listed, and their entries."""
-        entries = self._fids.searchsorted(fids)
-        places = np.flatnonzero(entries < self._fids.size)
-        entries = entries[places]
-        is_match = (self._fids[entries] == fids[places]) & self._is_listed[entries]
-        return places[is_match], entries[is_match]
+        due = np.flatnonzero(self.expiry_s < latest_s)
+        expired = due[self.expiry_s[due] < clocks_s(self.fids[due])]
+        self.expiry_s[expired] = NEVER_S
+        return self.fids[expired]
 
 
 class ScheduleBuilder:
@@ -102,4 +83,5 @@ class ScheduleBuilder:
         self._expiry_s = expiry_s[is_listed]
 
     def build(self) -> ExpirySchedule:
-        return ExpirySchedule(self._horizon_s, self._fids, self._expiry_s)
+        by_fid = np.argsort(self._fids)
+        return ExpirySchedule(self._horizon_s, self._fids[by_fid], self._expiry_s[by_fid])

@@ -1,8 +1,10 @@
 """trilith.ChangeReader and ps-admin export --since. tests/properties has the test on a running job."""
 
 import doctest
+import gc
 import json
 import shutil
+from contextlib import closing
 from dataclasses import replace
 
 import pyarrow as pa
@@ -13,8 +15,11 @@ import trilith
 from tests.cli.admin.commands import run as ps_admin
 from tests.cluster.admin.consumer import Consumer, restored_rows
 from tests.cluster.admin.stores import SmallJob
+from tests.conditions import until
+from tests.ps.store.conftest import s3_bucket, s3_environment  # noqa: F401
 from tests.ps.store.models import specs
 from trilith.cluster.admin.offline import OfflineStore
+from trilith.cluster.admin.offline.change_resume import SCHEDULES
 from trilith.model.fids import value_identity
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.formats.base_reader import BaseReader
@@ -22,6 +27,7 @@ from trilith.ps.store.lifecycle.snapshots import create_snapshot, delete_snapsho
 from trilith.ps.store.manifest import encode_manifest
 from trilith.ps.store.merging.compaction import compact
 from trilith.ps.store.names import LAST_GOOD, block_name, manifest_name
+from trilith.ps.store.reading.checkpoint_reader import CheckpointReader
 from trilith.ps.store.records.deletions import read_deletions, write_deletions
 from trilith.ps.store.records.verdict import GuardVerdict, accept_verdict, write_verdict
 from trilith.ps.store.removals.skips import NO_SKIPS, write_skip_history
@@ -80,6 +86,59 @@ def test_a_reader_that_keeps_up_reads_no_rows_of_a_base_snapshot(following, monk
         batches = [*following.reader.read(following.consumer.version)]
     assert any(batch["removed"].true_count for batch in batches)
     assert not following.poll(later).is_full
+
+
+@pytest.mark.parametrize("schedule", ["intact", "missing", "damaged", "older"])
+def test_an_export_needs_no_scan_if_the_previous_one_lists_the_expiring_rows(
+    following, tmp_path, monkeypatch, schedule
+):
+    job = following.job
+    store = OfflineStore.open(str(following.store))
+    options = {"features": None, "all_names": False, "on_progress": print}
+    folders = [tmp_path / f"v1-{number}" for number in range(3)]
+    store.export_changes(None, None, str(folders[0]), **options)
+    following.poll(job.train_and_checkpoint(4))
+    store.export_changes(str(folders[0]), None, str(folders[1]), **options)
+    job.train_and_checkpoint(3)
+    updates, removals = following.consumer.apply(following.reader.read(following.consumer.version))
+
+    file = folders[1] / SCHEDULES
+    match schedule:
+        case "intact":
+            monkeypatch.delattr(CheckpointReader, "read_rows")
+        case "missing":
+            file.unlink()
+        case "damaged":
+            file.write_bytes(file.read_bytes()[:-1])
+        case "older":
+            shutil.copy(folders[0] / SCHEDULES, file)
+    assert not store.export_changes(str(folders[1]), None, str(folders[2]), **options).is_full
+
+    rows = pq.read_table(folders[2] / "rows-factors.parquet").to_pylist()
+    assert removals
+    assert {row["fid"]: row["weights"] for row in rows} == {
+        record["fid"]: record["weights"] for record in updates + removals
+    }
+
+
+@pytest.fixture
+def url(s3_bucket, tmp_path):  # noqa: F811
+    yield f"{s3_bucket}/{tmp_path.name}"
+    # A client waits in real time when it is collected, which would fail a later unit test.
+    gc.collect()
+
+
+def test_a_consumer_follows_a_store_on_s3(url):
+    following = Following(f"{url}/store")
+    with closing(following.job):
+        assert (
+            ps_admin("export", "--since", "start", f"{url}/1", "-t", following.store).exit_code == 0
+        )
+        assert not following.poll(following.job.train_and_checkpoint(7)).is_full
+
+    result = ps_admin("export", "--since", f"{url}/1", f"{url}/2", "--json", "-t", following.store)
+    report = json.loads(result.stdout)
+    assert (report["is_full"], report["version"]) == (False, following.consumer.version)
 
 
 def test_an_interrupted_read_can_be_repeated(following):
@@ -154,7 +213,16 @@ def test_a_damaged_version_is_rejected(following, damage):
         following.reader.read(damage(following.consumer.version))
 
 
-def train(folder, users):
+def train_on_table(job, events):
+    job.train(pa.Table.from_pylist(events))
+
+
+def serve_to_the_end(job, events):
+    with job.serve(events) as loop:
+        until(lambda: loop._run.target.status().examples == len(events))
+
+
+def train(folder, users, run=train_on_table):
     """Train the job in a folder on two events of each user, and return its store."""
     job = {
         "job": "shop",
@@ -167,10 +235,11 @@ def train(folder, users):
         ],
         "model": {"kind": "fm", "dim": 2},
         "store": {"url": str(folder / "store")},
+        "serve": {"listen": "127.0.0.1:0"},
         "status_page": "off",
     }
     events = [{"user": user, "item": n, "price": n, "click": n} for user in users for n in (0, 1)]
-    trilith.Job(job).train(pa.Table.from_pylist(events))
+    run(trilith.Job(job), events)
     return folder / "store"
 
 
@@ -212,6 +281,12 @@ def test_a_deleted_user_is_removed_without_a_new_checkpoint(store, features, is_
     # Only the erased crosses cannot be listed.
     assert bool(updates) == (is_erased and not features)
     assert read_into(consumer, store, features=features) == ([], [])
+
+
+@pytest.mark.parametrize("run", [trilith.Job.train, serve_to_the_end])
+def test_a_user_can_be_deleted_from_a_moved_store_that_was_trained_on_a_list(tmp_path, run):
+    store = train(tmp_path, [ADA, BOB], run).rename(tmp_path / "moved")
+    assert OfflineStore.open(str(store)).forget("user", [ADA]).is_complete
 
 
 def test_the_blocks_of_a_user_who_was_deleted_later_do_not_leak(store, tmp_path):
@@ -286,7 +361,8 @@ def test_an_export_continues_the_version_of_the_one_before(store, tmp_path):
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--since", "12", "out"], "is not a version of changes"),
+        (["--since", "12", "out"], "neither a version nor a complete export"),
+        (["--since", "v1-" + "A" * 70, "out"], "is not a version of changes"),
         (["--since", "start", "--format", "store", "out"], "only Parquet"),
         (["--since", "start", "store"], "is not empty"),
         (["--feature", "user", "1", "out"], "need --since"),

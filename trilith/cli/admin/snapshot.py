@@ -245,9 +245,9 @@ def export(
     since: Annotated[
         str | None,
         typer.Option(
-            metavar="VERSION",
-            help="Export only the embeddings that have changed since this version, which an earlier "
-            f"export printed. Give '{_START}' to get all embeddings and a first version.",
+            metavar="FOLDER|VERSION",
+            help="Export only the embeddings that have changed since an earlier export. Give its folder, or "
+            f"the version that it printed, which is slower with a TTL. Give '{_START}' to get all embeddings.",
         ),
     ] = None,
     features: Annotated[
@@ -282,7 +282,7 @@ def export(
       ps-admin export 1200 clicks-1200 --format parquet -t runs/clicks/store
       ps-admin export 1200 clicks-1200 --format onnx --job clicks.yaml -t runs/clicks/store
       ps-admin export --since start changes-1 --feature item -t runs/clicks/store
-      ps-admin export --since "$(jq -r .version changes-1/changes.json)" changes-2 --feature item
+      ps-admin export --since changes-1 changes-2 --feature item -t runs/clicks/store
     """
     if since is not None:
         if kind not in (None, ExportFormat.PARQUET) or job is not None:
