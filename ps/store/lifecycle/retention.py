@@ -43,6 +43,10 @@ if TYPE_CHECKING:
     from trilith.ps.store.location import FileInfo, Location
     from trilith.ps.store.manifest import Manifest, ShardChain
 
+# Pacing does not bound the checkpoints that a lack of memory forces, so their exemption from the size limit has its own.
+_MOST_UNTHINNED_BYTES = 1 << 30
+# At the slowest pace of a live job, this many checkpoints span over two minutes. They are exempt whatever their size.
+_LEAST_UNTHINNED = 3
 _MICROSECONDS = 1_000_000
 # Only the newest lease matters. The others record recent writers.
 _LEASES_KEPT = 8
@@ -300,11 +304,20 @@ def _select_retained(
 
 
 def _latest_checkpoints(order: Sequence[Manifest], period_s: float | None) -> set[Cursor]:
-    """Return the checkpoints that were the newest at some moment of the period before the newest one was written."""
+    """Return the checkpoints that were the newest at some moment of the period before the newest one was written.
+
+    The period is cut short if its changes are too large.
+    """
+    if period_s is None:
+        return set()
+
     latest: set[Cursor] = set()
     age_us = 0
+    size_bytes = 0
     for newer, older in pairwise(order):
-        if period_s is None or age_us >= period_s * _MICROSECONDS:
+        size_bytes += newer.bytes_written
+        is_too_large = size_bytes > _MOST_UNTHINNED_BYTES and len(latest) >= _LEAST_UNTHINNED
+        if is_too_large or age_us >= period_s * _MICROSECONDS:
             break
         latest.add(older.at)
         age_us += max(newer.created_us - older.created_us, 0)  # the clock may have been set back

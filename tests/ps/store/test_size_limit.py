@@ -27,7 +27,7 @@ def simulate_pruning(times_s, per_base, model=lambda _: GIB, keep=KEEP, **option
         bases.setdefault((0, Cursor(base, 1)), model(epoch))
         chains = [chain(0, base, range(base + 1, epoch + 1))]
         made = make_manifest(epoch, chains, created_us=now_s * 10**6)
-        kept[made.at] = made
+        kept[made.at] = replace(made, bytes_written=blocks[0, made.at])
         if number % per_base == 0:
             size = sum([*bases.values(), *blocks.values()]) / GIB
             found = Inventory(blocks, bases, kept, kept)
@@ -73,8 +73,16 @@ def test_a_small_hot_model_keeps_every_checkpoint_of_the_last_two_minutes_and_it
 
 def test_the_checkpoint_before_an_idle_time_is_not_thinned_at_once():
     times_s = [*range(0, 6_000, 60), *range(DAY_S, DAY_S + 100)]
-    *_, (_, ages) = simulate_pruning(times_s, 1, unthinned_s=120.0)
+    *_, (_, ages) = simulate_pruning(times_s, 1, lambda _: 5 << 20, unthinned_s=120.0)
     assert ages[:101] == [*range(100), DAY_S + 99 - 5_940]
+
+
+@pytest.mark.parametrize("per_base", [1, 8])
+def test_large_and_frequent_checkpoints_keep_the_size_bound_despite_the_exemption(per_base):
+    times_s = [*range(0, 2 * DAY_S, 2_400 // per_base), *range(2 * DAY_S, 2 * DAY_S + 200)]
+    sizes, ages = zip(*simulate_pruning(times_s, per_base, unthinned_s=120.0), strict=True)
+    assert max(sizes) <= 30
+    assert ages[-1][:4] == [0, 1, 2, 3]
 
 
 def test_a_fixed_interval_of_checkpoints_gets_no_exemption_from_the_size_limit():
