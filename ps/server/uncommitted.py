@@ -195,9 +195,12 @@ class UncommittedBlocks:
             self._merge_lock.release()
 
     def _runs_between_saves(self, blocks: list[SealedBlock]) -> list[list[SealedBlock]]:
-        """Split the blocks after each one at which a save ended. The last run may be empty."""
+        """Split the blocks after each one at which a save ended, and where the leader changes. A run may be empty."""
         runs: list[list[SealedBlock]] = [[]]
         for sealed in blocks:
+            # Any block of the previous leader may end a save, which _split_at() finds only within one generation.
+            if sealed.block.generation != sealed.block.previous_cursor.generation:
+                runs.append([])
             runs[-1].append(sealed)
             if sealed.block.cursor in self._saves:
                 runs.append([])

@@ -149,6 +149,32 @@ def test_standby_continues_a_checkpoint_that_ends_within_its_merged_blocks(saved
     assert restored.digest() == expected.digest()
 
 
+@pytest.mark.parametrize("saved", [1, 10, 20])
+def test_promoted_standby_continues_a_checkpoint_of_the_previous_leader(saved) -> None:
+    shard = make_shard()
+    blocks = []
+    for step in range(40):
+        if step == 20:
+            shard.promote(generation=5, epoch=23)
+        shard.push(make_push(1, step, step + 1))
+        blocks.append(shard.seal(0))
+
+    held = uncommitted(max_bytes=1)
+    for block in blocks:
+        held.add(block, {})
+        held.merge()
+
+    # The standby never received this version of the previous leader.
+    assert not held.drop_through(Cursor(22, blocks[0].generation))
+    at = blocks[saved - 1].cursor
+    assert held.drop_through(at)
+
+    restored = Shard(SPEC)
+    for block in (*blocks[:saved], merge_blocks([entry.block for entry in held.take(at)[1]])):
+        restored.apply(block)
+    assert restored.digest() == shard.digest()
+
+
 def test_has_no_data_changes_is_true_if_only_version_numbers_changed() -> None:
     shard = make_shard()
     shard.push(make_push(1, 0, 1))
