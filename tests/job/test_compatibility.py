@@ -276,6 +276,7 @@ ENTRY_POINTS = {
     "--workers": lambda _: resolve_job_config(load_job(FILE), spread=ProcessCounts(workers=2)),
     "--max-examples": lambda _: command("train", "--max-examples", "10"),
     "trilith items": lambda _: command("items get", "lamp"),
+    "trilith join": lambda _: command("join"),
     "Job.train": lambda _: trilith.Job(FILE).train(),
     "trilith.load": lambda _: trilith.load(FILE),
     "base model": use_as_base_model,

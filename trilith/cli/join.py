@@ -61,6 +61,7 @@ def join(
     from trilith.ingest.joiner.process import JoinerProcess
     from trilith.job import load_job
     from trilith.job.opening.join import open_join
+    from trilith.job.schema.compatibility import require_compatible
 
     with (
         exit_on_error(str(job_file)),
@@ -68,6 +69,7 @@ def join(
         StopOnSignal() as signals,
     ):
         job = load_job(job_file)
+        require_compatible(job.document, "trilith join")
         clock = SystemClock()
         kafka = None if job.settings.join is None else job.settings.join.kafka
         reported_s = clock.monotonic_s()

@@ -234,14 +234,15 @@
     const state = (text, kind) => [text, `state ${kind}`];
     /* Replicas report the staleness of the job's own model, which is irrelevant while another model is live. */
     const own = !job.models.length || job.models[0].name === job.job;
+    const withLayers = (cell) => (job.steps === null ? [wide(cell)] : []);
     if (job.replicas.length) {
       found.push(table(
-        [job.replicas.length === 1 ? "Replica" : "Replicas", wide("version"), "staleness", wide("layer age"), "succeeded", "failed", wide("rows")],
+        [job.replicas.length === 1 ? "Replica" : "Replicas", wide("version"), "staleness", ...withLayers("layer age"), "succeeded", "failed", wide("rows")],
         job.replicas.map((one) => [
           state(`${one.address || one.replica}${`replica-${one.replica}` in job.absent ? ", down" : ""}`, !one.ready ? "bad" : one.error ? "warning" : ""),
           wide(one.epochs.length ? whole(Math.min(...one.epochs)) : "–"),
           shown(one.staleness_s === null || !own ? null : Math.max(one.staleness_s, one.age_s), "seconds"),
-          wide(shown(own ? one.layers_age_s : null, "seconds")),
+          ...withLayers(shown(own ? one.layers_age_s : null, "seconds")),
           whole(one.answered), whole(one.failed), wide(whole(one.rows)),
         ])));
     }

@@ -69,6 +69,7 @@ def test_job_of_tables_alone_shows_its_steps_and_no_workers(browser: Browser) ->
         page.locator("#charts", has_text="your loop has taken 1,200 steps").wait_for()
         page.locator("#facts", has_text="of your training loop").wait_for()
         assert "Worker" not in page.locator("#members").inner_text()
+        assert "layer age" not in page.locator("#members").inner_text()
         assert "Quarantined" not in page.locator("#facts").inner_text()
 
 

@@ -115,7 +115,7 @@ USES = (
     *("shards without Kalman", "cluster without Kalman"),
     *("optimizer other than Kalman", "optimizer without confidence"),
     *("challenger", "host with Predict", "host with Recommend"),
-    *("Job.train", "trilith.load", "base model", "trilith items"),
+    *("Job.train", "trilith.load", "base model", "trilith items", "trilith join"),
     *("run without a store", "--workers", "--max-examples"),
     *("loss with items", "loss without items"),
 )
@@ -142,6 +142,7 @@ REJECTED = {
         "{url: ...}, or give --store URL",
         "--workers, --max-examples": f"{_ALONE}, which has no workers and runs until it is stopped; leave out "
         "--workers and --max-examples",
+        "trilith join": f"{_ALONE}, and reads no records; join the labels in your own pipeline",
         "Job.train": f"{_ALONE}, which has no stream to train on; run your loop inside `with job.serve()`",
         "score, --predictions, explain, ONNX export, compare or tune, backtest, trilith.load, challenger, "
         "base model, trilith items": f"{_ALONE}, so it has no model for this; read its embeddings with Lookup or "
