@@ -68,9 +68,9 @@ def _peaks_mb(id_count: int, steps: int) -> list[float]:
     ):
         ranks = [pool.submit(_train_rank, rank, store, id_count, steps) for rank in range(_RANKS)]
         peaks = [rank.result() for rank in ranks]
-        status = this_tree().ps_admin(str(store), "status")
+        listing = this_tree().ps_admin(str(store), "tables")
 
-    rows = sum(int(table["rows"]) for table in status["tables"])
+    rows = sum(int(table["rows"]) for table in listing["tables"])
     if rows != id_count:
         sys.exit(f"the shards hold {rows:,} rows after training on {id_count:,} IDs")
     return peaks

@@ -230,6 +230,21 @@ def test_the_result_has_views_of_one_tensor():
     assert pooled["tags"].data_ptr() == pooled.values()[0, 4:].data_ptr()
 
 
+# The compiler reads this attribute of every tensor that crosses a graph break.
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor that is not a leaf")
+def test_a_compiled_model_trains_its_collection():
+    collection = numbered()
+
+    @torch.compile(backend="eager")
+    def loss(batch):
+        pooled = collection(batch)
+        return pooled["a"].sum() + pooled.values().sum()
+
+    loss({"a": [[1, 2]], "b": [1]}).backward()
+    SGD(collection.parameters()).step()
+    assert collection.export("a")[1][1].tolist() == pytest.approx([0.8, 0.8])
+
+
 def test_a_first_look_without_gradients_does_not_detach_a_feature():
     pooled = numbered()({"a": [1], "b": [2]})
     with torch.no_grad():

@@ -139,7 +139,7 @@ class EmbeddingBagCollection(nn.Module):
         if len(parts) == 1:
             return PooledEmbeddings(parts[0], self.embedding_dims)
 
-        by_feature = {}
+        by_feature: dict[str, torch.Tensor] = {}
         for table, names in self._features_by_table.items():
             by_feature.update(zip(names, by_table[table].chunk(len(names), 1), strict=True))
         values = torch.cat([by_feature[name] for name in self._places], 1)
@@ -248,7 +248,7 @@ class EmbeddingBagCollection(nn.Module):
         return pool(rows, joined, [name in self._mean_features for name in bags])
 
 
-def _own_dims(features: Mapping[str, int | str]) -> dict[str, int]:
+def _own_dims(features: object) -> dict[str, int]:
     """Return the size of each feature that has its own embeddings. Raises SpecError if a feature is invalid."""
     if not isinstance(features, Mapping) or not 0 < len(features) < SLOTS:
         raise SpecError(

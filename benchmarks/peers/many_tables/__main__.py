@@ -27,6 +27,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import signal
 import sys
 import tempfile
 from contextlib import ExitStack
@@ -88,7 +89,7 @@ def run_metrics(results: Sequence[Figures], examples: int) -> Figures:
 
 def round_metrics(runs: Mapping[str, Figures], batch_size: int) -> Figures:
     """Return each system's metrics in one round, and its time relative to TorchRec's."""
-    metrics = {}
+    metrics: Figures = {}
     for system, run in runs.items():
         prefix = f"{system}_{batch_size}"
         metrics |= {f"{prefix}_{name}": value for name, value in run.items() if value}
@@ -139,6 +140,8 @@ def main() -> None:
         parser.error(f"TorchRec is not installed; run scripts/install_peers.sh {folder} torchrec")
     check_installed(["torch"])
 
+    # By default, this signal would skip the cleanup and leave the job running.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     # Idle threads of a pool would spin, and so add CPU time.
     os.environ |= dict.fromkeys(["OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"], "1")
     rounds = options.rounds or (1 if options.quick else 3)

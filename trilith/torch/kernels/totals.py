@@ -24,7 +24,7 @@ def number_keys(keys: U64, buckets: I32, unique: U64, places: I64) -> Int:
         # Probe linearly. A bucket holds a key's place plus 1, or 0 if it is empty.
         key = load(keys, i)
         bucket = np.int64(mix64(key)) & mask
-        place = np.int64(load(buckets, bucket)) - 1
+        place: Int = np.int64(load(buckets, bucket)) - 1
         while place >= 0 and load(unique, place) != key:
             bucket = (bucket + 1) & mask
             place = np.int64(load(buckets, bucket)) - 1
