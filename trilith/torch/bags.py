@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class Bags(NamedTuple):
     """One feature's bags of IDs, with one bag for each example.
 
-    Args:
+    Attributes:
         ids: The IDs of all bags in one dimension. Without `offsets` and `lengths`, any IDs that a collection accepts.
         offsets: The start of each bag, as for `EmbeddingBag`.
         lengths: The size of each bag, in place of `offsets`.
