@@ -6,7 +6,9 @@ the serialized message as they are, because protobuf would convert each number.
 
 from __future__ import annotations
 
+import struct
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -14,15 +16,24 @@ import pyarrow.types as pt
 
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.array_columns import ARROW_ARRAYS, field_header
-from trilith.serving.errors import FeatureValueError
+from trilith.serving.errors import BadRequestError, FeatureValueError
 from trilith.serving.prediction import decode_version, encode_version
 from trilith.serving.recommend_messages import values_to_strings
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     import numpy.typing as npt
 
     from trilith.base.arrays import F32, Bool
     from trilith.serving.replica.freshness import ModelVersion
+
+_INT64 = np.dtype("<i8")
+# A field of type double is its tag, with the wire type 1, and 8 bytes.
+_STALENESS_TAG = pb.LookupResponse.STALENESS_S_FIELD_NUMBER << 3 | 1
+_STALENESS = struct.Struct("<Bd")
+# Many responses have the same version, but several models and replicas may be in use at once.
+_CACHED_VERSIONS = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,21 +60,37 @@ class Embeddings:
 
 
 def serialize_lookup(feature: str, ids: Any, model: str = "") -> bytes:
-    """Return the bytes of a LookupRequest for one ID, or for a list or array of IDs. Raises FeatureValueError."""
-    request = pb.LookupRequest(feature=feature, model=model)
+    """Return the bytes of a LookupRequest for one ID, or for a list or array of IDs. Raises BadRequestError."""
+    if not (isinstance(feature, str) and isinstance(model, str)):
+        raise BadRequestError("a lookup's feature and model must be strings; pass the IDs second")
+    names = _serialize_names(feature, model)
+
     ids = _as_list_or_array(feature, ids)
     if isinstance(ids, np.ndarray) and ids.dtype.kind in "iu":
         # An unsigned integer from 2^63 up is the same ID as the signed one with its bits.
-        ints = _packed_field(pb.LookupRequest.INTS_FIELD_NUMBER, ids.astype("<i8", copy=False))
-        return b"".join([request.SerializeToString(), *ints])
+        ints = _packed_field(pb.LookupRequest.INTS_FIELD_NUMBER, ids.astype(_INT64, copy=False))
+        return b"".join([names, *ints])
 
+    request = pb.LookupRequest()
     if not (isinstance(ids, list) and _add_plain_ids(request, ids)):
         request.strings.extend(values_to_strings(feature, ids))
-    return request.SerializeToString()
+    return names + request.SerializeToString()
+
+
+@lru_cache
+def _serialize_names(feature: str, model: str) -> bytes:
+    try:
+        return pb.LookupRequest(feature=feature, model=model).SerializeToString()
+    except UnicodeError as error:
+        raise FeatureValueError(feature, "its name or the model's is not valid Unicode") from error
 
 
 def _as_list_or_array(feature: str, ids: Any) -> Any:
-    """Convert an array of any library to a 1-D NumPy array or a list. Other values are returned as they are."""
+    """Convert one ID, or an array of any library, to a 1-D NumPy array or a list. Other values stay as they are."""
+    if type(ids) is np.ndarray and ids.ndim == 1 and ids.dtype.kind in "iu":
+        return ids
+    if ids is None:
+        return [None]
     if isinstance(ids, ARROW_ARRAYS):
         has_only_integers = pt.is_integer(ids.type) and not ids.null_count
         return ids.to_numpy() if has_only_integers else ids.to_pylist()
@@ -75,7 +102,11 @@ def _as_list_or_array(feature: str, ids: Any) -> Any:
     array = np.atleast_1d(ids)
     if array.ndim != 1:
         raise FeatureValueError(feature, f"the IDs have the shape {array.shape}; flatten them")
-    return array.tolist() if array.dtype.kind in "OU" else array
+    if array.dtype.kind == "f" and hasattr(ids, "to_list"):
+        return (
+            ids.to_list()
+        )  # a Series of integers with a null became floats, which round large IDs
+    return array.tolist() if array.dtype.kind in "OU" or np.ma.is_masked(array) else array
 
 
 def _add_plain_ids(request: pb.LookupRequest, ids: list[Any]) -> bool:
@@ -96,21 +127,28 @@ def _add_plain_ids(request: pb.LookupRequest, ids: list[Any]) -> bool:
 def serialize_embeddings(result: Embeddings) -> bytes:
     """Return the bytes of a LookupResponse."""
     message = pb.LookupResponse
-    scalars = message(
-        dim=result.embeddings.shape[1],
-        linear_weights=result.weights.shape[1],
-        version=encode_version(result.version),
-        staleness_s=result.staleness_s,
-        newest_event_ts_us=result.version.newest_event_ts_us,
-        model=result.model,
-    )
+    dim = result.embeddings.shape[1]
+    linear_weights = result.weights.shape[1]
     parts = [
-        scalars.SerializeToString(),
+        _serialize_model(result.model, result.version, dim, linear_weights),
+        _STALENESS.pack(_STALENESS_TAG, result.staleness_s),
         *_packed_field(message.FOUND_FIELD_NUMBER, result.found),
         *_packed_field(message.WEIGHTS_FIELD_NUMBER, result.weights),
         *_packed_field(message.EMBEDDINGS_FIELD_NUMBER, result.embeddings),
     ]
     return b"".join(parts)
+
+
+@lru_cache(_CACHED_VERSIONS)
+def _serialize_model(name: str, version: ModelVersion, dim: int, linear_weights: int) -> bytes:
+    """Return the fields of a LookupResponse that change only with the model version."""
+    return pb.LookupResponse(
+        dim=dim,
+        linear_weights=linear_weights,
+        version=encode_version(version),
+        newest_event_ts_us=version.newest_event_ts_us,
+        model=name,
+    ).SerializeToString()
 
 
 def _packed_field(number: int, values: npt.NDArray[Any]) -> tuple[bytes | memoryview, ...]:
@@ -121,14 +159,23 @@ def _packed_field(number: int, values: npt.NDArray[Any]) -> tuple[bytes | memory
 
 def decode_embeddings(response: pb.LookupResponse) -> Embeddings:
     """Convert a LookupResponse to Embeddings. The missing ShardVersion.sealed_us is set to 0."""
-    count = len(response.found)
-    embeddings = np.asarray(response.embeddings, np.float32)
-    weights = np.asarray(response.weights, np.float32)
+    found = np.asarray(response.found, np.bool_)
     return Embeddings(
-        embeddings=embeddings.reshape(count, response.dim),
-        weights=weights.reshape(count, response.linear_weights),
-        found=np.asarray(response.found, np.bool_),
-        version=decode_version(response.version),
+        embeddings=_to_matrix(response.embeddings, len(found), response.dim),
+        weights=_to_matrix(response.weights, len(found), response.linear_weights),
+        found=found,
+        version=_parse_version(response.version.SerializeToString()),
         staleness_s=response.staleness_s,
         model=response.model,
     )
+
+
+def _to_matrix(values: Sequence[float], rows: int, columns: int) -> F32:
+    if not columns:
+        return np.empty((rows, 0), np.float32)
+    return np.asarray(values, np.float32).reshape(rows, columns)
+
+
+@lru_cache(_CACHED_VERSIONS)
+def _parse_version(body: bytes) -> ModelVersion:
+    return decode_version(pb.ModelVersion.FromString(body))

@@ -180,7 +180,7 @@ class ServiceClient(CloseOnExit):
         """
         rounds = 0
         while True:
-            failure: PredictError = self._no_server_error()
+            failure: PredictError | None = None
             is_any_busy = False
             servers = self._servers.round_robin()
             for server in servers:
@@ -198,6 +198,7 @@ class ServiceClient(CloseOnExit):
                     self._budget.record_success()
                     return response
 
+            failure = failure or self._no_server_error()
             rounds += 1
             # New servers may have appeared since the list was last refreshed successfully.
             is_outdated = self._servers.is_outdated

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilith.model.features.feature import ValueFeature
-from trilith.model.fids import column_fids, slot_prefix, text_identities
+from trilith.model.fids import column_fids, integer_fids, slot_prefix, text_identities
 from trilith.ps.deletions import is_among
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.embeddings import Embeddings, serialize_lookup
@@ -39,12 +39,14 @@ class _ReadableFeature:
     ) -> None:
         self.table = table
         self.prefix = slot_prefix(feature.name, feature.slot)
+        self.linear_weights = linear_weights
+        self.max_ids = min(max_ids, _MOST_FLOATS // table.spec.width)
         self.description = pb.LookupFeature(
             name=feature.name,
             table=feature.table,
             dim=table.spec.width - linear_weights,
             linear_weights=linear_weights,
-            max_ids=min(max_ids, _MOST_FLOATS // table.spec.width),
+            max_ids=self.max_ids,
         )
 
     @cached_property
@@ -70,7 +72,7 @@ class Lookups:
 
         self._features: dict[str, _ReadableFeature] = {}
         for feature in predictor.spec.fid_features:
-            if feature.name not in listed:
+            if feature.name not in listed or self._unlisted_owners(feature.slot):
                 continue
             stores = predictor.replica.store_factories.get(feature.table)
             if isinstance(feature, ValueFeature) and isinstance(stores, TableStores):
@@ -86,7 +88,7 @@ class Lookups:
         """Load the kernels of a lookup, so that no request waits for them. Raises like read()."""
         for name, feature in self._features.items():
             for ids in _WARM_UP_IDS:
-                allowed = ids[: feature.description.max_ids]
+                allowed = ids[: feature.max_ids]
                 self.read(pb.LookupRequest.FromString(serialize_lookup(name, allowed)))
 
     def read(self, request: pb.LookupRequest) -> Embeddings:
@@ -106,7 +108,7 @@ class Lookups:
                 rows[is_left_over], _ = feature.empty_table.read(fids[is_left_over])
                 found[is_left_over] = False
 
-        linear_weights = feature.description.linear_weights
+        linear_weights = feature.linear_weights
         return Embeddings(
             embeddings=rows[:, linear_weights:],
             weights=rows[:, :linear_weights],
@@ -120,23 +122,38 @@ class Lookups:
         if (feature := self._features.get(name)) is not None:
             return feature
 
-        if name in self._listed:
-            why = f"model {self._predictor.name!r} has no embeddings of it; name a model that has"
-        else:
+        model = self._predictor.name
+        slots = {feature.name: feature.slot for feature in self._predictor.spec.fid_features}
+        if name not in self._listed:
             listed = ", ".join(self._listed) or "none"
             why = f"lookups read only the features in the job's serve.lookup, which lists {listed}"
+        elif name in slots and (owners := self._unlisted_owners(slots[name])):
+            why = (
+                f"in model {model!r}, it shares the embeddings of {', '.join(owners)}, which the "
+                "job's serve.lookup does not list; name another model"
+            )
+        else:
+            why = f"model {model!r} has no embeddings of it; name a model that has"
         raise FeatureValueError(name, why)
+
+    def _unlisted_owners(self, slot: int) -> list[str]:
+        """Return the unlisted features that lookups in a slot would expose. Only another job's model can have any."""
+        return [name for name in self._predictor.spec.slot_owners(slot) if name not in self._listed]
 
     def _identify(self, feature: _ReadableFeature, request: pb.LookupRequest) -> U64:
         """Return the feature IDs of a request's raw IDs, by the rules of training. Raises BadRequestError."""
-        if request.ints and request.strings:
+        ints = request.ints
+        strings = request.strings
+        if ints and strings:
             raise BadRequestError("the request has both ints and strings; send all IDs as strings")
-        check_lookup_size(len(request.ints) + len(request.strings), feature.description.max_ids)
+        check_lookup_size(len(ints) + len(strings), feature.max_ids)
 
         missing = self._predictor.spec.missing
-        if request.ints:
-            return column_fids(feature.prefix, pa.array(np.asarray(request.ints)), missing)
-        return text_identities(request.strings[:], missing).view(np.uint64) | feature.prefix
+        if not ints:
+            return text_identities(strings[:], missing).view(np.uint64) | feature.prefix
+        if missing.is_usual:  # no integer marks a missing value, so the cost of Arrow can be saved
+            return integer_fids(feature.prefix, np.asarray(ints))
+        return column_fids(feature.prefix, pa.array(np.asarray(ints)), missing)
 
 
 def check_lookup_size(ids: int, limit: int) -> None:

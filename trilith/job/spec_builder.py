@@ -18,6 +18,7 @@ from trilith.job.recipe.definition import model_definition
 from trilith.job.recipe.delay import with_delay
 from trilith.job.recipe.examples import (
     build_feature_spec,
+    check_lookup_features,
     features_with_stored_names,
     resolve_availability,
     resolve_event_time,
@@ -163,6 +164,7 @@ class JobSpecBuilder:
         stored = earlier.features if earlier else None
         slots = assign_slots(job.settings.features, stored)
         features = build_feature_spec(job, slots, learned, stored)
+        check_lookup_features(job, features)
         with job.located_at("label"):
             label = task.target()
         recipe, features = resolve_recipe(inputs, features)

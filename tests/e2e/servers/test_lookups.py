@@ -178,3 +178,27 @@ def test_the_list_must_name_features_with_raw_ids(tmp_path, name, message):
     job = write_job(tmp_path, features=features, serve={"lookup": [name]})
     with pytest.raises(trilith.JobFileError, match=rf"serve\.lookup: found {name}.*{message}"):
         resolve_plan(load_job(job))
+
+
+@pytest.mark.parametrize(
+    ("other", "listed", "exposed"),
+    [
+        ({"kind": "categorical", "column": "user_id", "slot": 1}, ["item"], "other"),
+        ({"kind": "cross", "of": ["item", "user"], "slot": 1}, ["item"], "other"),
+        ({"kind": "sequence", "column": "seen", "of": "user"}, ["other"], "user"),
+        ({"kind": "sequence", "column": "seen", "of": "item"}, ["item"], None),
+        ({"kind": "categorical", "column": "user_id", "slot": 1}, ["item", "other"], None),
+    ],
+)
+def test_the_list_must_name_every_feature_that_it_exposes(tmp_path, other, listed, exposed):
+    features = [
+        {"name": "item", "kind": "categorical", "column": "item_id"},
+        {"name": "user", "kind": "categorical", "column": "user_id"},
+        {"name": "other", **other},
+    ]
+    job = load_job(write_job(tmp_path, features=features, serve={"lookup": listed}))
+    if exposed is None:
+        resolve_plan(job)
+    else:
+        with pytest.raises(trilith.JobFileError, match=f"return the embeddings of {exposed}"):
+            resolve_plan(job)

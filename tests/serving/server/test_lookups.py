@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
+import polars as pl
 import pyarrow as pa
 import pytest
 from hypothesis import given
@@ -40,6 +41,7 @@ from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings, ServingConfig
 from trilith.serving.embeddings import serialize_lookup
 from trilith.serving.errors import (
+    BadRequestError,
     BusyError,
     FeatureValueError,
     NotReadyError,
@@ -159,6 +161,7 @@ def test_every_protocol_returns_the_rows_of_the_shard(clients, ids):
     [
         (7, [True]),
         ("lamp", [True]),
+        (None, [True]),
         (range(6, 8), [False, True]),
         ([7.0, 7.5, None, np.int8(7)], [True, False, True, True]),
         (np.array([7, 8, -5], np.int32), [True, False, True]),
@@ -167,6 +170,8 @@ def test_every_protocol_returns_the_rows_of_the_shard(clients, ids):
         (np.array([7.0, 8.0]), [True, False]),
         (np.array(["lamp", "desk"]), [True, False]),
         (np.array([], np.int64), []),
+        (np.ma.array([8, 8], mask=[False, True]), [False, True]),
+        (pl.Series([(1 << 64) - 2, None], dtype=pl.UInt64), [True, True]),
         (pa.array([8, 7]), [False, True]),
         (pa.array([8, None, 1 << 48]), [False, True, True]),
         (pa.chunked_array([["desk"], ["lamp"]]), [False, True]),
@@ -180,6 +185,31 @@ def test_ids_may_have_any_usual_type(clients, ids, found):
 def test_ids_that_cannot_be_sent_are_reported_with_their_feature(clients, ids):
     with pytest.raises(FeatureValueError, match="feature 'item'"):
         clients[0].lookup("item", ids)
+
+
+@pytest.mark.parametrize(
+    ("feature", "message"), [([7], "must be strings"), ("\ud800", "not valid Unicode")]
+)
+def test_a_feature_name_that_cannot_be_sent_is_reported(clients, feature, message):
+    with pytest.raises(BadRequestError, match=message):
+        clients[0].lookup(feature, "item")
+
+
+def test_each_response_has_the_current_version():
+    predictor = predictor_with(UPDATE)
+    with served(predictor) as (_, client, _):
+        assert client.lookup("item", 7).version.shards[0].epoch == 1
+        predictor.replica.apply(update_with([7], epoch=2))
+        assert client.lookup("item", 7).version.shards[0].epoch == 2
+
+
+def test_another_models_feature_cannot_expose_the_embeddings_of_an_unlisted_one():
+    features = [Categorical(name, f"{name}_id", ITEM_SLOT) for name in ("user", "item")]
+    predictor = predictor_with(UPDATE, spec=FeatureSpec(tuple(features)))
+    with pytest.raises(FeatureValueError, match="shares the embeddings of user"):
+        look_up(predictor, [7])
+    assert not Lookups(predictor, ["item"], 10, CLOCK).describe()
+    assert len(Lookups(predictor, ["item", "user"], 10, CLOCK).describe()) == 2
 
 
 def test_a_response_has_the_version_and_arrays_that_the_caller_may_change(clients):

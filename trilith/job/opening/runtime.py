@@ -31,7 +31,6 @@ from trilith.job.schema.document import url_or_path
 from trilith.job.schema.live_sources import KafkaSourceSection
 from trilith.job.schema.problems import did_you_mean
 from trilith.job.tasks import task_of
-from trilith.model.features.feature import ValueFeature
 from trilith.ps.store.settings import InitFromSection, StoreSection
 from trilith.serving.config import ServingConfig
 from trilith.worker.metrics.spec import MetricsSpec
@@ -175,7 +174,6 @@ def resolve_serve_section(job: LoadedJob, replicas: int | None = None) -> Servin
             )
 
     _check_split_columns(job)
-    _check_lookup_features(job)
     resolve_access = resolve_tls_and_tokens if serve.anonymous else resolve_shared_access
     access = resolve_access(job, "serve", serve)
     with job.located_at("serve"):
@@ -214,19 +212,6 @@ def _check_split_columns(job: LoadedJob) -> None:
                 ("serve", "split_by"),
                 f"found {column}, which is not the column of a categorical feature that requests "
                 f"carry{did_you_mean(column, allowed)}; allowed: {', '.join(allowed) or 'none'}",
-            )
-
-
-def _check_lookup_features(job: LoadedJob) -> None:
-    """Raise JobFileError unless serve.lookup names only features whose IDs are raw values."""
-    for name in job.settings.serve.lookup:
-        features = (section.to_feature() for section in job.settings.features)
-        allowed = sorted(feature.name for feature in features if isinstance(feature, ValueFeature))
-        if name not in allowed:
-            job.reject(
-                ("serve", "lookup"),
-                f"found {name}, which is not a categorical, multi-valued or sequence "
-                f"feature{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",
             )
 
 

@@ -179,6 +179,28 @@ def _check_drawn_columns(job: LoadedJob, spec: FeatureSpec) -> None:
             job.reject(("negatives", "draw", "columns"), problem)
 
 
+def check_lookup_features(job: LoadedJob, spec: FeatureSpec) -> None:
+    """Reject a serve.lookup that names a feature without raw IDs, or that would expose an unlisted feature."""
+    listed = job.settings.serve.lookup
+    slots = {f.name: f.slot for f in spec.fid_features if isinstance(f, ValueFeature)}
+    for name in listed:
+        if name not in slots:
+            allowed = sorted(slots)
+            job.reject(
+                ("serve", "lookup"),
+                f"found {name}, which is not a categorical, multi-valued or sequence "
+                f"feature{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",
+            )
+
+        for owner in spec.slot_owners(slots[name]):
+            if owner not in listed:
+                job.reject(
+                    ("serve", "lookup"),
+                    f"found {name}, whose lookups would also return the embeddings of {owner}, "
+                    f"because both have slot {slots[name]}; list both, or give each its own slot",
+                )
+
+
 def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
     """Return the name of the feature that identifies a request's candidates, or None if it is not known."""
     id_columns = {feature.name: feature.columns[0] for feature in features if feature.reads == "id"}

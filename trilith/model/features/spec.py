@@ -120,6 +120,14 @@ class FeatureSpec:
         self._check_slots()
         self._check_fixed_values(by_name)
 
+    def slot_owners(self, slot: int) -> list[str]:
+        """Return the names of the features of a slot, except those that use the embeddings `of` another feature."""
+        return [
+            feature.name
+            for feature in self.fid_features
+            if feature.slot == slot and feature.has_own_rows and feature.target is None
+        ]
+
     def _check_slots(self) -> None:
         """Raise FeatureError if two features put the same slot into different tables."""
         table_of: dict[int, tuple[str, str]] = {}
