@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Never
 import numpy as np
 
 from trilith.base.errors import SpecError
+from trilith.base.rpc.forks import disable_fork_handlers
 from trilith.model.fids import IDENTITY_BITS
 from trilith.serving.client import PredictClient
 from trilith.torch.base_storage import Version
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F32, U64, Bool
     from trilith.base.rpc.tls import Tls
     from trilith.base.rpc.tokens import Token
+    from trilith.serving.embeddings import Embeddings
     from trilith.torch.base_storage import OptimizerOption, State
     from trilith.torch.collectives import Ranks
     from trilith.torch.ids import Ids
@@ -46,6 +48,7 @@ def connect_replicas(
         tls: TLS settings, or None for plaintext.
         timeout_s: The deadline of each request, including retries.
     """
+    disable_fork_handlers()
     client = PredictClient(targets, timeout_s=timeout_s, token=token, tls=tls, receipts=False)
     try:
         return ReplicaTables(client)
@@ -88,9 +91,19 @@ class ReplicaTables(RemoteTables):
             for part in np.split(rows, range(feature.max_ids, rows.size, feature.max_ids)):
                 names = [strings.get(fid) for fid in fids[part].tolist()]
                 response = self._client.lookup(feature.name, original_ids(fids[part], names))
+                _check_dim(feature.name, response, dim)
                 weights[part] = response.embeddings
                 is_stored[part] = response.found
         return weights.take(places, 0), is_stored.take(places)
+
+
+def _check_dim(feature: str, response: Embeddings, dim: int) -> None:
+    """Raise SpecError if the servers have switched to a model of another size, as after a promotion."""
+    if (served_dim := response.embeddings.shape[1]) != dim:
+        raise SpecError(
+            f"the servers' live model is now {response.model!r}, in which the feature {feature!r} "
+            f"has the dimension {served_dim} instead of {dim}; connect and create the module again"
+        )
 
 
 class ReplicaStorage(RemoteStorage):
