@@ -99,6 +99,8 @@ def remaining_data(
     for name in other_models:
         what = f"the checkpoints of {name}, whose job has received the deletion"
         yield RemainingData("models", what, "you run ps-admin forget on its stopped job")
+    what = "your own programs that have trained on these tables, or have read their embeddings"
+    yield RemainingData("models", what, "you delete their data, or they apply the next changes")
     yield RemainingData(
         "models", "earlier exports, reports, copies and base models", "you delete them"
     )

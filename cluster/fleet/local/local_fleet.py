@@ -200,8 +200,8 @@ class LocalFleet:
 
     def scaling(self, *_: object, **__: object) -> NoReturn:
         raise SpecError(
-            "only a job on a Ray cluster can be scaled; change train.workers or serve.replicas and "
-            "restart this job, or start it with --cluster"
+            "only a job on a Ray cluster can be scaled; change the counts in its job file and "
+            "restart it, or start it with --cluster"
         )
 
     @property

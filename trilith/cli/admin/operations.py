@@ -100,7 +100,10 @@ def rollback(
       ps-admin rollback before-launch --skip clicks/0:7000-9000 --yes --json
     """
     if not skip and not skip_time:
-        raise SpecError("there is nothing to skip; pass --skip or --skip-time, or use restore")
+        raise SpecError(
+            "there is nothing to skip; pass --skip or --skip-time, or use restore, which also suits a "
+            "job of tables alone"
+        )
     skips = parse_skip_ranges(skip or (), skip_time or ())
     _roll_back(session, which, skips, lifts=lift_skips, yes=yes, dry_run=dry_run)
 
