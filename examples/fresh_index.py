@@ -1,7 +1,7 @@
 """Keep a Faiss index of a feature's embeddings fresh while a job trains. It needs the extra `search`.
 
 trilith serve examples/synthetic.yaml --store runs/synthetic/store
-python examples/fresh_index.py runs/synthetic/store item --dim 8
+python examples/fresh_index.py runs/synthetic/store item
 """
 
 import argparse
@@ -16,11 +16,18 @@ import trilith
 logger = logging.getLogger("fresh_index")
 
 
-class FreshIndex:
-    """An index of one feature's embeddings by inner product. `dim` is the model's embedding dimension."""
+def new_index(width: int) -> faiss.Index:
+    return faiss.IndexIDMap2(faiss.IndexFlatIP(width))
 
-    def __init__(self, store: str, feature: str, dim: int) -> None:
-        self.index = faiss.IndexIDMap2(faiss.IndexFlatIP(dim))
+
+class FreshIndex:
+    """An index of one feature's rows by inner product.
+
+    A factorization machine's row has its linear weight before the embedding, so put a 1 before the query's embedding.
+    """
+
+    def __init__(self, store: str, feature: str) -> None:
+        self.index = new_index(1)  # the first batch gives the real width
         # The original string of each ID, if the feature has `keep_names: true`.
         self.names: dict[int, str] = {}
         self._reader = trilith.ChangeReader(store, features=[feature])
@@ -42,9 +49,10 @@ class FreshIndex:
                     self.names.pop(removed, None)
                 continue
 
-            # A model with linear weights stores them before the embedding.
             weights = batch["weights"].flatten().to_numpy().reshape(len(ids), -1)
-            self.index.add_with_ids(np.ascontiguousarray(weights[:, -self.index.d :]), ids)
+            if not self.index.ntotal:
+                self.index = new_index(weights.shape[1])
+            self.index.add_with_ids(weights, ids)
             names = zip(ids.tolist(), batch["name"].to_pylist(), strict=True)
             self.names.update((new, name) for new, name in names if name is not None)
 
@@ -53,6 +61,8 @@ class FreshIndex:
 
     def search(self, query: np.ndarray, k: int) -> list[str | int]:
         """Return the k best matches of a vector, as original strings or else as IDs."""
+        if not self.index.ntotal:
+            return []
         _, [ids] = self.index.search(np.asarray([query], np.float32), k)
         return [self.names.get(match, match) for match in ids.tolist() if match >= 0]
 
@@ -61,11 +71,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("store", help="the job's checkpoint store")
     parser.add_argument("feature")
-    parser.add_argument("--dim", type=int, required=True, help="the embedding dimension")
     options = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(message)s")
 
-    fresh = FreshIndex(options.store, options.feature, options.dim)
+    fresh = FreshIndex(options.store, options.feature)
     while True:
         try:
             changes = fresh.refresh()

@@ -42,7 +42,7 @@ def test_the_index_follows_updates_expiry_a_deletion_a_reshard_and_a_rollback(tm
         tables_job(tmp_path, shards=2, features=FEATURES) as job,
         TableSession(job.store) as session,
     ):
-        fresh = runpy.run_path(str(EXAMPLE))["FreshIndex"](job.store, "item", dim=4)
+        fresh = runpy.run_path(str(EXAMPLE))["FreshIndex"](job.store, "item")
         first = save_items(session, 0, lamp=NORTH, chair=EAST, rug=SOUTH)
         assert fresh.refresh().is_full
         assert fresh.search(NORTH, 5) == ["lamp", "chair", "rug"]
