@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, U64
+    from trilith.base.arrays import U64
     from trilith.ps.messages import RowGradients, StateUpdate
+    from trilith.ps.optimizers import Optimizer
 
 # The partition whose offset counts the loop's steps. Its owner is the writer's fencing token.
 LOOP = "loop"
@@ -24,13 +25,6 @@ class Position(NamedTuple):
 
     history: int
     step: int
-
-
-class StepSettings(NamedTuple):
-    """The optimizer of one table in one step: its Optimizer.kind, and its Optimizer.hyperparameters()."""
-
-    kind: int
-    hyperparameters: F32
 
 
 class LoopRead(NamedTuple):
@@ -48,8 +42,8 @@ class LoopRead(NamedTuple):
 class LoopStep:
     """One atomic step from `position` to the next. Every shard gets it. Push describes the fields not listed here.
 
-    settings: The optimizer of each table in `rows`.
-    assigned: The rows to overwrite or create, by table. Each has the weights, followed by the optimizer state.
+    optimizers: The optimizer of each table in `rows` and `assigned`.
+    assigned: The weights of the rows to overwrite or create, by table. These rows get a new optimizer state.
     """
 
     position: Position
@@ -57,7 +51,7 @@ class LoopStep:
     ingest_us: int = 0
     examples: int = 0
     rows: Mapping[str, RowGradients] = field(default_factory=dict)
-    settings: Mapping[str, StepSettings] = field(default_factory=dict)
+    optimizers: Mapping[str, Optimizer] = field(default_factory=dict)
     assigned: Mapping[str, StateUpdate] = field(default_factory=dict)
     state: Mapping[str, StateUpdate] = field(default_factory=dict)
 

@@ -2448,6 +2448,9 @@ class TablesSchema(_message.Message):
 
     FEATURES_FIELD_NUMBER: _builtins.int
     TABLES_FIELD_NUMBER: _builtins.int
+    EVENT_TS_US_FIELD_NUMBER: _builtins.int
+    event_ts_us: _builtins.int
+    """The latest event time of any step, or 0."""
     @_builtins.property
     def features(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeatureInfo]: ...
     @_builtins.property
@@ -2457,10 +2460,11 @@ class TablesSchema(_message.Message):
         *,
         features: _abc.Iterable[Global___FeatureInfo] | None = ...,
         tables: _abc.Iterable[Global___TableInfo] | None = ...,
+        event_ts_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["features", b"features", "tables", b"tables"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["event_ts_us", b"event_ts_us", "features", b"features", "tables", b"tables"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -173,3 +173,13 @@ class Adam(Optimizer):
             log_beta1,
             log_beta2,
         )
+
+
+class UncorrectedAdam(Adam):
+    """Adam without bias correction in the kernel, because PyTorch's SparseAdam puts it in the learning rate."""
+
+    __slots__ = ()
+
+    def hyperparameters(self, share: float = 1.0) -> F32:
+        # The last two values are log(beta1) and log(beta2). Minus infinity makes both corrections 1.
+        return pad_hyperparameters(*super().hyperparameters(share)[:6], -math.inf, -math.inf)

@@ -11,6 +11,8 @@ import numpy as np
 from trilith.ps.block.merge import merge_blocks
 from trilith.ps.dense.store import warm_up_merging
 from trilith.ps.messages import WITH_STATE, Push, RowGradients, StateUpdate
+from trilith.ps.optimizers import Sgd
+from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.optimizers.spec import SampleMerger
 from trilith.ps.server.rollback import compare_table
 from trilith.ps.shard.delay import warm_up_compensation
@@ -54,6 +56,7 @@ def _warm_up_kernels(spec: ShardSpec) -> None:
     merge_blocks(blocks)
     warm_up_compensation()
     warm_up_merging()
+    initial_state(Sgd(), np.zeros((1, 1), np.float32))  # for the rows that a loop assigns
 
     # Compile the kernels of a restore, of expiry, of a rollback and of eviction.
     restored.apply(leader.export(sealed_us=0))

@@ -11,11 +11,13 @@ from trilith.base.errors import PositionGapError, ShapeError, StaleGenerationErr
 from trilith.ps.gradients import check_gradient
 from trilith.ps.loop import LOOP, LoopFence, LoopStep, Position
 from trilith.ps.messages import PulledWeights, Push, PushReceipt, RowGradients, StateUpdate
+from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.stream import Span
 from trilith.ps.table.checks import check_gradients
 
 if TYPE_CHECKING:
     from trilith.ps.loop import LoopRead
+    from trilith.ps.optimizers import Optimizer
     from trilith.ps.shard.shard import Shard
     from trilith.ps.table import Table
 
@@ -74,8 +76,10 @@ def apply_step(shard: Shard, step: LoopStep, token: int) -> PushReceipt:
     if number > reached:
         raise PositionGapError(LOOP, reached, number, number + 1)
 
-    for name, (kind, hyperparameters) in step.settings.items():
-        shard.table(name).set_hyperparameters(kind, hyperparameters)
+    if missing := {*step.rows, *step.assigned} - step.optimizers.keys():
+        raise ShapeError(f"table {min(missing)!r}: a step needs the settings of its optimizer")
+    for name, optimizer in step.optimizers.items():
+        shard.table(name).set_hyperparameters(optimizer)
     rows = {name: _without_deleted(shard, name, part) for name, part in step.rows.items()}
     assigned = {name: _checked_rows(shard, name, part) for name, part in step.assigned.items()}
 
@@ -94,7 +98,7 @@ def apply_step(shard: Shard, step: LoopStep, token: int) -> PushReceipt:
     )
     if receipt.applied:
         for name, part in assigned.items():
-            _overwrite(shard.table(name), part)
+            _overwrite(shard.table(name), part, step.optimizers[name])
     return receipt
 
 
@@ -118,18 +122,18 @@ def _without_deleted(shard: Shard, name: str, gradients: RowGradients) -> RowGra
 
 def _checked_rows(shard: Shard, name: str, assigned: StateUpdate) -> StateUpdate:
     """Return assigned rows without those of deleted IDs. Raises ShapeError or NonFiniteGradientError."""
-    width = shard.table(name).pushed_widths.with_state
+    width = shard.table(name).pushed_widths.gradients
     if assigned.rows.shape != (assigned.fids.size, width):
-        raise ShapeError(f"table {name!r}: an assigned row needs its weights and optimizer state")
+        raise ShapeError(f"table {name!r}: an assigned row needs {width} weights")
     check_gradient(f"the assigned rows of table {name!r}", assigned.rows)
 
     is_kept = ~shard.is_forgotten(assigned.fids)
     return StateUpdate(assigned.fids[is_kept], assigned.rows[is_kept])
 
 
-def _overwrite(table: Table, assigned: StateUpdate) -> None:
-    """Replace the weights and optimizer state of those IDs that have a row."""
+def _overwrite(table: Table, assigned: StateUpdate, optimizer: Optimizer) -> None:
+    """Replace the weights of those IDs that have a row, and reset their optimizer state."""
     has_row = table.contains(assigned.fids)
-    weights, state = np.hsplit(assigned.rows[has_row], [table.spec.width])
+    weights = assigned.rows[has_row]
     seen_s = np.full(len(weights), table.clock_s, np.uint32)
-    table.upsert(assigned.fids[has_row], weights.copy(), state.copy(), seen_s)
+    table.upsert(assigned.fids[has_row], weights, initial_state(optimizer, weights), seen_s)

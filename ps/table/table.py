@@ -148,15 +148,16 @@ class Table:
         self.spec = self.rows.spec = spec
         self._can_step_side_by_side = _can_use_fast_path(spec, hyper)
 
-    def set_hyperparameters(self, kind: int, hyperparameters: F32) -> None:
-        """Run later steps of all slots with an Optimizer's hyperparameters(), and leave the spec as it is.
+    def set_hyperparameters(self, optimizer: Optimizer) -> None:
+        """Run later steps of all slots with an optimizer's settings, and leave the spec as it is.
 
-        Raises SpecError for another kind.
+        Raises SpecError for an optimizer with another state.
         """
-        optimizer = self.spec.optimizer
-        if kind != optimizer.kind or np.isnan(hyperparameters).any():
-            raise SpecError(f"table {self.spec.name!r} needs valid settings of {optimizer.name}")
-        self.rows.policies.hyper.reshape(-1, HYPER_WIDTH)[:] = hyperparameters
+        spec = self.spec
+        has_same_state = optimizer.state_width(spec.width) == spec.state_width
+        if optimizer.kind != spec.optimizer.kind or not has_same_state:
+            raise SpecError(f"table {spec.name!r} needs the settings of {spec.optimizer.name}")
+        self.rows.policies.hyper.reshape(-1, HYPER_WIDTH)[:] = optimizer.hyperparameters()
 
     def __len__(self) -> int:
         """Return the number of rows in memory, including expired rows that are not yet freed."""

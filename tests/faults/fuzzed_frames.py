@@ -8,7 +8,8 @@ from tests.ps.net.leading import report_of
 from tests.ps.test_stacking import COLUMNS, merged, stream
 from trilith.model.stages.floor import FLOOR, FloorMerger, train_floor_copy
 from trilith.ps.dense.spec import DenseSpec
-from trilith.ps.exchange import messages
+from trilith.ps.exchange import loop_messages, messages
+from trilith.ps.loop import LoopFence, LoopRead, LoopStep, Position
 from trilith.ps.merge_rules import AttachToEmbedding
 from trilith.ps.messages import (
     BATCH_SHARE,
@@ -39,6 +40,7 @@ _COUNTERS = WindowedCounters(outcomes=2, windows_s=(60,))
 _REGRESSION = StackedRegression(inputs=4, linear=(0, 1, 2), stumps=16)
 _NEW_FLOOR = np.float32([1, 0.5, 1, 1, 0])
 _KALMAN = TableSpec("kalman", 3, Kalman(), Initializer("normal", 0.1, 1))
+_ADAGRAD = TableSpec("adagrad", 4, AdaGrad(), slots=(SlotPolicy(0, _TTL_S),))
 _STATE_TABLES = (
     state_table_spec("counters", _COUNTERS.width, _COUNTERS, {0: _TTL_S}),
     state_table_spec("pairs", 3, LabelCounts(_IDS // 2), {0: None}),
@@ -48,7 +50,7 @@ _STATE_TABLES = (
 )
 SPEC = ShardSpec(
     "m",
-    (_KALMAN, TableSpec("adagrad", 4, AdaGrad(), slots=(SlotPolicy(0, _TTL_S),)), *_STATE_TABLES),
+    (_KALMAN, _ADAGRAD, *_STATE_TABLES),
     (
         DenseSpec("layer", (3, 2), Adam(), init_scale=0.3, weight_decay=0.01),
         DenseSpec("linear", (3,), Kalman()),
@@ -58,6 +60,8 @@ SPEC = ShardSpec(
     ),
     seed=9,
 )
+# No forged token is higher, so none fences the later steps.
+LOOP_FENCE = LoopFence(token=(1 << 63) - 1, history=7)
 
 
 class ValidFrames:
@@ -73,9 +77,11 @@ class ValidFrames:
         """Return a push that fills all tables, and fits the regression."""
         return replace(self._push(share=1), dense={"stack": self._history})
 
-    def next_messages(self):
+    def next_messages(self, loop_step):
+        """Return the messages of a frame, for a shard that has `loop_step` steps of a user's own loop."""
         push = self._push(share=0.3)
-        match self._random.integers(6):
+        position = Position(LOOP_FENCE.history, loop_step)
+        match self._random.integers(9):
             case 0:
                 return [self._pull()]
             case 1:
@@ -86,6 +92,10 @@ class ValidFrames:
                 return [messages.encode_push(replace(push, turn=turn))]
             case 3:
                 return [messages.encode_push(push), self._pull(), self._pull()]
+            case 4:
+                return [self._loop_read(position)]
+            case 5 | 6:
+                return [self._loop_step(position)]
             case _:
                 return [messages.encode_push(push)]
 
@@ -93,6 +103,25 @@ class ValidFrames:
         keys = [table.name for table in SPEC.tables] + ["kalman" + WITH_STATE, "adagrad" + HAS_ROW]
         fids = {key: self._fids() for key in keys if self._is_chosen(0.3)}
         return messages.encode_pull(fids, dense=self._choice((False, True, "layers", "layer_lag")))
+
+    def _loop_read(self, position):
+        fids = {table.name: self._fids() for table in (_KALMAN, _ADAGRAD) if self._is_chosen(0.7)}
+        read = LoopRead(fids, self._choice((position, None)), time_s=self._pushes)
+        return loop_messages.encode_read(read)
+
+    def _loop_step(self, position):
+        """Return a step that trains or assigns rows, and may name some."""
+        optimizers = {"adagrad": AdaGrad(learning_rate=0.3)}
+        step = LoopStep(position, self._pushes * 1_000_000, 5, examples=10, optimizers=optimizers)
+        if self._is_chosen(0.5):
+            step = replace(step, state={"names": self._state()["names"]})
+
+        if self._is_chosen(0.7):
+            step = replace(step, rows={"adagrad": self._rows()["adagrad"]})
+        else:
+            weights = self._floats(_ROWS, _ADAGRAD.width)
+            step = replace(step, assigned={"adagrad": StateUpdate(self._fids(), weights)})
+        return loop_messages.encode_step(step, LOOP_FENCE.token)
 
     def _push(self, share):
         """Return a push that has each possible part with the probability `share`."""

@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from tests.faults.fuzzed_frames import SPEC, ValidFrames
+from tests.faults.fuzzed_frames import LOOP_FENCE, SPEC, ValidFrames
 from tests.faults.mutations import damage_frame, mutate_frame
 from tests.more import extra_cases
 from tests.ps.net.frames import received
@@ -21,6 +21,7 @@ from trilith.base.clock import ManualClock, SystemClock
 from trilith.base.errors import CorruptMessageError, PsError, ShardFaultError
 from trilith.ps.exchange.frames import PRELUDE, write_frame
 from trilith.ps.exchange.messages import open_response
+from trilith.ps.loop import LOOP
 from trilith.ps.net.access import DataAccess
 from trilith.ps.net.channel import Channel
 from trilith.ps.net.data_server import ShardDataServer
@@ -31,7 +32,7 @@ CONNECTIONS_PER_RUN = 50
 
 
 class FuzzedShard:
-    """A trained leader, the sources of one run's frames, and the number of pushes that it has not rejected."""
+    """A trained leader, the sources of one run's frames, and the number of pushes and steps that it has applied."""
 
     def __init__(self, run):
         seed = seed_of(run)
@@ -41,19 +42,30 @@ class FuzzedShard:
         self._clock = ManualClock()
         self.leader = start_leader(self._clock, SPEC)
         self.leader.push(self.frames.first_push())
+        self.leader.fence_loop(TERM, LOOP_FENCE)
 
         self.accepted_pushes = 0
-        self._push = self.leader.push
-        self.leader.push = self._count_push
+        self.leader.push = self._counted(self.leader.push)
+        self.leader.loop_step = self._counted(self.leader.loop_step)
         self._service = FrameService(self.leader, self._clock)
 
-    def _count_push(self, push):
-        receipt = self._push(push)
-        self.accepted_pushes += receipt.applied
-        return receipt
+    def _counted(self, apply):
+        def apply_and_count(*arguments):
+            receipt = apply(*arguments)
+            self.accepted_pushes += receipt.applied
+            return receipt
+
+        return apply_and_count
+
+    @property
+    def loop_step(self):
+        return self.leader.positions().get(LOOP, 0)
+
+    def next_messages(self):
+        return self.frames.next_messages(self.loop_step)
 
     def valid_frame(self):
-        return bytes(received(write_frame(self.frames.next_messages())))
+        return bytes(received(write_frame(self.next_messages())))
 
     def respond_to(self, frame):
         """Return the messages or the error of the frame's only response, even if the frame is parked first."""
@@ -74,6 +86,7 @@ def test_the_frames_are_valid_before_they_are_mutated():
     for _ in range(FRAMES_PER_RUN):
         assert not isinstance(shard.respond_to(shard.valid_frame()), PsError)
     assert shard.accepted_pushes > FRAMES_PER_RUN / 2
+    assert shard.loop_step > FRAMES_PER_RUN / 10
     assert all(table.rows for table in shard.leader.tables())
     shard.seal(1)
 
@@ -142,7 +155,7 @@ def test_a_forged_frame_causes_no_fault_and_a_rejected_push_changes_nothing(run,
     rejected = 0
     for number in range(FRAMES_PER_RUN):
         accepted_before = shard.accepted_pushes
-        response = shard.respond_to(mutate_frame(shard.frames.next_messages(), shard.rng))
+        response = shard.respond_to(mutate_frame(shard.next_messages(), shard.rng))
         assert not isinstance(response, ShardFaultError), f"frame {number}: {response}"
         rejected += isinstance(response, PsError)
 

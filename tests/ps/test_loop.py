@@ -17,9 +17,10 @@ from trilith.base.errors import (
 )
 from trilith.ps.exchange.frames import Frame, write_frame
 from trilith.ps.exchange.loop_messages import decode_step, encode_step
-from trilith.ps.loop import LoopFence, LoopRead, LoopStep, Position, StepSettings
+from trilith.ps.loop import LoopFence, LoopRead, LoopStep, Position
 from trilith.ps.messages import RowGradients, StateUpdate
-from trilith.ps.optimizers import AdaGrad, Sgd
+from trilith.ps.optimizers import OPTIMIZERS, AdaGrad, Momentum, Sgd
+from trilith.ps.optimizers.adaptive import UncorrectedAdam
 from trilith.ps.shard.loop import apply_step, fence_loop, loop_position, read_rows
 from trilith.ps.shard.shard import Shard, ShardSpec
 from trilith.ps.table import TableSpec
@@ -36,13 +37,9 @@ def shard():
     return shard
 
 
-def settings(optimizer):
-    return {"items": StepSettings(optimizer.kind, optimizer.hyperparameters())}
-
-
 def step(number, history=HISTORY):
     rows = {"items": RowGradients(FIDS, np.ones((2, 2), np.float32), np.ones(2, np.uint32))}
-    return LoopStep(Position(history, number), rows=rows, settings=settings(Sgd(0.25)))
+    return LoopStep(Position(history, number), rows=rows, optimizers={"items": Sgd(0.25)})
 
 
 def assigning(rows):
@@ -80,7 +77,8 @@ def test_a_repeated_assignment_does_not_overwrite_later_steps(shard):
         (step(0, history=HISTORY + 1), TOKEN + 1, StaleGenerationError),
         (step(0), TOKEN - 1, StaleGenerationError),
         (step(-1), TOKEN, CorruptMessageError),
-        (replace(step(0), settings=settings(AdaGrad())), TOKEN, SpecError),
+        (replace(step(0), optimizers={"items": AdaGrad()}), TOKEN, SpecError),
+        (replace(step(0), optimizers={}), TOKEN, ShapeError),
         (assigning([[1], [2]]), TOKEN, ShapeError),
         (assigning([[1, 1], [2, np.nan]]), TOKEN, NonFiniteGradientError),
     ],
@@ -110,3 +108,19 @@ def test_a_late_fence_has_no_effect_and_a_newer_one_may_skip_steps(shard):
     fence_loop(shard, LoopFence(TOKEN + 2, HISTORY), least_step=3)
     assert loop_position(shard) == (HISTORY, 7)
     assert len(shard.table("items")) == 0
+
+
+@pytest.mark.parametrize(
+    "optimizer",
+    [
+        Momentum(0.3, 0.5, nesterov=True),
+        UncorrectedAdam(0.3),
+        *(kind() for kind in OPTIMIZERS.values()),
+    ],
+    ids=lambda optimizer: type(optimizer).__name__,
+)
+def test_a_step_keeps_its_optimizer_in_a_message(optimizer):
+    sent = LoopStep(Position(HISTORY, 0), optimizers={"items": optimizer})
+    arrived, _ = decode_step(encode_step(sent, TOKEN))
+
+    assert arrived.optimizers == sent.optimizers

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import secrets
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -221,6 +224,27 @@ def test_the_admin_token_guards_the_tables(tmp_path):
 
         with TableSession(job.loop.admin_address, token=tmp_path / "token") as session:
             train(session, 0, 1)
+
+
+COUNT_THREADS_OF_CHILDREN = """
+import os, sys
+from trilith.tables.session import TableSession
+
+with TableSession(sys.argv[1]):
+    for _ in range(20):
+        if not os.fork():
+            os._exit(len(os.listdir("/proc/self/task")))
+        print(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+
+
+def test_a_forked_child_starts_no_threads_of_grpc(job):
+    environment = os.environ.copy()
+    environment.pop("GRPC_ENABLE_FORK_SUPPORT", None)
+    command = [sys.executable, "-c", COUNT_THREADS_OF_CHILDREN, job.store]
+    output = subprocess.check_output(command, env=environment, text=True)
+
+    assert output.split() == ["1"] * 20
 
 
 def test_a_wrong_secret_is_not_replaced_with_that_of_the_store(job):

@@ -19,11 +19,18 @@ from tests.tables.loops import (
     shard_steps,
     train,
 )
-from trilith.base.clock import SystemClock
-from trilith.base.errors import ResumeError, ShardUnavailableError
+from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import (
+    BlockGapError,
+    ResumeError,
+    ShardUnavailableError,
+    StoreUnavailableError,
+)
 from trilith.cluster.coordinator.coordinator import Coordinator
+from trilith.cluster.coordinator.loop import operations
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.incidents import IncidentLog
+from trilith.ps.server import shard_server
 from trilith.ps.store.names import parse_cursor
 from trilith.tables import writer
 from trilith.tables.session import TableSession
@@ -207,6 +214,33 @@ def test_a_step_gives_up_on_a_job_that_stays_away(tmp_path):
 
     with session, pytest.raises(ResumeError, match=HOW_TO_RESUME):
         session.step(gradients)
+
+
+def test_a_mark_gives_up_on_a_failing_store_while_other_ranks_try_too(job, monkeypatch):
+    def fail(*_, **__):
+        clock.advance_s(20)
+        raise StoreUnavailableError(job.store, "the disk is full")
+
+    clock = ManualClock()
+    with TableSession(job.store, timeout_s=60, clock=clock) as session:
+        monkeypatch.setattr(operations, "commit_current_state", fail)
+        # Another rank's attempt holds the loop whenever this one looks.
+        with job.run.coordinator.job.loop.held(), pytest.raises(StoreUnavailableError):
+            session.mark()
+
+
+def test_a_mark_waits_for_a_leader_that_must_be_restored(job, session, undisturbed, monkeypatch):
+    def fail_once(*_):
+        monkeypatch.undo()
+        raise BlockGapError(0, 2, 1)
+
+    train(session, 0, 5)
+    monkeypatch.setattr(shard_server, "save_blocks", fail_once)
+    mark = session.mark()
+    train(session, 5, 6)
+    session.restore(mark)
+
+    assert all_rows(session) == undisturbed[5]
 
 
 @contextmanager

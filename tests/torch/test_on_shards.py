@@ -128,6 +128,20 @@ def test_one_batch_far_in_the_future_expires_nothing(tables):
     assert "ada" in users
 
 
+def test_a_wrong_first_time_of_a_continuing_loop_expires_nothing(untrained_job):
+    for batches in ([(0, "ada")], [(100 * TTL_S, "bob"), (1, "eve")]):
+        with connect(untrained_job.store, continue_training=True) as tables:
+            users = Embedding(DIM, table=tables["sgd_user"])
+            with pytest.raises(SpecError, match="but no time"):
+                step(users)
+            users.zero_grad()
+
+            for time_s, user in batches:
+                users.set_time(FIRST_S + time_s)
+                step(users, ids=[user, user])
+            assert "ada" in users
+
+
 def test_an_evaluation_on_later_data_expires_nothing(tables):
     loop = Loop(Model("sgd", tables)).train_until(3)
     stored = loop.model.stored_users()

@@ -5,7 +5,12 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from trilith.base.errors import PositionGapError, ResumeError, ShardUnavailableError
+from trilith.base.errors import (
+    PositionGapError,
+    ResumeError,
+    ShardUnavailableError,
+    StoreUnavailableError,
+)
 from trilith.ps.exchange import loop_messages, messages
 from trilith.ps.exchange.rounds import call_all_shards
 from trilith.ps.net.remote import RemoteShard
@@ -81,7 +86,8 @@ class Connection:
                 state = self.refresh()
             except PASSING_ERRORS:
                 continue
-            if state.is_held:
+            # Ranks that retry a mark during a store outage hold the loop in turn, and must not wait for each other.
+            if state.is_held and not isinstance(failure, StoreUnavailableError):
                 retries.restart_deadline()
             if position is not None:
                 check_history(state, position)

@@ -19,6 +19,7 @@ PASSING_ERRORS = (
     errors.TemporaryError,
     errors.StaleGenerationError,
     errors.PositionGapError,
+    errors.BlockGapError,
     errors.CorruptMessageError,
     errors.TokenRefusedError,
     errors.FencedError,

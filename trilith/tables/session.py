@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from trilith.base.clock import SystemClock
 from trilith.base.contexts import CloseOnExit
 from trilith.base.errors import JobBusyError, SpecError, TablesInUseError
+from trilith.base.rpc.forks import disable_fork_handlers
 from trilith.cluster.coordinator.loop.marks import parse_mark
 from trilith.ps.loop import LoopRead
 from trilith.tables.admin_link import AdminLink
@@ -45,6 +46,7 @@ class TableSession(CloseOnExit):
     and keep doing so until restore() or continue_training() succeeds.
 
     features, tables: The job's features and tables, by name.
+    opening_time_s: The latest event time of the tables when the session was opened, or None.
     position: The state that the tables must be in, or None before the first step, restore() or follow().
     """
 
@@ -65,6 +67,7 @@ class TableSession(CloseOnExit):
         read_only: Whether to reject every call that would change the tables.
         timeout_s: How long a call waits for a job that does not work. Operations and pauses do not count.
         """
+        disable_fork_handlers()
         self._read_only = read_only
         self._timeout_s = timeout_s
         self._clock = clock or SystemClock()
@@ -78,6 +81,7 @@ class TableSession(CloseOnExit):
 
         self.features = {feature.name: feature for feature in schema.features}
         self.tables = {table.name: table for table in schema.tables}
+        self.opening_time_s = schema.event_ts_us // 1_000_000 or None
         self.position: Position | None = None
         self._steps = StepBuilder(schema)
         self._writer: Writer | None = None

@@ -9,9 +9,8 @@ import numpy as np
 from trilith.base.errors import ShapeError, SpecError, UnknownTableError
 from trilith.model.fids import IDENTITY_BITS
 from trilith.ps.gradients import check_gradient, check_row_values
-from trilith.ps.loop import LoopStep, Position, StepSettings
+from trilith.ps.loop import LoopStep, Position
 from trilith.ps.messages import StateUpdate
-from trilith.ps.optimizers.initial_state import initial_state
 from trilith.ps.state.names import encode_names
 from trilith.ps.table.checks import PushedWidths, check_gradients
 
@@ -70,10 +69,7 @@ class StepBuilder:
             self._event_ts_us(gradients, time_s),
             examples=examples,
             rows=dict(gradients),
-            settings={
-                name: StepSettings(optimizer.kind, optimizer.hyperparameters())
-                for name, optimizer in used.items()
-            },
+            optimizers=used,
             state=self._name_updates(names),
         )
         self._latest_optimizers |= used
@@ -87,17 +83,22 @@ class StepBuilder:
         names: IdTexts | None,
     ) -> LoopStep:
         assigned = {}
+        used = {}
         for name, (fids, weights) in rows.items():
             table = self.table(name)
             _check_rows(table, fids, weights)
+            check_gradient(f"the assigned rows of table {name!r}", weights)
+            assigned[name] = StateUpdate(fids.copy(), weights.copy())
             optimizer = optimizers.get(name, self._latest_optimizers[name])
-            state = initial_state(_checked_optimizer(table, optimizer), weights)
-            whole_rows = np.hstack([weights, state])
-            check_gradient(f"the assigned rows of table {name!r}", whole_rows)
-            assigned[name] = StateUpdate(fids.copy(), whole_rows)
+            used[name] = _checked_optimizer(table, optimizer)
 
-        event_ts_us = self._event_ts_us(rows, time_s)
-        return LoopStep(_UNPLACED, event_ts_us, assigned=assigned, state=self._name_updates(names))
+        return LoopStep(
+            _UNPLACED,
+            self._event_ts_us(rows, time_s),
+            optimizers=used,
+            assigned=assigned,
+            state=self._name_updates(names),
+        )
 
     def check_time_gap(self, step: LoopStep, latest_us: int) -> None:
         """Raise SpecError if a step is so far after the tables' latest event time that its time must be wrong."""

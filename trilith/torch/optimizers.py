@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -20,25 +19,22 @@ from trilith.ps.optimizers import (
     configurable_fields,
     optimizer_from_mapping,
 )
-from trilith.ps.optimizers.spec import SMALLEST_DENOMINATOR, SMALLEST_RATE, pad_hyperparameters
+from trilith.ps.optimizers.adaptive import UncorrectedAdam
+from trilith.ps.optimizers.spec import SMALLEST_DENOMINATOR, SMALLEST_RATE
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32
     from trilith.ps.optimizers import Optimizer
 
 # The Kalman optimizer needs the predictions of a built-in model.
 _NAMES = [name for name in OPTIMIZERS if name != Kalman.name]
 
 
-@dataclass(frozen=True, slots=True)
-class _SparseAdam(Adam):
-    """Adam without bias correction in the kernel, because SparseAdam puts it in the learning rate."""
+class _SparseAdam(UncorrectedAdam):
+    """The name under which embeddings pickle this optimizer."""
 
-    def hyperparameters(self, share: float = 1.0) -> F32:
-        # The last two values are log(beta1) and log(beta2). Minus infinity makes both corrections 1.
-        return pad_hyperparameters(*Adam.hyperparameters(self, share)[:6], -math.inf, -math.inf)
+    __slots__ = ()
 
 
 def build_optimizer(optimizer: str | Mapping[str, Any]) -> tuple[Optimizer, float | None]:

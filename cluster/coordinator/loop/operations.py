@@ -16,12 +16,9 @@ from trilith.cluster.coordinator.checkpointing.loop_barrier import (
 from trilith.cluster.coordinator.loop.marks import mark_name, parse_mark
 from trilith.cluster.coordinator.loop.reports import WriterStart
 from trilith.cluster.coordinator.operations.rollback import roll_back
-from trilith.cluster.coordinator.operations.snapshot import (
-    PAUSE_WORKERS_S,
-    commit_current_state,
-    pin_checkpoint,
-)
+from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S, commit_current_state
 from trilith.ps.loop import LOOP, Position
+from trilith.ps.store.lifecycle.snapshots import create_snapshot
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.context import CoordinatorContext
@@ -103,7 +100,9 @@ def create_mark(coordinator: Coordinator, expected: Position | None, reporter: W
             return mark
         mark = mark_name(gate.history.earliest_equal(position))
         reporter.mark_uncancelable()
-        pin_checkpoint(store, mark, manifest.at.epoch, job.clock)
+        # A search for the checkpoint would read every snapshot, of which a loop can have thousands.
+        with store.open_catalog() as catalog, store.maintenance.pin_checkpoint(manifest.at):
+            create_snapshot(catalog, mark, manifest.at, now_us=job.clock.now_us())
         return mark
 
 

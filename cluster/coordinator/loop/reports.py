@@ -41,10 +41,11 @@ class TableInfo:
 
 @dataclass(frozen=True, slots=True)
 class TablesSchema:
-    """The features and embedding tables of a job."""
+    """The features and embedding tables of a job, and the latest event time of any step, or 0."""
 
     features: Sequence[FeatureInfo]
     tables: Sequence[TableInfo]
+    event_ts_us: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
+from trilith.cluster.coordinator.checkpointing.barrier import poll_leaders
 from trilith.cluster.coordinator.checkpointing.loop_barrier import require_loop
 from trilith.cluster.coordinator.loop.reports import FeatureInfo, LoopState, TableInfo, TablesSchema
 from trilith.ps.admission import admits_all
@@ -49,10 +50,20 @@ def describe_tables(job: CoordinatorContext) -> TablesSchema:
             )
         )
 
-    embeddings = [table for table in spec.tables if not table.is_state_table]
-    return TablesSchema(
-        features, [TableInfo(table.name, table.width, table.optimizer) for table in embeddings]
-    )
+    embeddings = [
+        TableInfo(table.name, table.width, table.optimizer)
+        for table in spec.tables
+        if not table.is_state_table
+    ]
+    return TablesSchema(features, embeddings, _latest_event_ts_us(job))
+
+
+def _latest_event_ts_us(job: CoordinatorContext) -> int:
+    """Return the leaders' latest event time, or that of the newest checkpoint while they are being replaced."""
+    newest = job.store.newest
+    saved_us = 0 if newest is None else newest.event_ts_us
+    shards = [leader.status for leader in poll_leaders(job) or ()]
+    return max((shard.event_ts_us for shard in shards if shard is not None), default=saved_us)
 
 
 def loop_heartbeat(coordinator: Coordinator, writer: str, *, is_leaving: bool) -> LoopState:

@@ -1,4 +1,4 @@
 """gRPC and HTTP servers, with TLS, tokens and health checks.
 
-Interface: `grpc_server.GrpcServer`, `http_calls.HttpService`, `addresses`, `listening`, `tls` and `tokens`.
+Interface: `grpc_server.GrpcServer`, `http_calls.HttpService`, `addresses`, `forks`, `listening`, `tls` and `tokens`.
 """

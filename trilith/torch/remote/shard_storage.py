@@ -140,7 +140,7 @@ class ShardStorage(RemoteStorage):
 
     def _check_time(self, time_s: int | None) -> None:
         clock = self._tables.clock
-        if self._has_ttl and time_s is None and clock.trained_s is None:
+        if self._has_ttl and time_s is None and clock.earliest_s is None:
             raise SpecError(
                 f"the job's table {self.table_name!r} has a feature with a ttl, but no time; call "
                 "set_time(seconds) before each batch's forward pass, or remove the ttl"
@@ -156,7 +156,7 @@ class ShardStorage(RemoteStorage):
 
     def assign(self, ids: Ids, weights: F32, *, is_training: bool) -> None:
         clock = self._tables.clock
-        batch_s = clock.batch_s if is_training or clock.trained_s is None else None
+        batch_s = clock.batch_s if is_training or clock.earliest_s is None else None
         self._check_time(batch_s)
         self._tables.assign(self, ids, weights, batch_s)
 

@@ -59,7 +59,11 @@ def connect(
     """
     session = TableSession(target, token=token, tls=tls, read_only=read_only, timeout_s=timeout_s)
     shared = SharedSession(session, continue_training=continue_training, take_over=take_over)
-    return ShardTables(str(target), session, shared)
+    tables = ShardTables(str(target), session, shared)
+    if continue_training:
+        # A checkpoint would supply this time. Without it, one wrong time in the first batch could expire every row.
+        tables.clock.trained_s = session.opening_time_s
+    return tables
 
 
 class ShardTables(RemoteTables):
