@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -167,6 +168,8 @@ class Fanout:
                 try:
                     responses.results[key] = future.result()
                 except PsError as error:
+                    # The error is in a reference cycle, so a failed save would keep its block until a full collection.
+                    traceback.clear_frames(error.__traceback__)
                     responses.errors[key] = error
         return responses
 

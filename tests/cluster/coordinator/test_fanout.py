@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
@@ -55,6 +56,22 @@ def test_failed_and_hanging_calls_do_not_affect_the_others() -> None:
     assert again.results == {0: "a"}
     assert "an earlier call is still unanswered" in str(again.errors[2])
     fanout.close()
+
+
+def test_the_error_of_a_call_does_not_keep_its_data() -> None:
+    references = []
+
+    def save(_: int, callee: Callee) -> None:
+        block = {callee.process}
+        references.append(weakref.ref(block))
+        raise SpecError("no")
+
+    fanout = Fanout()
+    responses = fanout.call_all("save", {0: Callee("a")}, save, _LONG_S)
+    fanout.close()
+
+    assert type(responses.errors[0]) is SpecError
+    assert references[0]() is None
 
 
 def test_two_callers_can_make_the_same_call_at_once(scheduler: Scheduler) -> None:
