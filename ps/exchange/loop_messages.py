@@ -24,7 +24,7 @@ _ASSIGNED = "\tassigned"
 # The numbers of a step that precede its tables' settings.
 _STEP_NUMBERS = 6
 # An optimizer is sent as the place of its class here, followed by its settings, which are padded to a fixed number.
-_OPTIMIZER_CLASSES = (*OPTIMIZERS.values(), UncorrectedAdam)
+_OPTIMIZER_CLASSES: tuple[type[Optimizer], ...] = (*OPTIMIZERS.values(), UncorrectedAdam)
 _SETTINGS = 8
 
 
