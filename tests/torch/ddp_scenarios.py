@@ -718,6 +718,8 @@ def different_options_are_rejected_on_all_ranks(group):
         wrap(Net(min_count=1 + group.rank(), filter_size=1024), group)
     with rejected("create the same model on every rank"):
         wrap(nn.ModuleList(Embedding(2) for _ in range(1 + group.rank())), group)
+    with rejected("the order of the features is {'a': 1, 'b': 2} on rank 0, but {'b': 1, 'a': 2}"):
+        wrap(EmbeddingBagCollection(dict.fromkeys(["ab", "ba"][group.rank()], 2)), group)
 
 
 @scenario

@@ -330,6 +330,35 @@ def test_a_checkpoint_is_rejected_if_a_feature_would_get_other_embeddings(featur
     assert not collection.export("a")[0].size
 
 
+def test_a_new_feature_never_gets_the_embeddings_of_one_that_was_removed_earlier():
+    smaller = EmbeddingBagCollection({"a": 2})
+    smaller.load_state_dict(numbered().state_dict())
+    with pytest.raises(SpecError, match=r"list the checkpoint's features \(a, b\)"):
+        EmbeddingBagCollection({"a": 2, "new": 2}).load_state_dict(smaller.state_dict())
+
+    smaller.reset_parameters()
+    EmbeddingBagCollection({"a": 2, "new": 2}).load_state_dict(smaller.state_dict())
+
+
+def test_a_feature_of_a_new_size_is_added_without_strict_loading():
+    collection = EmbeddingBagCollection({"a": 2, "b": 2, "new": 3})
+    collection.load_state_dict(numbered().state_dict(), strict=False)
+    assert_same_embeddings(collection.export("b"), numbered().export("b"))
+
+
+def test_the_strings_of_expired_ids_are_freed():
+    collection = EmbeddingBagCollection({"a": 1, "b": 1}, ttl_steps=1)
+    optimizer = SGD(collection.parameters())
+    for step in range(128):
+        collection({"a": [f"user {step}"], "b": [2**60 + step]}).values().sum().backward()
+        optimizer.step()
+
+    assert sorted(collection.tables["dim_1"]._storage._strings.values()) == [
+        str(2**60 + 127),
+        "user 127",
+    ]
+
+
 def test_the_learning_rate_and_a_reset_apply_to_all_tables():
     collection = EmbeddingBagCollection(FEATURES, init_std=0, lr=1.0)
     collection.lr = 0.0
@@ -371,6 +400,7 @@ def test_invalid_options_are_rejected(features, options, message):
         ({"a": [1], "b": [b"\xff"]}, "not valid Unicode"),
         ({"a": [1], "b": Bags([1], [0], [1])}, "set only one of them"),
         ({"a": [1], "b": Bags([1], offsets=[1])}, "offsets must start at 0"),
+        ({"a": [1], "b": Bags([1], offsets=[0, 2**63 - 1, -2])}, "never decrease"),
         ({"a": [1], "b": Bags([1], lengths=[2])}, "add up to the number of IDs, 1"),
         ({"a": [1], "b": Bags([1], lengths=[1, 1, -1])}, "lengths must be 0 or more"),
         ({"a": [1], "b": Bags([1], lengths=[1.0])}, "lengths must be integers"),

@@ -138,7 +138,7 @@ def bag_bounds(shape: tuple[int, ...], offsets: Any, *, include_last_offset: boo
         bounds = np.append(bounds, shape[0])
 
     covers_input = bounds.size and bounds[0] == 0 and bounds[-1] == shape[0]
-    if not covers_input or (np.diff(bounds) < 0).any():
+    if not covers_input or (bounds[1:] < bounds[:-1]).any():  # a difference could overflow
         end = "end at" if include_last_offset else "not exceed"
         raise ValueError(
             f"offsets must start at 0, never decrease, and {end} the number of IDs, {shape[0]}"

@@ -73,6 +73,7 @@ class BaseStorage(ABC):
     lr: The module's fixed learning rate, or None.
     first_lr: Its first fixed learning rate.
     id_type: The type that covers all IDs so far.
+    slots: The slot of each feature, if the storage belongs to a collection.
     """
 
     place: ClassVar[str]
@@ -84,6 +85,7 @@ class BaseStorage(ABC):
     lr: float | None = None
     first_lr: float | None = None
     id_type: IdType | None = None
+    slots: Mapping[str, int] | None = None
 
     @property
     @abstractmethod

@@ -80,6 +80,8 @@ class EmbeddingBagCollection(nn.Module):
             name: places[value if isinstance(value, str) else name]
             for name, value in features.items()
         }
+        # The features that only a loaded checkpoint had. Their rows stay in the tables, so their slots are taken.
+        self._removed_places: dict[str, _Place] = {}
         self._is_local = tables is None
         self._mean_features = _mean_features(mode, features)
         self.include_last_offset = include_last_offset
@@ -100,6 +102,10 @@ class EmbeddingBagCollection(nn.Module):
             if place.table not in self.tables:
                 remote = None if tables is None else tables[name]
                 self.tables[place.table] = Embedding(place.dim, table=remote, **options)
+
+        for table, names in self._features_by_table.items():
+            storage = self._embedding(table)._storage  # noqa: SLF001
+            storage.slots = {name: self._places[name].slot for name in names}
 
     @property
     def embedding_dims(self) -> dict[str, int]:
@@ -180,10 +186,12 @@ class EmbeddingBagCollection(nn.Module):
         """Remove the IDs of all features, together with their optimizer state, their counts and the time."""
         for embedding in self._embeddings():
             embedding.reset_parameters()
+        self._removed_places = {}
 
     def get_extra_state(self) -> torch.Tensor:
         """Return the places of the features as JSON, in a tensor that every file format supports."""
-        return torch.frombuffer(bytearray(json.dumps(self._places).encode()), dtype=torch.uint8)
+        places = json.dumps(self._places | self._removed_places)
+        return torch.frombuffer(bytearray(places.encode()), dtype=torch.uint8)
 
     def set_extra_state(self, state: torch.Tensor) -> None:
         """Raise SpecError before the tables are loaded, if a feature would not get its own embeddings."""
@@ -202,6 +210,12 @@ class EmbeddingBagCollection(nn.Module):
                     f"checkpoint; list the checkpoint's features ({', '.join(saved)}) in that order "
                     "and with their sizes, and add new ones after them"
                 )
+
+        self._removed_places = {
+            name: place
+            for name, place in saved.items()
+            if place.table in self.tables and place.slot not in own_slots
+        }
 
     def extra_repr(self) -> str:
         return repr(self.embedding_dims)

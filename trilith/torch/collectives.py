@@ -121,8 +121,9 @@ class Ranks:
         other_ranks = self.group.size() - 1
 
         padding = memoryview(bytes(size - sum(map(len, pieces))))
-        copies = np.frombuffer(bytearray().join([*pieces, padding] * other_ranks), np.uint8)
-        sent = torch.from_numpy(copies).to(self.device)
+        message = torch.from_numpy(np.frombuffer(bytearray().join([*pieces, padding]), np.uint8))
+        # The message moves to a GPU once, and is copied there for each rank.
+        sent = message.to(self.device).expand(other_ranks, size).contiguous().view(-1)
         received = torch.empty_like(sent)
         dist.all_to_all_single(received, sent, sizes, sizes, self.group)
         return received.numpy(force=True).reshape(other_ranks, size)

@@ -462,7 +462,8 @@ class Storage(BaseStorage):
     def options(self) -> dict[str, Any]:
         options = asdict(self.settings)
         del options["seed"], options["init_std"]
-        return {"place": self.place, **options, "optimizer": self.optimizer}
+        options |= {"optimizer": self.optimizer, "the order of the features": self.slots}
+        return {"place": self.place, **options}
 
     def copy_from_first_rank(self, ranks: Ranks) -> None:
         state = ranks.broadcast(self.state() if ranks.is_first else {})

@@ -10,9 +10,11 @@
     served    the same with `trilith serve`, which also keeps a replica fresh
 
 TorchRec saves and serves nothing here, and allocates its tables before the timing. Trilith's tables start empty.
+TorchRec runs in its own environment, whose versions of Python and PyTorch may differ, and is built mainly for GPUs.
 
 Each example has one ID of each feature, from a Zipf distribution. The embeddings have 16 floats, and feed a layer of 64
 units. AdaGrad trains everything. Each rank has batches of 128 or 2,048 examples, and the ranks use Gloo over loopback.
+This input is Trilith's fastest, because small integers need no hash, and bags of one ID need no pooling.
 
     total_us     CPU microseconds per example of both ranks and the whole job, after a warm-up
     job_us       the job's part of that time
