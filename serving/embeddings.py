@@ -1,7 +1,7 @@
 """The Embeddings result type, and the messages of a lookup.
 
-A packed field of fixed-size numbers has the bytes of a little-endian array. The large fields are therefore appended to
-the serialized message as they are, because protobuf would convert each number.
+A packed field of fixed-size numbers has the bytes of a little-endian array. The large fields are therefore joined to
+the serialized message as they are, and a client reads them from its bytes. This saves protobuf's conversions and copies.
 """
 
 from __future__ import annotations
@@ -21,8 +21,6 @@ from trilith.serving.prediction import decode_version, encode_version
 from trilith.serving.recommend_messages import values_to_strings
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     import numpy.typing as npt
 
     from trilith.base.arrays import F32, Bool
@@ -32,6 +30,12 @@ _INT64 = np.dtype("<i8")
 # A field of type double is its tag, with the wire type 1, and 8 bytes.
 _STALENESS_TAG = pb.LookupResponse.STALENESS_S_FIELD_NUMBER << 3 | 1
 _STALENESS = struct.Struct("<Bd")
+# The name and type of each packed field of a response, by its tag, which has the wire type 2.
+_ARRAY_FIELDS: dict[int, tuple[str, np.dtype[Any]]] = {
+    pb.LookupResponse.FOUND_FIELD_NUMBER << 3 | 2: ("found", np.dtype(np.bool_)),
+    pb.LookupResponse.WEIGHTS_FIELD_NUMBER << 3 | 2: ("weights", np.dtype("<f4")),
+    pb.LookupResponse.EMBEDDINGS_FIELD_NUMBER << 3 | 2: ("embeddings", np.dtype("<f4")),
+}
 # Many responses have the same version, but several models and replicas may be in use at once.
 _CACHED_VERSIONS = 32
 
@@ -61,7 +65,7 @@ class Embeddings:
 
 def serialize_lookup(feature: str, ids: Any, model: str = "") -> bytes:
     """Return the bytes of a LookupRequest for one ID, or for a list or array of IDs. Raises BadRequestError."""
-    if not (isinstance(feature, str) and isinstance(model, str)):
+    if not all(isinstance(name, str) for name in (feature, model)):
         raise BadRequestError("a lookup's feature and model must be strings; pass the IDs second")
     names = _serialize_names(feature, model)
 
@@ -130,11 +134,11 @@ def serialize_embeddings(result: Embeddings) -> bytes:
     dim = result.embeddings.shape[1]
     linear_weights = result.weights.shape[1]
     parts = [
-        _serialize_model(result.model, result.version, dim, linear_weights),
-        _STALENESS.pack(_STALENESS_TAG, result.staleness_s),
         *_packed_field(message.FOUND_FIELD_NUMBER, result.found),
         *_packed_field(message.WEIGHTS_FIELD_NUMBER, result.weights),
         *_packed_field(message.EMBEDDINGS_FIELD_NUMBER, result.embeddings),
+        _serialize_model(result.model, result.version, dim, linear_weights),
+        _STALENESS.pack(_STALENESS_TAG, result.staleness_s),
     ]
     return b"".join(parts)
 
@@ -157,23 +161,49 @@ def _packed_field(number: int, values: npt.NDArray[Any]) -> tuple[bytes | memory
     return field_header(number, values.nbytes), np.ascontiguousarray(values).data
 
 
-def decode_embeddings(response: pb.LookupResponse) -> Embeddings:
-    """Convert a LookupResponse to Embeddings. The missing ShardVersion.sealed_us is set to 0."""
-    found = np.asarray(response.found, np.bool_)
+def parse_embeddings(body: bytes) -> Embeddings:
+    """Convert the bytes of a LookupResponse to Embeddings. The missing ShardVersion.sealed_us is set to 0."""
+    arrays, rest = _split_leading_arrays(body)
+    response = pb.LookupResponse.FromString(rest)
+
+    # An array is among the other fields if it is empty, or if a proxy has reordered the message.
+    for name, dtype in _ARRAY_FIELDS.values():
+        if name not in arrays:
+            arrays[name] = np.array(getattr(response, name)[:], dtype)
+
+    count = len(arrays["found"])
     return Embeddings(
-        embeddings=_to_matrix(response.embeddings, len(found), response.dim),
-        weights=_to_matrix(response.weights, len(found), response.linear_weights),
-        found=found,
+        embeddings=arrays["embeddings"].reshape(count, response.dim),
+        weights=arrays["weights"].reshape(count, response.linear_weights),
+        found=arrays["found"],
         version=_parse_version(response.version.SerializeToString()),
         staleness_s=response.staleness_s,
         model=response.model,
     )
 
 
-def _to_matrix(values: Sequence[float], rows: int, columns: int) -> F32:
-    if not columns:
-        return np.empty((rows, 0), np.float32)
-    return np.asarray(values, np.float32).reshape(rows, columns)
+def _split_leading_arrays(body: bytes) -> tuple[dict[str, npt.NDArray[Any]], bytes]:
+    """Return copies of the packed fields with which a LookupResponse begins, and its remaining bytes."""
+    arrays = {}
+    offset = 0
+    while offset < len(body) and body[offset] in _ARRAY_FIELDS:
+        name, dtype = _ARRAY_FIELDS[body[offset]]
+        size, offset = _read_varint(body, offset + 1)
+        arrays[name] = np.frombuffer(body, dtype, size // dtype.itemsize, offset).copy()
+        offset += size
+    return arrays, body[offset:]
+
+
+def _read_varint(body: bytes, start: int) -> tuple[int, int]:
+    """Return the varint at an offset, and the offset after it."""
+    value = 0
+    offset = start
+    while True:
+        byte = body[offset]
+        value |= (byte & 0x7F) << 7 * (offset - start)
+        offset += 1
+        if byte < 0x80:
+            return value, offset
 
 
 @lru_cache(_CACHED_VERSIONS)

@@ -8,7 +8,7 @@ from trilith.base.rpc.tokens import ClientToken, Token
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Upstream
-from trilith.serving.embeddings import decode_embeddings, serialize_lookup
+from trilith.serving.embeddings import parse_embeddings, serialize_lookup
 from trilith.serving.exploration.messages import set_slate_options
 from trilith.serving.prediction import decode_explanation, decode_prediction
 from trilith.serving.recommend_messages import (
@@ -288,7 +288,7 @@ class PredictClient(ServiceClient):
             model: The model to read. The default is the live model, also during an A/B test.
         """
         request = serialize_lookup(feature, ids, model)
-        return decode_embeddings(self._call_with_failover("Lookup", request, timeout_s))
+        return parse_embeddings(self._call_with_failover("Lookup", request, timeout_s))
 
     def get_model(self, model: str = "", *, timeout_s: float | None = None) -> pb.GetModelResponse:
         """Return a description of the model that one of the servers serves. Raises PredictError."""

@@ -47,7 +47,7 @@ class Service(NamedTuple):
 
 
 def _predict_stub(channel: grpc.Channel) -> Any:
-    """Return a stub whose Predict method also accepts a serialized request, and whose Lookup method needs one."""
+    """Return a stub whose Predict method also accepts a serialized request, and whose Lookup method uses only bytes."""
     stub: Any = pb_grpc.PredictStub(channel)
     stub.Predict = channel.unary_unary(
         f"/{PREDICT.descriptor.full_name}/Predict",
@@ -56,9 +56,7 @@ def _predict_stub(channel: grpc.Channel) -> Any:
         ),
         pb.PredictResponse.FromString,
     )
-    stub.Lookup = channel.unary_unary(
-        f"/{PREDICT.descriptor.full_name}/Lookup", None, pb.LookupResponse.FromString
-    )
+    stub.Lookup = channel.unary_unary(f"/{PREDICT.descriptor.full_name}/Lookup")
     return stub
 
 

@@ -39,7 +39,7 @@ from trilith.ps.table.table import Table
 from trilith.serving import predict_pb2 as pb
 from trilith.serving.client import PredictClient
 from trilith.serving.config import ImpressionSettings, ServingConfig
-from trilith.serving.embeddings import serialize_lookup
+from trilith.serving.embeddings import parse_embeddings, serialize_embeddings, serialize_lookup
 from trilith.serving.errors import (
     BadRequestError,
     BusyError,
@@ -193,6 +193,17 @@ def test_ids_that_cannot_be_sent_are_reported_with_their_feature(clients, ids):
 def test_a_feature_name_that_cannot_be_sent_is_reported(clients, feature, message):
     with pytest.raises(BadRequestError, match=message):
         clients[0].lookup(feature, "item")
+
+
+@pytest.mark.parametrize("count", [0, 1, 5_000])
+def test_a_response_is_the_same_after_protobuf_has_reordered_it(count):
+    sent = look_up(predictor_with(UPDATE), np.arange(count))
+    body = serialize_embeddings(sent)
+    for message in (body, pb.LookupResponse.FromString(body).SerializeToString()):
+        received = parse_embeddings(message)
+        np.testing.assert_array_equal(rows_of(received), rows_of(sent), strict=True)
+        np.testing.assert_array_equal(received.found, sent.found, strict=True)
+        assert (received.model, received.staleness_s) == (MODEL, 1.0)
 
 
 def test_each_response_has_the_current_version():
