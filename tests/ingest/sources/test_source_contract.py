@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 import trilith.ingest
-from trilith.api.iterable_events import _RenamedSource
+from trilith.api.iterable_events import _RenamedSource, _UnsharedSource
 from trilith.base.clock import SystemClock
 from trilith.ingest.log.writer import LogWriter
 from trilith.ingest.sources.datasets.synthetic import ClickStreamSpec, SyntheticClicks
@@ -50,6 +50,7 @@ WRAPPERS = {
     SourcePass: lambda source: SourcePass(source, 2),
     NegativeSampler: lambda source: NegativeSampler(source, DRAW),
     _RenamedSource: lambda source: _RenamedSource(source, "other"),
+    _UnsharedSource: _UnsharedSource,
     StageSource: lambda source: StageSource("live", source, TIME, UNTIL_US, UNTIL_US, None),
     StagedSource: lambda source: StagedSource(nothing(), source, TIME, until_us=lambda: UNTIL_US),
     ItemListSource: lambda source: ItemListSource(
@@ -177,7 +178,9 @@ def test_wrapper_forwards_every_method_with_the_names_of_its_source(wrapper, met
         offset = 30 - DRAW.pool if method == "retain_from" else 30
     if method == "skim" and wrapper in (NegativeSampler, ItemListSource):
         method = "read"  # they need all columns
-    if (wrapper, method) != (_RenamedSource, "partitions"):  # its one name is fixed
+    if (wrapper, method) == (_UnsharedSource, "removal_boards"):
+        assert result == ()
+    elif (wrapper, method) != (_RenamedSource, "partitions"):  # its one name is fixed
         getattr(inner, method).assert_any_call(*arguments_for(method, "p", offset))
 
 
