@@ -83,10 +83,14 @@ class Operator:
         self._schedule([self._promote, *self._random.choices(self._kinds(), k=others)], within_s)
 
     def schedule_removals(self, within_s: float) -> None:
-        """Schedule a withdrawal and a deletion, each followed by an operation that might undo it."""
+        """Schedule a withdrawal and a deletion, each followed by an operation that might undo it.
+
+        A second withdrawal ends the series, because a new coordinator writes the list only when it changes.
+        """
         removals = self._random.sample([self._withdraw, self._forget], k=2)
         pairs = ((removal, self._random.choice(self._kinds())) for removal in removals)
-        self._schedule([operation for pair in pairs for operation in pair], within_s)
+        operations = [operation for pair in pairs for operation in pair]
+        self._schedule([*operations, self._withdraw], within_s)
 
     def schedule_kill_and_scale(self, within_s: float) -> None:
         """Kill the only worker once it has unpublished layers, and add a second one. Random faults rarely do that."""
