@@ -42,7 +42,7 @@ def replica(run: int, state: dict[str, bool] | None) -> FoundReplica:
 
 
 def catching_up(examples: int) -> JobPoll:
-    return replace(TRAINING, progress=SimpleNamespace(examples=examples, history="half"))
+    return replace(TRAINING, progress=RunProgress(examples=examples, history="half"))
 
 
 @pytest.mark.parametrize(
