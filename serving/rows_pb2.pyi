@@ -29,6 +29,7 @@ class ReadRowsRequest(_message.Message):
     PARTS_FIELD_NUMBER: _builtins.int
     TABLES_FIELD_NUMBER: _builtins.int
     WITH_FOUND_FIELD_NUMBER: _builtins.int
+    SECRETS_FIELD_NUMBER: _builtins.int
     part: _builtins.int
     """The part (1 to parts) that the caller expects this server to hold, and the total number of parts."""
     parts: _builtins.int
@@ -36,6 +37,10 @@ class ReadRowsRequest(_message.Message):
     """Whether the response must also tell which IDs have a row."""
     @_builtins.property
     def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___WantedRows]: ...
+    @_builtins.property
+    def secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Secrets that only readers of the store know. A frozen server requires one that it knows too."""
+
     def __init__(
         self,
         *,
@@ -43,10 +48,11 @@ class ReadRowsRequest(_message.Message):
         parts: _builtins.int = ...,
         tables: _abc.Iterable[Global___WantedRows] | None = ...,
         with_found: _builtins.bool = ...,
+        secrets: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "parts", b"parts", "tables", b"tables", "with_found", b"with_found"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "parts", b"parts", "secrets", b"secrets", "tables", b"tables", "with_found", b"with_found"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -81,6 +87,11 @@ class ReadRowsResponse(_message.Message):
 
     VERSION_FIELD_NUMBER: _builtins.int
     TABLES_FIELD_NUMBER: _builtins.int
+    DENIED_FIELD_NUMBER: _builtins.int
+    denied: _builtins.bool
+    """Whether the server knows none of the request's secrets. The response then has only the version, which tells the
+    caller whether the two serve different checkpoints.
+    """
     @_builtins.property
     def version(self) -> Global___HeldVersion: ...
     @_builtins.property
@@ -92,10 +103,11 @@ class ReadRowsResponse(_message.Message):
         *,
         version: Global___HeldVersion | None = ...,
         tables: _abc.Iterable[Global___HeldRows] | None = ...,
+        denied: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["tables", b"tables", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied", "tables", b"tables", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from trilith.base.rpc.tokens import ClientToken
     from trilith.serving.client.service_client import InFlightCall
     from trilith.serving.sharded.part import Part
+    from trilith.serving.sharded.store_secret import StoreSecret
     from trilith.serving.sharded.version_rules import VersionRule
 
 _ROWS = Service(pb.DESCRIPTOR.services_by_name["Rows"], pb_grpc.RowsStub, MOST_BYTES)
@@ -33,6 +34,11 @@ HEDGE_AFTER_S = 0.1
 _RETRY = RetrySettings(rounds=2)
 # The size of the version cache. Every block brings a new version.
 _MOST_VERSIONS = 64
+
+_DENIED = (
+    "the part has read other checkpoint files than this server; if this lasts, start all servers "
+    "again on the same store"
+)
 
 
 class PartRows(NamedTuple):
@@ -52,6 +58,7 @@ class PartClient(ServiceClient):
         rule: VersionRule,
         *,
         token: ClientToken,
+        secret: StoreSecret | None = None,
         tls: Tls | None = None,
         clock: Clock | None = None,
         timeout_s: float = TIMEOUT_S,
@@ -59,10 +66,12 @@ class PartClient(ServiceClient):
         """Connect to the servers that hold one partition of the embeddings.
 
         rule: Decides which model versions are acceptable. Servers with other versions are skipped.
+        secret: The proof of access to the store, which frozen servers require.
         Raises ConfigError if there are no targets.
         """
         self.part = part
         self._rule = rule
+        self._secret = secret
         self._versions: dict[bytes, ModelVersion] = {}
         super().__init__(
             targets,
@@ -77,7 +86,11 @@ class PartClient(ServiceClient):
         """Start reading the given feature IDs (uint64[n] by table). Call finish_read() for the result."""
         tables = [pb.WantedRows(table=name, fids=ids.tobytes()) for name, ids in fids.items()]
         request = pb.ReadRowsRequest(
-            part=self.part.number, parts=self.part.of, tables=tables, with_found=with_found
+            part=self.part.number,
+            parts=self.part.of,
+            tables=tables,
+            with_found=with_found,
+            secrets=() if self._secret is None else self._secret.values,
         )
         return self._start_call("Read", request)
 
@@ -88,6 +101,10 @@ class PartClient(ServiceClient):
 
     def _validate_response(self, response: Any, server: Upstream) -> Any:
         why = self._rule.rejection_reason(self._decode_version(response.version))
+        if why is None and response.denied:
+            why = _DENIED
+            if self._secret is not None:
+                self._secret.refresh()  # the part may have started after the files were rewritten
         if why is not None:
             server.mark_unavailable()
             raise NoReplicaError(why, server.target)

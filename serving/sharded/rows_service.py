@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
     from trilith.serving.sharded.part import Part
+    from trilith.serving.sharded.store_secret import StoreSecret
 
 logger = logging.getLogger(__name__)
 
@@ -34,9 +35,10 @@ _HEAD_BYTES = 64 << 10
 class RowsService(pb_grpc.RowsServicer):
     """The thread-safe gRPC service that reads the rows a replica holds."""
 
-    def __init__(self, replica: Replica, part: Part) -> None:
+    def __init__(self, replica: Replica, part: Part, secret: StoreSecret | None) -> None:
         self._replica = replica
         self._part = part
+        self._secret = secret
         self._cached_version: tuple[ModelVersion | None, pb.HeldVersion] = None, pb.HeldVersion()
 
     def Read(  # noqa: N802  # gRPC calls this name
@@ -69,6 +71,10 @@ class RowsService(pb_grpc.RowsServicer):
         )
 
     def _read_requested_rows(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:
+        if self._secret is not None and not self._secret.admits(request.secrets):
+            version = self._encode_version(self._replica.version())
+            return pb.ReadRowsResponse(version=version, denied=True)
+
         fids: dict[str, U64] = {}
         for wanted in request.tables:
             if wanted.table in fids:
@@ -116,11 +122,16 @@ class RowsService(pb_grpc.RowsServicer):
 class RowsServer(ModelServer):
     """An in-process Rows server, healthy once its replica is ready. Start and stop it from one thread."""
 
-    def __init__(self, replica: Replica, part: Part, config: ServingConfig) -> None:
-        """Create the server. `config` sets its address, access and limits, up to max_ids IDs per request."""
+    def __init__(
+        self, replica: Replica, part: Part, config: ServingConfig, secret: StoreSecret | None = None
+    ) -> None:
+        """Create the server. `config` sets its address, access and limits, up to max_ids IDs per request.
+
+        secret: Callers must know it too. It may be None only if clients lack the tokens of `config`.
+        """
         super().__init__(config)
         self._replica = replica
-        self._service = RowsService(replica, part)
+        self._service = RowsService(replica, part, secret)
         self._server = GrpcServer(
             SERVICE,
             GrpcSettings(

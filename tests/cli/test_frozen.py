@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from typing import TYPE_CHECKING
 
+import grpc
 import pytest
 
 from tests.cluster.recipes import run
@@ -19,6 +20,7 @@ from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_job_config
 from trilith.ps.store.names import MANIFESTS
 from trilith.ps.store.records.lease_record import read_leases
+from trilith.serving import rows_pb2, rows_pb2_grpc
 from trilith.serving.client import PredictClient
 from trilith.serving.predict.query import QueryRules, read_query
 from trilith.serving.requests import row_wise_request
@@ -98,6 +100,14 @@ def test_embedding_shards_are_served_by_separate_processes(
     request = row_wise_request({"user_id": 1}, [{"item_id": 2}, {"item_id": 3}])
     query = read_query(request, QueryRules(whole.fields, 10), 0)
     assert found.probabilities.tolist() == whole.predict(query).probabilities.tolist()
+
+    # A caller that has not read the store gets no rows.
+    wanted = rows_pb2.WantedRows(table="default", fids=bytes(8))
+    with grpc.insecure_channel(at) as channel:
+        response = rows_pb2_grpc.RowsStub(channel).Read(
+            rows_pb2.ReadRowsRequest(part=1, parts=1, tables=[wanted]), timeout=60.0
+        )
+    assert (response.denied, len(response.tables)) == (True, 0)
 
 
 def test_embedding_shards_loaded_from_the_store_partition_the_rows(tmp_path: Path) -> None:

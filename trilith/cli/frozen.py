@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from trilith.serving.sharded.other_parts import OtherParts
     from trilith.serving.sharded.part import Part
     from trilith.serving.sharded.rows_service import RowsServer
+    from trilith.serving.sharded.store_secret import StoreSecret
     from trilith.serving.starting import AnyServer
 
 # The pause before the next attempt to load the model of a replaced store.
@@ -143,11 +144,12 @@ def _serve(plan: JobConfig, options: FrozenOptions, *, plain: bool, quiet: bool)
 
 @dataclass(frozen=True, slots=True)
 class _FrozenModel:
-    """A loaded checkpoint. `predictor` is None for a part, which serves only rows."""
+    """A loaded checkpoint. `predictor` is None for a part, which serves only rows, to callers with the `secret`."""
 
     epoch: int
     replica: Replica
     predictor: Predictor | None
+    secret: StoreSecret | None
     watch: ReplacementWatch
     resources: ExitStack
 
@@ -184,6 +186,7 @@ class _Loader:
         self.reporter.show_step("reading the model")
         checkpoint = open_checkpoint(plan, plan.store_url, self.version, notify, is_served=True)
         watch = ReplacementWatch(plan.store_url or "", checkpoint, clock, notify)
+        secret = None if buckets is None else self._read_secret(checkpoint)
         replica = checkpoint.read_replica(
             clock, shared=self.config.is_multiprocess, buckets=buckets
         )
@@ -192,11 +195,13 @@ class _Loader:
             withdrawals = resources.enter_context(_following_removals(checkpoint, replica, watch))
             predictor = None
             if self.part is None:
-                predictor = self._prepare_predictor(checkpoint, replica, withdrawals, resources)
+                predictor = self._prepare_predictor(
+                    checkpoint, replica, withdrawals, secret, resources
+                )
                 if predictor is None:
                     return None
             epoch = checkpoint.manifest.at.epoch
-            return _FrozenModel(epoch, replica, predictor, watch, resources.pop_all())
+            return _FrozenModel(epoch, replica, predictor, secret, watch, resources.pop_all())
 
     def load_successor(self, model: _FrozenModel) -> _FrozenModel | None:
         """Wait until the model is outdated (see ReplacementWatch), and load the store's new one. Return None if a signal comes first."""
@@ -239,7 +244,7 @@ class _Loader:
         server: AnyServer | RowsServer
         if model.predictor is None:
             assert self.part is not None  # noqa: S101  # only a part has no predictor
-            server = RowsServer(model.replica, self.part, config)
+            server = RowsServer(model.replica, self.part, config, model.secret)
             server.start()
             activity = f"holding part {self.part} of {name}, {model.replica.stats().rows:,} rows,"
         else:
@@ -261,11 +266,26 @@ class _Loader:
         )
         return server
 
+    def _read_secret(self, checkpoint: Checkpoint) -> StoreSecret:
+        """Return the secret that the servers of a split model share, and that their clients lack."""
+        from trilith.base.clock import SystemClock
+        from trilith.ps.store.lifecycle.choice import choose_checkpoint
+        from trilith.serving.sharded.store_secret import StoreSecret
+
+        location = checkpoint.location
+        return StoreSecret(
+            location,
+            checkpoint.manifest,
+            lambda: choose_checkpoint(location, self.version, lambda _: None, is_served=True),
+            SystemClock(),
+        )
+
     def _prepare_predictor(
         self,
         checkpoint: Checkpoint,
         replica: Replica,
         withdrawals: ServedWithdrawals,
+        secret: StoreSecret | None,
         resources: ExitStack,
     ) -> Predictor | None:
         """Return a warmed-up predictor, or None if a signal comes before the parts are reachable."""
@@ -274,7 +294,7 @@ class _Loader:
 
         other_parts = None
         if self.addresses:
-            other_parts = _connect_parts(replica, self.addresses, self.config)
+            other_parts = _connect_parts(replica, self.addresses, self.config, secret)
             resources.callback(other_parts.close)
         predictor = checkpoint.spec.predictor(replica, SystemClock(), other_parts)
         predictor.withdrawals = withdrawals
@@ -367,7 +387,10 @@ def _parse_addresses(argument: str) -> list[str]:
 
 
 def _connect_parts(
-    replica: Replica, addresses: Sequence[Sequence[str]], config: ServingConfig
+    replica: Replica,
+    addresses: Sequence[Sequence[str]],
+    config: ServingConfig,
+    secret: StoreSecret | None,
 ) -> OtherParts:
     """Connect a replica to the embedding servers, using the job's own token and TLS settings."""
     from trilith.base.rpc.certificates import internal_client_tls
@@ -383,7 +406,9 @@ def _connect_parts(
     return OtherParts(
         replica,
         [
-            PartClient(Part(number, len(addresses)), targets, rule, token=token, tls=tls)
+            PartClient(
+                Part(number, len(addresses)), targets, rule, token=token, secret=secret, tls=tls
+            )
             for number, targets in enumerate(addresses, start=1)
         ],
         rule,
