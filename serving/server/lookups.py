@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 import pyarrow as pa
 
+from trilith.model.deleted_ids import computed_slot_source
 from trilith.model.features.feature import ValueFeature
 from trilith.model.fids import column_fids, integer_fids, slot_prefix, text_identities
 from trilith.ps.deletions import is_among
@@ -72,7 +73,7 @@ class Lookups:
 
         self._features: dict[str, _ReadableFeature] = {}
         for feature in predictor.spec.fid_features:
-            if feature.name not in listed or self._unlisted_owners(feature.slot):
+            if feature.name not in listed or self._slot_leak(feature.slot):
                 continue
             stores = predictor.replica.store_factories.get(feature.table)
             if isinstance(feature, ValueFeature) and isinstance(stores, TableStores):
@@ -127,18 +128,23 @@ class Lookups:
         if name not in self._listed:
             listed = ", ".join(self._listed) or "none"
             why = f"lookups read only the features in the job's serve.lookup, which lists {listed}"
-        elif name in slots and (owners := self._unlisted_owners(slots[name])):
-            why = (
-                f"in model {model!r}, it shares the embeddings of {', '.join(owners)}, which the "
-                "job's serve.lookup does not list; name another model"
-            )
+        elif name in slots and (leak := self._slot_leak(slots[name])):
+            why = f"in model {model!r}, {leak}; name another model"
         else:
             why = f"model {model!r} has no embeddings of it; name a model that has"
         raise FeatureValueError(name, why)
 
-    def _unlisted_owners(self, slot: int) -> list[str]:
-        """Return the unlisted features that lookups in a slot would expose. Only another job's model can have any."""
-        return [name for name in self._predictor.spec.slot_owners(slot) if name not in self._listed]
+    def _slot_leak(self, slot: int) -> str | None:
+        """Describe the private rows that lookups in a slot would expose. Only another job's model can have any."""
+        spec = self._predictor.spec
+        if unlisted := [name for name in spec.slot_owners(slot) if name not in self._listed]:
+            return (
+                f"it shares the embeddings of {', '.join(unlisted)}, which the job's serve.lookup "
+                "does not list"
+            )
+        if source := computed_slot_source(spec, slot):
+            return f"it has IDs that are computed from those of {source}, which may be deleted"
+        return None
 
     def _identify(self, feature: _ReadableFeature, request: pb.LookupRequest) -> U64:
         """Return the feature IDs of a request's raw IDs, by the rules of training. Raises BadRequestError."""

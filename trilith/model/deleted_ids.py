@@ -104,6 +104,15 @@ def computed_id_sources(features: FeatureSpec) -> Iterator[tuple[str, str]]:
                     yield feature.name, source.name
 
 
+def computed_slot_source(features: FeatureSpec, slot: int) -> str | None:
+    """Return a categorical feature from whose IDs some IDs of a slot are computed, or None.
+
+    The rows of such a slot outlive a deletion, and only a caller that has the inputs can tell which to hide.
+    """
+    owners = features.slot_owners(slot)
+    return next((source for name, source in computed_id_sources(features) if name in owners), None)
+
+
 def ids_read_as_numbers(features: FeatureSpec) -> Iterator[tuple[Numeric, str]]:
     """Yield each numeric feature that reads the column of a categorical feature, with the latter's name."""
     names = {f.column: f.name for f in features.fid_features if isinstance(f, Categorical)}

@@ -202,3 +202,22 @@ def test_the_list_must_name_every_feature_that_it_exposes(tmp_path, other, liste
     else:
         with pytest.raises(trilith.JobFileError, match=f"return the embeddings of {exposed}"):
             resolve_plan(job)
+
+
+@pytest.mark.parametrize(("column", "is_rejected"), [("user_id", True), ("price", False)])
+def test_the_list_cannot_name_ids_that_are_computed_from_deletable_ones(
+    tmp_path, column, is_rejected
+):
+    features = [
+        {"name": "user", "kind": "categorical", "column": "user_id"},
+        {"name": "derived", "kind": "categorical"},
+    ]
+    computed = {"derived": {"function": "numpy:abs", "of": {column: "number"}}}
+    job = load_job(
+        write_job(tmp_path, features=features, computed=computed, serve={"lookup": ["derived"]})
+    )
+    if is_rejected:
+        with pytest.raises(trilith.JobFileError, match="computed from those of user"):
+            resolve_plan(job)
+    else:
+        resolve_plan(job)

@@ -29,6 +29,7 @@ from tests.serving.world import (
 from tests.web import Web
 from trilith.base.clock import ManualClock
 from trilith.base.rpc.tokens import TokenSource
+from trilith.model.columns.computed import ComputedColumn
 from trilith.model.columns.missing import MissingStrings
 from trilith.model.features import Categorical, FeatureSpec
 from trilith.model.fids import make_fid
@@ -221,6 +222,18 @@ def test_another_models_feature_cannot_expose_the_embeddings_of_an_unlisted_one(
         look_up(predictor, [7])
     assert not Lookups(predictor, ["item"], 10, CLOCK).describe()
     assert len(Lookups(predictor, ["item", "user"], 10, CLOCK).describe()) == 2
+
+
+def test_another_models_feature_cannot_expose_ids_that_are_computed_from_deleted_ones():
+    features = (
+        Categorical("user", "user_id", ITEM_SLOT + 1),
+        Categorical("item", "item_id", ITEM_SLOT),
+    )
+    computed = ComputedColumn("item_id", np.abs, {"user_id": "number"})
+    predictor = predictor_with(UPDATE, spec=FeatureSpec(features, computed=(computed,)))
+    with pytest.raises(FeatureValueError, match="computed from those of user"):
+        look_up(predictor, [7])
+    assert not Lookups(predictor, ["item"], 10, CLOCK).describe()
 
 
 def test_a_response_has_the_version_and_arrays_that_the_caller_may_change(clients):
