@@ -41,6 +41,7 @@ def connect_replicas(
 
     The result is like that of `connect()`, and has the features in `serve.lookup`. Its modules cannot be trained.
     They accept the training loop's checkpoints, but keep reading the latest rows. Several threads may use them.
+    They read the model that is live now, also after a promotion, because another model's rows do not fit your layers.
 
     Args:
         targets: host:port of one or more prediction servers.
@@ -62,7 +63,9 @@ class ReplicaTables(RemoteTables):
 
     def __init__(self, client: PredictClient) -> None:
         self._client = client
-        self._features_by_slot = list(client.get_model().lookup)
+        model = client.get_model()
+        self._model_name = model.name
+        self._features_by_slot = list(model.lookup)
         super().__init__(
             (
                 RemoteFeature(feature.name, slot, feature.table, feature.dim, self)
@@ -90,7 +93,8 @@ class ReplicaTables(RemoteTables):
             rows = np.flatnonzero(slots == slot)
             for part in np.split(rows, range(feature.max_ids, rows.size, feature.max_ids)):
                 names = [strings.get(fid) for fid in fids[part].tolist()]
-                response = self._client.lookup(feature.name, original_ids(fids[part], names))
+                ids = original_ids(fids[part], names)
+                response = self._client.lookup(feature.name, ids, model=self._model_name)
                 _check_dim(feature.name, response, dim)
                 weights[part] = response.embeddings
                 is_stored[part] = response.found
@@ -98,10 +102,10 @@ class ReplicaTables(RemoteTables):
 
 
 def _check_dim(feature: str, response: Embeddings, dim: int) -> None:
-    """Raise SpecError if the servers have switched to a model of another size, as after a promotion."""
+    """Raise SpecError if the model has another size, as after it was trained again under the same name."""
     if (served_dim := response.embeddings.shape[1]) != dim:
         raise SpecError(
-            f"the servers' live model is now {response.model!r}, in which the feature {feature!r} "
+            f"in the servers' model {response.model!r}, the feature {feature!r} now "
             f"has the dimension {served_dim} instead of {dim}; connect and create the module again"
         )
 
