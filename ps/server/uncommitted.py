@@ -41,16 +41,32 @@ class SealedBlock:
 
     merging: The changed rows by table, while later updates can still be merged into this one in place. `block` then has
         no rows, and finish() supplies them. It is empty for any other update.
+    finished_bytes: The memory of the `merging` that finish() has turned into `block`, or None. It exceeds the block's
+        size, because a removed ID keeps the space of a row.
     """
 
     block: Block
     rows: Mapping[str, int]
     merging: dict[str, ChangeSet] = field(default_factory=dict)
+    finished_bytes: int | None = None
 
     def finish(self) -> SealedBlock:
         """Return the update with all rows in its block. They share their memory with `merging`."""
+        if not self.merging:
+            return self
         tables = {name: changes.to_delta() for name, changes in self.merging.items()}
-        return SealedBlock(replace(self.block, tables=tables), self.rows) if tables else self
+        block = replace(self.block, tables=tables)
+        return SealedBlock(block, self.rows, finished_bytes=self.rows_bytes)
+
+    @property
+    def rows_bytes(self) -> int:
+        """The memory that the update's rows and removed IDs occupy."""
+        if self.finished_bytes is not None:
+            return self.finished_bytes
+        return table_bytes(self.block) + sum(
+            len(changes) * changed_row_bytes(changes.width, changes.state_width)
+            for changes in self.merging.values()
+        )
 
     @property
     def head(self) -> Block:
@@ -160,12 +176,7 @@ class UncommittedBlocks:
         """Return the memory of the updates' rows. It includes those of a save that is in flight or has failed."""
         with self._lock:
             entries = self._blocks.copy()
-        merging_bytes = sum(
-            len(changes) * changed_row_bytes(changes.width, changes.state_width)
-            for entry in entries
-            for changes in entry.merging.values()
-        )
-        return merging_bytes + sum(table_bytes(entry.block) for entry in entries)
+        return sum(entry.rows_bytes for entry in entries)
 
     def needs_merge(self) -> bool:
         """Return whether the unmerged model updates are numerous or large enough to need merging."""

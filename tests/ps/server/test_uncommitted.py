@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from unittest.mock import create_autospec
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -16,6 +18,7 @@ from trilith.ps.block.merge import ChangeSet, merge_blocks
 from trilith.ps.server.saving import has_no_data_changes
 from trilith.ps.server.uncommitted import SealedBlock, UncommittedBlocks
 from trilith.ps.shard.shard import Shard
+from trilith.ps.store.formats.rows import select_rows
 
 
 def blocks_of(seed: int, pushes: list[bool]) -> list[Block]:
@@ -133,6 +136,21 @@ def test_each_change_is_merged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert held.rows_bytes() == 0
     changed = sum(rows.fids.size for block in blocks for rows in block.tables.values())
     assert sum(call.args[1].fids.size for call in merge.call_args_list) == changed
+
+
+def test_a_failed_save_does_not_hide_the_memory_of_removed_rows() -> None:
+    blocks = blocks_of(1, [True] * 20)
+    evictions = {
+        name: replace(select_rows(rows, np.arange(0), np.arange(0)), removed=rows.fids)
+        for name, rows in blocks[0].tables.items()
+    }
+    blocks[1] = replace(blocks[1], tables=evictions)
+    held = merged_often(blocks)
+    size_bytes = held.rows_bytes()
+
+    _, [merged] = held.take(Cursor(0, 0), upto=12)
+    assert any(rows.removed.size for rows in merged.block.tables.values())
+    assert held.rows_bytes() == size_bytes
 
 
 @given(saved=st.integers(1, 21), seed=st.integers(0, 1 << 32))
