@@ -98,6 +98,21 @@ def training_equals_that_of_local_embeddings(store, tables):
 
 
 @scenario
+def all_ranks_accumulate_the_same_rows_in_the_same_order(store, tables):
+    module = Embedding(DIM, table=tables["sgd_tag"])
+    module.set_time(FIRST_S)
+    module.assign(range(10), torch.ones(10, DIM))
+    wrapper = DistributedDataParallel(module)
+
+    for ids in ([7, 2, 5], [9, 2]) if is_first() else ([5, 8, 1], [0, 7, 3]):
+        (wrapper(ids) * torch.tensor(ids)[:, None]).sum().backward()
+
+    grad = module.handle.grad
+    assert torch.equal(grad, from_first(lambda: grad))
+    assert sorted(grad[:, 0].tolist()) == [0, 0.5, 1.5, 2, 4, 4.5, 5, 7]
+
+
+@scenario
 def all_ranks_save_the_same_state(store, tables):
     loop = Loop(Model("sgd", tables)).wrap().train_until(2)
     mark = loop.wrapper.state_dict()["module.user.mark"]

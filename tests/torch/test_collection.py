@@ -409,11 +409,24 @@ def test_invalid_options_are_rejected(features, options, message):
         ({"a": [1], "b": Bags([[1]], weights=[1])}, "one list for each bag"),
         ({"a": Bags([1], weights=[2.0]), "b": [1]}, "'a' has weights; set its mode to sum"),
         (KeyedJagged(["a", "b"], [1], [1], is_variable=True), "variable stride"),
+        ({"a": torch.tensor([1])}, "lacks the feature 'b'"),
+        ({"a": torch.tensor([1]), "b": torch.tensor([1, 2])}, "'b' has 2 bags, but 'a' has 1"),
+        ({"a": torch.tensor([1]), "b": torch.tensor([True])}, "feature 'b': IDs must be integers"),
+        ({"a": torch.tensor([1]), "b": torch.tensor([1]).to_sparse()}, "'b': IDs must be a dense"),
     ],
 )
 def test_invalid_input_is_rejected(batch, message):
     with pytest.raises((TypeError, ValueError), match=message):
         numbered(mode={"a": "mean"})(batch)
+
+
+@pytest.mark.parametrize("ids", [[[1, 2, 1], [3, -4, 2**62]], [[], []]])
+def test_tensors_of_single_ids_equal_lists(ids):
+    collection = EmbeddingBagCollection({"a": 2, "b": 2})
+    a, b = torch.tensor(ids, dtype=torch.int64)
+    from_tensors = collection({"b": b, "other": None, "a": a})
+    from_lists = collection({"a": ids[0], "b": ids[1]})
+    assert torch.equal(from_tensors.values(), from_lists.values())
 
 
 def test_export_and_assign_check_their_arguments():

@@ -134,6 +134,7 @@ def test_sums_of_totals_match_a_dict_reference(width, sizes):
 
     for summed, keys, scale in [
         (hinted.add_gradient_totals(*totals), list(rows_by_key), 1),
+        (hinted.add_gradient_totals(*totals, scale=0.5), list(rows_by_key), 0.5),
         (hinted.merge_totals(totals, 0.5), sorted(rows_by_key), 0.5),
     ]:
         assert summed.keys.tolist() == keys

@@ -12,7 +12,7 @@ import torch
 from trilith.torch.ids import as_id_array
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Collection, Sequence
 
     import numpy.typing as npt
 
@@ -96,9 +96,11 @@ def join_bags(keys: U64, features: Sequence[FlatBags]) -> FlatBags:
 
 
 def read_features(
-    batch: Any, features: Iterable[str], *, include_last_offset: bool
+    batch: Any, features: Collection[str], *, include_last_offset: bool
 ) -> dict[str, FlatBags]:
     """Return the bags of some features, from a mapping or a KeyedJaggedTensor. Raises TypeError or ValueError."""
+    if type(batch) is dict and (stacked := _stack_single_ids(batch, features)):
+        return stacked
     if not isinstance(batch, Mapping) and isinstance(batch, KeyedJagged):
         batch = _split_by_key(batch)
     if not hasattr(batch, "keys"):
@@ -146,10 +148,36 @@ def bag_bounds(shape: tuple[int, ...], offsets: Any, *, include_last_offset: boo
     return bounds
 
 
+def _stack_single_ids(
+    batch: dict[str, Any], features: Collection[str]
+) -> dict[str, FlatBags] | None:
+    """Return the bags if each feature is an int64 tensor with one ID for each example, and otherwise None.
+
+    These tensors are converted together, which on a GPU also takes only one transfer.
+    """
+    tensors: list[Any] = [batch.get(feature) for feature in features]
+    if not all(map(_is_int64_vector, tensors)):
+        return None
+    try:
+        stacked = torch.stack(tensors)
+    except RuntimeError:  # their sizes or devices differ
+        return None
+
+    rows = stacked.numpy(force=True)
+    return {name: FlatBags(ids, None, None) for name, ids in zip(features, rows, strict=True)}
+
+
+def _is_int64_vector(value: object) -> bool:
+    if type(value) is not torch.Tensor:
+        return False
+    is_dense = value.layout is torch.strided and not value.is_nested
+    return is_dense and value.dtype is torch.int64 and value.ndim == 1
+
+
 def _read_bags(value: Any, include_last_offset: bool) -> FlatBags:
     if isinstance(value, FlatBags):
         return value
-    if isinstance(value, torch.Tensor) and value.ndim == 1:  # the usual case, which must be fast
+    if isinstance(value, torch.Tensor) and value.ndim == 1:  # a common case, which must be fast
         return FlatBags(as_id_array(value), None, None)
 
     bags = _as_bags(value)

@@ -93,7 +93,7 @@ class Ranks:
 
     def any_at_first(self, flag: bool) -> bool:
         """On the first rank, wait for all ranks and return whether any has set its flag. The others get False at once."""
-        sent = torch.tensor([flag], dtype=torch.uint8, device=self.device)
+        sent = self._to_device(bytearray([flag]))
         flags = [torch.empty_like(sent) for _ in range(self.group.size())] if self.is_first else []
         dist.gather(sent, flags or None, dist.get_global_rank(self.group, 0), self.group)
         return any(flags)
@@ -121,9 +121,9 @@ class Ranks:
         other_ranks = self.group.size() - 1
 
         padding = memoryview(bytes(size - sum(map(len, pieces))))
-        message = torch.from_numpy(np.frombuffer(bytearray().join([*pieces, padding]), np.uint8))
+        message = self._to_device(bytearray().join([*pieces, padding]))
         # The message moves to a GPU once, and is copied there for each rank.
-        sent = message.to(self.device).expand(other_ranks, size).contiguous().view(-1)
+        sent = message if other_ranks == 1 else message.repeat(other_ranks)
         received = torch.empty_like(sent)
         dist.all_to_all_single(received, sent, sizes, sizes, self.group)
         return received.numpy(force=True).reshape(other_ranks, size)
@@ -134,4 +134,9 @@ class Ranks:
             piece = torch.from_numpy(data[start : start + _PIECE_BYTES])
             on_device = piece.to(self.device)
             dist.broadcast(on_device, source, self.group)
-            piece.copy_(on_device)
+            if on_device is not piece:
+                piece.copy_(on_device)
+
+    def _to_device(self, data: bytearray) -> torch.Tensor:
+        """Return some bytes, at least one, as a tensor. On the CPU, it shares their memory."""
+        return torch.frombuffer(data, dtype=torch.uint8).to(self.device)

@@ -31,6 +31,7 @@ from trilith.torch.hinted import (
     sum_gradients,
 )
 from trilith.torch.stand_ins import valid_gradient, valid_total
+from trilith.torch.storage import Storage
 from trilith.torch.torch_private import as_plain_tensors, clear_grad, was_modified
 from trilith.torch.watched import LocalGradient, WatchedGradient, has_other_ranks
 
@@ -233,8 +234,10 @@ class Accumulator:
         shared = self._shared if self._has_local_gradient else self._total
         total = mean if shared is None else add_gradient_totals(shared, mean)
         # _align_gradient_rows() depends on the expired rows that are not yet freed, which may differ between ranks.
-        # Another order would round the gradient's norm differently, so the rows are always sorted.
-        self._set_total(_sort_by_key(total), device)
+        # Another order would round the gradient's norm differently, so a local table's rows are always sorted.
+        if isinstance(self.storage, Storage):
+            total = _sort_by_key(total)
+        self._set_total(total, device)
         self._strings.update(strings)
         self._has_local_gradient = False
         self._shared = None

@@ -125,14 +125,17 @@ def sum_gradients(parts: Sequence[tuple[U64, I64, F32]]) -> GradientTotal:
     )
 
 
-def add_gradient_totals(*totals: GradientTotal) -> GradientTotal:
-    """Return the sum of some totals, with its keys in order of first occurrence. A total may repeat a key."""
+def add_gradient_totals(*totals: GradientTotal, scale: float = 1.0) -> GradientTotal:
+    """Return the sum of some totals, with its keys in order of first occurrence. A total may repeat a key.
+
+    scale: A factor for the gradients.
+    """
     keys, places = deduplicate(np.concatenate([total.keys for total in totals]))
-    return _add_at_places(totals, keys, places, scale=1.0)
+    return _add_at_places(totals, keys, places, scale)
 
 
 def merge_totals(totals: Sequence[GradientTotal], scale: float) -> GradientTotal:
-    """Return the sum of some totals like add_gradient_totals(), but sorted by key and with scaled gradients."""
+    """Return the sum of some totals like add_gradient_totals(), but sorted by key."""
     keys, places = deduplicate(np.concatenate([total.keys for total in totals]))
 
     order = np.argsort(keys)

@@ -77,8 +77,10 @@ def average_gradients(tables: Tables, ranks: Ranks) -> None:
         if not gradients:
             continue
         strings = {key: text for gradient in gradients for key, text in gradient.strings.items()}
-        mean = _mean(reports, [rows[index] for rows in rows_by_rank])
-        handle.table_gradient.storage.preview(_latest_time(reports))
+        storage = handle.table_gradient.storage
+        is_local = isinstance(storage, Storage)
+        mean = _mean(reports, [rows[index] for rows in rows_by_rank], sort=is_local)
+        storage.preview(_latest_time(reports))
         handle.table_gradient.replace_local_gradient(mean, strings, handle.device)
 
 
@@ -129,10 +131,13 @@ def _rows_at_step(accumulator: Accumulator, report: _Report) -> Bool | None:
     return storage.has_rows(report.gradient.keys, version)
 
 
-def _mean(reports: Sequence[_Report], rows: Sequence[Bool | None]) -> hinted.GradientTotal:
+def _mean(
+    reports: Sequence[_Report], rows: Sequence[Bool | None], *, sort: bool
+) -> hinted.GradientTotal:
     """Average the gradients, and sum the occurrences. Every rank adds in the same order, so all get the same bits.
 
     rows: The result of _rows_at_step() on each rank.
+    sort: Whether to sort the keys while they are merged, which is cheaper than sorting the result.
     """
     totals = []
     for report, has_row in zip(reports, rows, strict=True):
@@ -142,7 +147,11 @@ def _mean(reports: Sequence[_Report], rows: Sequence[Bool | None]) -> hinted.Gra
         # A key can be in another row on each rank, so these hints only show whether it has one.
         total = hinted.GradientTotal(keys, had_row.astype(np.int64) - 1, grads, counts)
         totals.append(total if has_row is None else match_rows(total, has_row))
-    return hinted.merge_totals(totals, 1 / len(reports))
+
+    scale = 1 / len(reports)
+    if sort:
+        return hinted.merge_totals(totals, scale)
+    return hinted.add_gradient_totals(*totals, scale=scale)
 
 
 def _check_same_options(tables: Tables, ranks: Ranks) -> None:
