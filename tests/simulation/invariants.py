@@ -12,6 +12,7 @@ import pytest
 from tests.ps.net.frames import decoded
 from tests.simulation.clients import CoordinatorClient, ShardClient
 from tests.simulation.layers import LayerChecker
+from tests.simulation.left_out import LeftOut
 from tests.simulation.removals import Removals
 from tests.simulation.served import ServedChecker
 from tests.simulation.stream import counts_in, expected_counts, record_count, specs_for
@@ -41,6 +42,7 @@ from trilith.ps.store.manifest import decode_manifest
 from trilith.ps.store.names import DELETIONS, MANIFESTS, RETIRED, WITHDRAWALS
 from trilith.ps.store.reading.restore import restore_shards
 from trilith.ps.store.records.retired import load_retired_offsets
+from trilith.ps.store.removals.skips import SkipHistory
 from trilith.serving import replica_process
 from trilith.serving.replica.freshness import ShardVersion
 from trilith.serving.replica.replica import Replica
@@ -95,6 +97,7 @@ class Checker:
         self._needed: set[str] = set()
         self.counts: dict[Cursor, dict[int, int]] = {}
         self.skips: list[Skips] = [{}]
+        self.left_out = LeftOut()
         self.served = ServedChecker(cluster, self)
         self.layers = LayerChecker(cluster.scheduler, self)
         self.removals = Removals(cluster)
@@ -132,12 +135,13 @@ class Checker:
             if manifest is self.newest:
                 self.removals.check_new_chain(chain, found)
             positions = self.expanded(chain.positions)
-            expected = expected_counts(positions, manifest.skips, chain.shard, shards)
-            if not self.matches(found, expected) or shard.positions() != dict(chain.positions):
+            expected = self.possible_counts(positions, manifest.skips, chain.shard, shards)
+            has_right_counts = any(self.matches(found, counts) for counts in expected)
+            if not has_right_counts or shard.positions() != dict(chain.positions):
                 self._scheduler.fail(
                     ONCE,
                     f"shard {chain.shard} of checkpoint {manifest.at} at {chain.positions}, skipping "
-                    f"{manifest.skips}, counts {sum(found.values())} instead of {sum(expected.values())}",
+                    f"{manifest.skips}, counts {sum(found.values())} instead of {sum(expected[0].values())}",
                 )
 
     def check_retained(self) -> None:
@@ -160,10 +164,24 @@ class Checker:
         ):
             self._scheduler.fail(FINISHED, f"the shards are at {reached} of {stream.lengths}")
 
-    def true_example_counts(self, positions: Positions, skips: Skips) -> range:
+    def possible_counts(
+        self, positions: Positions, skips: Skips, shard: int = 0, shards: int = 1
+    ) -> list[dict[int, int]]:
+        """Return a shard's counts before these positions. Only a lifted range of event times makes several possible."""
+        return [
+            expected_counts(positions, left_out, shard, shards)
+            for left_out in self.left_out.alternatives(skips)
+        ]
+
+    def true_example_counts(self, positions: Positions, skips: Skips) -> set[int]:
         """Return the number of examples before these positions. A deletion makes several numbers possible."""
-        expected = expected_counts(self.expanded(positions), skips)
-        return range(record_count(self.removals.certain(expected)), record_count(expected) + 1)
+        return {
+            count
+            for counts in self.possible_counts(self.expanded(positions), skips)
+            for count in range(
+                record_count(self.removals.certain(counts)), record_count(counts) + 1
+            )
+        }
 
     def check_final_count(self, reported: int, manifest: Manifest) -> None:
         """Check the count of examples that a stopped job reports, and the one in its last checkpoint."""
@@ -175,7 +193,7 @@ class Checker:
 
     def replicas_serve_all(self, skips: Skips) -> bool:
         """Return whether every replica serves the counts of the whole stream."""
-        return self.served.have_converged(skips)
+        return any(map(self.served.have_converged, self.left_out.alternatives(skips)))
 
     def matches(self, found: Mapping[int, float], expected: Mapping[int, int]) -> bool:
         """Return whether counts are right. A shard at its memory limit may have dropped some."""
@@ -348,6 +366,7 @@ def checked(cluster: Cluster) -> Iterator[Checker]:
         _observe(patch, Shard, "apply", checker.layers.on_standby_update)
         _observe(patch, Replica, "_publish", checker.layers.on_publish)
         for owner, name, after in (
+            (SkipHistory, "ranges_after", checker.left_out.on_resume),
             (ShardVersion, "from_block", served.on_version),
             (concurrent_shard, "make_closing_block", served.on_live_base),
             (Replica, "_publish", served.on_publish),

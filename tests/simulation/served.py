@@ -116,8 +116,9 @@ class ServedChecker:
             positions = checker.expanded(self._positions[version])
             found = counts_for_shard(served, version.shard, count)
             expected = (
-                expected_counts(positions, skips, version.shard, count)
+                counts
                 for skips in reversed(checker.skips)
+                for counts in checker.possible_counts(positions, skips, version.shard, count)
             )
             if not any(checker.matches(found, counts) for counts in expected):
                 self._scheduler.fail(

@@ -232,14 +232,25 @@ def expected_counts(
 ) -> dict[int, int]:
     """Return how often each fid of a shard occurs up to these positions, outside the skipped ranges."""
     counts: Counter[int] = Counter()
-    # The offsets of the records whose event times are skipped.
-    by_time = [(first / 1e6 - 1, last / 1e6 - 1) for first, last in skips.get(EVENT_TIME, ())]
+    by_time = offsets_of_times(skips)
     for partition, end in positions.items():
         ranges = [*skips.get(partition, ()), *by_time]
         for offset in range(0 if partition.startswith(_COMPACTED) else end):
             if not any(first <= offset < last for first, last in ranges):
                 counts.update(_fids(partition, offset))
     return counts_for_shard(counts, shard, shards)
+
+
+def offsets_of_times(skips: Skips) -> tuple[tuple[int, int], ...]:
+    """Return the offsets, in any partition, of the records whose event times are skipped."""
+
+    def first_offset_from(time_us: int) -> int:
+        return -(-time_us // 1_000_000) - 1
+
+    return tuple(
+        (first_offset_from(begin_us), first_offset_from(end_us))
+        for begin_us, end_us in skips.get(EVENT_TIME, ())
+    )
 
 
 def record_count(counts: Mapping[int, float]) -> int:
