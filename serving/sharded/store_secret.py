@@ -71,10 +71,14 @@ class StoreSecret:
 
 def _derive_secret(location: Location, manifest: Manifest) -> bytes:
     """Hash the checksums of a checkpoint's files. Only somebody who has all of its rows can compute them."""
-    digest = hashlib.sha256(str(manifest.created_us).encode())
-    for name in manifest_file_names(manifest):
+    names = manifest_file_names(manifest)
+    tails = []
+    for name in names:
         with suppress(FileMissingError):  # the rows may be restored from other files
             size_bytes = location.size(name)
             tail_bytes = min(size_bytes, _TAIL_BYTES)
-            digest.update(location.read_range(name, size_bytes - tail_bytes, tail_bytes))
-    return digest.digest()
+            tails.append(location.read_range(name, size_bytes - tail_bytes, tail_bytes))
+
+    if names and not tails:  # a client could guess the creation time
+        raise FileMissingError(location.url, names[0])
+    return hashlib.sha256(b"".join([str(manifest.created_us).encode(), *tails])).digest()

@@ -13,11 +13,13 @@ import pytest
 import trilith
 from tests.e2e.jobs import write_job
 from trilith.base.clock import ManualClock, SystemClock
+from trilith.base.errors import FileMissingError
 from trilith.base.rpc.tokens import ClientToken, TokenSource
 from trilith.cluster.admin.offline.store import OfflineStore
 from trilith.job import load_job
 from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_job_config
+from trilith.ps.store.inventory import manifest_file_names
 from trilith.serving.config import ServingConfig
 from trilith.serving.errors import NoReplicaError
 from trilith.serving.sharded.part import Part
@@ -102,6 +104,18 @@ def test_a_caller_recovers_if_a_part_has_started_after_an_erasure(job, store, re
     with pytest.raises(NoReplicaError, match="other checkpoint files"):
         read_rows(later, earlier)
     assert read_rows(later, earlier)
+
+
+def test_a_checkpoint_without_its_files_gives_no_secret(store, tmp_path):
+    manifest = store.manifest(None)
+    secret = StoreSecret(store.location, manifest, lambda: manifest, ManualClock())
+    for name in manifest_file_names(manifest):
+        (tmp_path / "store" / name).unlink()
+
+    secret.refresh()
+    assert len(secret.values) == 1
+    with pytest.raises(FileMissingError):
+        StoreSecret(store.location, manifest, lambda: manifest, ManualClock())
 
 
 def test_wrong_secrets_rarely_cause_a_read_of_the_store(store):
