@@ -18,13 +18,13 @@ from trilith.job.recipe.definition import model_definition
 from trilith.job.recipe.delay import with_delay
 from trilith.job.recipe.examples import (
     build_feature_spec,
-    check_lookup_features,
     features_with_stored_names,
     resolve_availability,
     resolve_event_time,
     resolve_explode,
 )
 from trilith.job.recipe.feature_slots import assign_slots
+from trilith.job.recipe.lookup import check_lookup_features
 from trilith.job.recipe.negatives import resolve_negative_sampling
 from trilith.job.recipe.objective import with_objectives
 from trilith.job.recipe.recommender import (

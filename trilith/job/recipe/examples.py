@@ -16,7 +16,6 @@ from trilith.job.tasks.labels import model_heads
 from trilith.model.assembly.catalog_updates import UpdateRule
 from trilith.model.assembly.event_time import EventTimeSpec, OffsetClock
 from trilith.model.columns.computed import ComputedColumn, import_function
-from trilith.model.deleted_ids import computed_slot_source
 from trilith.model.features import FeatureSpec, IdSequence, ValueFeature
 from trilith.model.features.numeric import STANDARDIZED, Numeric
 from trilith.model.features.vector import EncodedText
@@ -178,35 +177,6 @@ def _check_drawn_columns(job: LoadedJob, spec: FeatureSpec) -> None:
         if any(is_drawn) and not all(is_drawn):
             problem = f"{' and '.join(columns)} are parallel lists; draw all of them or none"
             job.reject(("negatives", "draw", "columns"), problem)
-
-
-def check_lookup_features(job: LoadedJob, spec: FeatureSpec) -> None:
-    """Reject a serve.lookup that names a feature without raw IDs, or that would expose unlisted or deleted IDs."""
-    listed = job.settings.serve.lookup
-    slots = {f.name: f.slot for f in spec.fid_features if isinstance(f, ValueFeature)}
-    for name in listed:
-        if name not in slots:
-            allowed = sorted(slots)
-            job.reject(
-                ("serve", "lookup"),
-                f"found {name}, which is not a categorical, multi-valued or sequence "
-                f"feature{did_you_mean(name, allowed)}; allowed: {', '.join(allowed) or 'none'}",
-            )
-
-        for owner in spec.slot_owners(slots[name]):
-            if owner not in listed:
-                job.reject(
-                    ("serve", "lookup"),
-                    f"found {name}, whose lookups would also return the embeddings of {owner}, "
-                    f"because both have slot {slots[name]}; list both, or give each its own slot",
-                )
-
-        if source := computed_slot_source(spec, slots[name]):
-            job.reject(
-                ("serve", "lookup"),
-                f"found {name}, which has IDs that are computed from those of {source}, so lookups "
-                f"could not hide them after a deletion; remove it, or put the column into the data",
-            )
 
 
 def _item_feature_name(job: LoadedJob, features: Collection[Feature]) -> str | None:
