@@ -159,6 +159,7 @@ class JobStatus(_message.Message):
     CODE_HASH_FIELD_NUMBER: _builtins.int
     BALANCES_FIELD_NUMBER: _builtins.int
     STEPS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     job: _builtins.str
     model: _builtins.str
     version: _builtins.str
@@ -220,6 +221,10 @@ class JobStatus(_message.Message):
     def balances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Balance]:
         """The records that the joiners have accepted and that training has read, by kind."""
 
+    @_builtins.property
+    def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelMetrics]:
+        """The metrics of each label and slice, in the order of the job's labels."""
+
     def __init__(
         self,
         *,
@@ -252,10 +257,11 @@ class JobStatus(_message.Message):
         code_hash: _builtins.str = ...,
         balances: _abc.Iterable[Global___Balance] | None = ...,
         steps: _builtins.int | None = ...,
+        labels: _abc.Iterable[Global___LabelMetrics] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_steps", b"_steps", "guard", b"guard", "steps", b"steps", "store", b"store"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_steps", b"_steps", "active_workers", b"active_workers", "balances", b"balances", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "steps", b"steps", "store", b"store", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_steps", b"_steps", "active_workers", b"active_workers", "balances", b"balances", "code_hash", b"code_hash", "epoch", b"epoch", "event_ts_us", b"event_ts_us", "examples", b"examples", "examples_per_s", b"examples_per_s", "generation", b"generation", "guard", b"guard", "host", b"host", "idle_workers_reason", b"idle_workers_reason", "job", b"job", "labels", b"labels", "metrics", b"metrics", "model", b"model", "models", b"models", "now_us", b"now_us", "operations", b"operations", "paused", b"paused", "pid", b"pid", "problems", b"problems", "quarantined", b"quarantined", "replicas", b"replicas", "shards", b"shards", "skips", b"skips", "started_us", b"started_us", "state", b"state", "steps", b"steps", "store", b"store", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__steps: _TypeAlias = _typing.Literal["steps"]  # noqa: Y015
     _WhichOneofArgType__steps: _TypeAlias = _typing.Literal["_steps", b"_steps"]  # noqa: Y015
@@ -634,11 +640,13 @@ class ReplicaStatus(_message.Message):
     ready: _builtins.bool
     rows: _builtins.int
     staleness_p50_s: _builtins.float
-    """The recent delay from reading an example to serving a model that was trained on it."""
+    """Percentiles of the staleness (age_s) just before recent model updates."""
     staleness_p99_s: _builtins.float
     last_error: _builtins.str
     age_s: _builtins.float
-    """The age of the served model version. Absent until the replica is ready."""
+    """The staleness: the time since training last updated the served weights, or confirmed that no
+    examples were waiting. Absent until the replica is ready.
+    """
     newest_event_ts_us: _builtins.int
     """The time of the newest event that the served model was trained on. Absent until the replica is ready."""
     serving_pid: _builtins.int
@@ -765,6 +773,196 @@ class StoreStatus(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_error) -> _WhichOneofReturnType__last_error | None: ...
 
 Global___StoreStatus: _TypeAlias = StoreStatus  # noqa: Y015
+
+@_typing.final
+class LabelMetrics(_message.Message):
+    """The metrics of one label. A period in which the label has no example is absent."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LABEL_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    SLICES_FIELD_NUMBER: _builtins.int
+    label: _builtins.str
+    @_builtins.property
+    def recent(self) -> Global___PeriodMetrics:
+        """The newest metrics window, which is still open, and the window directly before it."""
+
+    @_builtins.property
+    def earlier(self) -> Global___PeriodMetrics:
+        """The windows with examples before the recent period."""
+
+    @_builtins.property
+    def window(self) -> Global___PeriodMetrics:
+        """The latest closed window, however long ago it ended."""
+
+    @_builtins.property
+    def total(self) -> Global___PeriodMetrics: ...
+    @_builtins.property
+    def slices(self) -> _containers.RepeatedCompositeFieldContainer[Global___SliceMetrics]: ...
+    def __init__(
+        self,
+        *,
+        label: _builtins.str = ...,
+        recent: Global___PeriodMetrics | None = ...,
+        earlier: Global___PeriodMetrics | None = ...,
+        window: Global___PeriodMetrics | None = ...,
+        total: Global___PeriodMetrics | None = ...,
+        slices: _abc.Iterable[Global___SliceMetrics] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["earlier", b"earlier", "recent", b"recent", "total", b"total", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["earlier", b"earlier", "label", b"label", "recent", b"recent", "slices", b"slices", "total", b"total", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LabelMetrics: _TypeAlias = LabelMetrics  # noqa: Y015
+
+@_typing.final
+class SliceMetrics(_message.Message):
+    """One label's metrics for the examples that have a value in a column of `train.metrics.group_by`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COLUMN_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
+    EARLIER_FIELD_NUMBER: _builtins.int
+    column: _builtins.str
+    value: _builtins.str
+    """It may hold any character. The rare values share the slice "(other)"."""
+    @_builtins.property
+    def recent(self) -> Global___PeriodMetrics: ...
+    @_builtins.property
+    def earlier(self) -> Global___PeriodMetrics: ...
+    def __init__(
+        self,
+        *,
+        column: _builtins.str = ...,
+        value: _builtins.str = ...,
+        recent: Global___PeriodMetrics | None = ...,
+        earlier: Global___PeriodMetrics | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["earlier", b"earlier", "recent", b"recent"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["column", b"column", "earlier", b"earlier", "recent", b"recent", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SliceMetrics: _TypeAlias = SliceMetrics  # noqa: Y015
+
+@_typing.final
+class PeriodMetrics(_message.Message):
+    """Progressive validation of the examples with begin_us <= event time < end_us. The whole run has neither time."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BEGIN_US_FIELD_NUMBER: _builtins.int
+    END_US_FIELD_NUMBER: _builtins.int
+    EXAMPLES_FIELD_NUMBER: _builtins.int
+    POSITIVES_FIELD_NUMBER: _builtins.int
+    MEAN_LABEL_FIELD_NUMBER: _builtins.int
+    MEAN_PREDICTION_FIELD_NUMBER: _builtins.int
+    CALIBRATION_FIELD_NUMBER: _builtins.int
+    RELATIVE_LOSS_FIELD_NUMBER: _builtins.int
+    LOG_LOSS_FIELD_NUMBER: _builtins.int
+    AUC_FIELD_NUMBER: _builtins.int
+    AUC_ERROR_FIELD_NUMBER: _builtins.int
+    RMSE_FIELD_NUMBER: _builtins.int
+    USER_AUC_FIELD_NUMBER: _builtins.int
+    USER_AUC_ERROR_FIELD_NUMBER: _builtins.int
+    begin_us: _builtins.int
+    end_us: _builtins.int
+    examples: _builtins.int
+    positives: _builtins.int
+    mean_label: _builtins.float
+    mean_prediction: _builtins.float
+    calibration: _builtins.float
+    relative_loss: _builtins.float
+    """The log loss or squared error, divided by that of always predicting the mean label."""
+    log_loss: _builtins.float
+    auc: _builtins.float
+    """The AUC, and a bound on its error."""
+    auc_error: _builtins.float
+    rmse: _builtins.float
+    user_auc: _builtins.float
+    """The AUC within each user, and its standard error."""
+    user_auc_error: _builtins.float
+    def __init__(
+        self,
+        *,
+        begin_us: _builtins.int | None = ...,
+        end_us: _builtins.int | None = ...,
+        examples: _builtins.int = ...,
+        positives: _builtins.int = ...,
+        mean_label: _builtins.float | None = ...,
+        mean_prediction: _builtins.float | None = ...,
+        calibration: _builtins.float | None = ...,
+        relative_loss: _builtins.float | None = ...,
+        log_loss: _builtins.float | None = ...,
+        auc: _builtins.float | None = ...,
+        auc_error: _builtins.float | None = ...,
+        rmse: _builtins.float | None = ...,
+        user_auc: _builtins.float | None = ...,
+        user_auc_error: _builtins.float | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_auc_error", b"_auc_error", "_begin_us", b"_begin_us", "_calibration", b"_calibration", "_end_us", b"_end_us", "_log_loss", b"_log_loss", "_mean_label", b"_mean_label", "_mean_prediction", b"_mean_prediction", "_relative_loss", b"_relative_loss", "_rmse", b"_rmse", "_user_auc", b"_user_auc", "_user_auc_error", b"_user_auc_error", "auc", b"auc", "auc_error", b"auc_error", "begin_us", b"begin_us", "calibration", b"calibration", "end_us", b"end_us", "log_loss", b"log_loss", "mean_label", b"mean_label", "mean_prediction", b"mean_prediction", "relative_loss", b"relative_loss", "rmse", b"rmse", "user_auc", b"user_auc", "user_auc_error", b"user_auc_error"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_auc_error", b"_auc_error", "_begin_us", b"_begin_us", "_calibration", b"_calibration", "_end_us", b"_end_us", "_log_loss", b"_log_loss", "_mean_label", b"_mean_label", "_mean_prediction", b"_mean_prediction", "_relative_loss", b"_relative_loss", "_rmse", b"_rmse", "_user_auc", b"_user_auc", "_user_auc_error", b"_user_auc_error", "auc", b"auc", "auc_error", b"auc_error", "begin_us", b"begin_us", "calibration", b"calibration", "end_us", b"end_us", "examples", b"examples", "log_loss", b"log_loss", "mean_label", b"mean_label", "mean_prediction", b"mean_prediction", "positives", b"positives", "relative_loss", b"relative_loss", "rmse", b"rmse", "user_auc", b"user_auc", "user_auc_error", b"user_auc_error"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__auc: _TypeAlias = _typing.Literal["auc"]  # noqa: Y015
+    _WhichOneofArgType__auc: _TypeAlias = _typing.Literal["_auc", b"_auc"]  # noqa: Y015
+    _WhichOneofReturnType__auc_error: _TypeAlias = _typing.Literal["auc_error"]  # noqa: Y015
+    _WhichOneofArgType__auc_error: _TypeAlias = _typing.Literal["_auc_error", b"_auc_error"]  # noqa: Y015
+    _WhichOneofReturnType__begin_us: _TypeAlias = _typing.Literal["begin_us"]  # noqa: Y015
+    _WhichOneofArgType__begin_us: _TypeAlias = _typing.Literal["_begin_us", b"_begin_us"]  # noqa: Y015
+    _WhichOneofReturnType__calibration: _TypeAlias = _typing.Literal["calibration"]  # noqa: Y015
+    _WhichOneofArgType__calibration: _TypeAlias = _typing.Literal["_calibration", b"_calibration"]  # noqa: Y015
+    _WhichOneofReturnType__end_us: _TypeAlias = _typing.Literal["end_us"]  # noqa: Y015
+    _WhichOneofArgType__end_us: _TypeAlias = _typing.Literal["_end_us", b"_end_us"]  # noqa: Y015
+    _WhichOneofReturnType__log_loss: _TypeAlias = _typing.Literal["log_loss"]  # noqa: Y015
+    _WhichOneofArgType__log_loss: _TypeAlias = _typing.Literal["_log_loss", b"_log_loss"]  # noqa: Y015
+    _WhichOneofReturnType__mean_label: _TypeAlias = _typing.Literal["mean_label"]  # noqa: Y015
+    _WhichOneofArgType__mean_label: _TypeAlias = _typing.Literal["_mean_label", b"_mean_label"]  # noqa: Y015
+    _WhichOneofReturnType__mean_prediction: _TypeAlias = _typing.Literal["mean_prediction"]  # noqa: Y015
+    _WhichOneofArgType__mean_prediction: _TypeAlias = _typing.Literal["_mean_prediction", b"_mean_prediction"]  # noqa: Y015
+    _WhichOneofReturnType__relative_loss: _TypeAlias = _typing.Literal["relative_loss"]  # noqa: Y015
+    _WhichOneofArgType__relative_loss: _TypeAlias = _typing.Literal["_relative_loss", b"_relative_loss"]  # noqa: Y015
+    _WhichOneofReturnType__rmse: _TypeAlias = _typing.Literal["rmse"]  # noqa: Y015
+    _WhichOneofArgType__rmse: _TypeAlias = _typing.Literal["_rmse", b"_rmse"]  # noqa: Y015
+    _WhichOneofReturnType__user_auc: _TypeAlias = _typing.Literal["user_auc"]  # noqa: Y015
+    _WhichOneofArgType__user_auc: _TypeAlias = _typing.Literal["_user_auc", b"_user_auc"]  # noqa: Y015
+    _WhichOneofReturnType__user_auc_error: _TypeAlias = _typing.Literal["user_auc_error"]  # noqa: Y015
+    _WhichOneofArgType__user_auc_error: _TypeAlias = _typing.Literal["_user_auc_error", b"_user_auc_error"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__auc) -> _WhichOneofReturnType__auc | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__auc_error) -> _WhichOneofReturnType__auc_error | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__begin_us) -> _WhichOneofReturnType__begin_us | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__calibration) -> _WhichOneofReturnType__calibration | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end_us) -> _WhichOneofReturnType__end_us | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__log_loss) -> _WhichOneofReturnType__log_loss | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mean_label) -> _WhichOneofReturnType__mean_label | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mean_prediction) -> _WhichOneofReturnType__mean_prediction | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__relative_loss) -> _WhichOneofReturnType__relative_loss | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__rmse) -> _WhichOneofReturnType__rmse | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__user_auc) -> _WhichOneofReturnType__user_auc | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__user_auc_error) -> _WhichOneofReturnType__user_auc_error | None: ...
+
+Global___PeriodMetrics: _TypeAlias = PeriodMetrics  # noqa: Y015
 
 @_typing.final
 class ListTablesRequest(_message.Message):
@@ -2070,6 +2268,7 @@ class ServedModel(_message.Message):
     TRAINER_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     PENDING_REQUESTS_FIELD_NUMBER: _builtins.int
+    LABELS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     label: _builtins.str
     """"live", or "candidate" for a challenger."""
@@ -2097,6 +2296,10 @@ class ServedModel(_message.Message):
     def value(self) -> Global___ModelValue:
         """Absent unless the model has shared the traffic of a closed loop with the live model, and label windows have ended."""
 
+    @_builtins.property
+    def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelMetrics]:
+        """Each label and slice in the latest windows that the model shares with the live model, as `recent`."""
+
     def __init__(
         self,
         *,
@@ -2113,10 +2316,11 @@ class ServedModel(_message.Message):
         trainer: Global___Trainer | None = ...,
         value: Global___ModelValue | None = ...,
         pending_requests: _builtins.int | None = ...,
+        labels: _abc.Iterable[Global___LabelMetrics] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "behind_s", b"behind_s", "fault", b"fault", "pending_requests", b"pending_requests", "score", b"score", "trainer", b"trainer", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "name", b"name", "pending_requests", b"pending_requests", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age_s", b"_age_s", "_behind_s", b"_behind_s", "_fault", b"_fault", "_pending_requests", b"_pending_requests", "age_s", b"age_s", "answers", b"answers", "behind_s", b"behind_s", "fault", b"fault", "label", b"label", "labels", b"labels", "name", b"name", "pending_requests", b"pending_requests", "ready", b"ready", "replicas", b"replicas", "score", b"score", "share", b"share", "trainer", b"trainer", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__age_s: _TypeAlias = _typing.Literal["age_s"]  # noqa: Y015
     _WhichOneofArgType__age_s: _TypeAlias = _typing.Literal["_age_s", b"_age_s"]  # noqa: Y015

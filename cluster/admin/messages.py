@@ -49,6 +49,7 @@ from trilith.ps.status import (
     StoreStatus,
     TableStatus,
 )
+from trilith.worker.metrics.label_metrics import LabelMetrics, PeriodMetrics, SliceMetrics
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -201,6 +202,9 @@ for _kind in (
     ReplicaStatus,
     StoreStatus,
     GuardStatus,
+    PeriodMetrics,
+    SliceMetrics,
+    LabelMetrics,
     ModelScore,
     ModelValue,
     Trainer,

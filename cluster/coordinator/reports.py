@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from trilith.ps.store.catalog import CheckpointInfo
     from trilith.ps.store.manifest import Skips
     from trilith.ps.stream import Positions
+    from trilith.worker.metrics.label_metrics import LabelMetrics
 
 Pausable = Literal["training", "publishing"]
 
@@ -116,6 +117,7 @@ class JobStatus:
         failed, or catching up with history. An operator command that is still waiting does not affect it.
     paused: The activities that an operator has paused. operations: The operator commands in flight.
     metrics: Progressive validation, in total (auc, ...) and for the last closed window (window_auc, ...).
+    labels: The metrics of each label and slice, in the order of the job's labels.
     code_hash: The hash of the job's own Python files, or "" if it has none.
     balances: The records that the joiners have accepted and that training has read, by kind, with their outcomes.
     steps: The steps of the user's own loop that all shards have applied, or None if the job has a model.
@@ -162,6 +164,7 @@ class JobStatus:
         "The step of your own training loop that all shards have reached.",
         default=None,
     )
+    labels: Sequence[LabelMetrics] = ()
 
     @property
     def phase(self) -> str:
@@ -363,6 +366,7 @@ class ServedModel:
     `label` is "live", or "candidate" for a challenger. `behind_s` is how far its training data lags that of
     the freshest model, on the worst replica. `answers` counts its predictions since multi-model serving began.
     `fault` explains why it is stale or not ready. `value` omits the `pending_requests`, which await a label.
+    The `recent` period of its `labels` is the latest windows that it shares with the live model.
     """
 
     name: str
@@ -380,6 +384,7 @@ class ServedModel:
     trainer: Trainer | None = None
     value: ModelValue | None = None
     pending_requests: int | None = None
+    labels: Sequence[LabelMetrics] = ()
 
 
 def summarize_checkpoint(point: CheckpointInfo, name: str | None = None) -> Checkpoint:
