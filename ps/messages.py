@@ -163,7 +163,7 @@ class Push:
     spans: The batch's offsets in each partition.
     generation: The sending worker's fencing token for those partitions.
     event_ts_us: The batch's largest event time. origin: None if the gradients cannot be stale.
-    ingest_us: The wall time at which the oldest example was read, if known. Staleness is measured from it.
+    ingest_us: The wall time at which the oldest example was read, if known.
     rows: Gradients by embedding table. state: Updates by state table.
     turn: Set if workers take turns. Without spans, such a push only waits for its turn, or ends it.
     examples: The number of examples that the batch adds to the job's count.

@@ -65,8 +65,8 @@ class ShardStatus:
 class ReplicaStatus:
     """The status of one serving replica.
 
-    staleness_p50_s, staleness_p99_s: Recent delays from reading an example to serving a model trained on it.
-    age_s: The age of the oldest shard version that is being served. It grows while no updates arrive.
+    age_s: The staleness of the job's own model, as serving.replica.freshness defines it.
+    staleness_p50_s, staleness_p99_s: Percentiles of that staleness just before recent updates with new examples.
     layers_age_s: The age of the dense weights, which exceeds age_s if they sync at their own pace.
     newest_event_ts_us: Like age_s, it is None until the replica is ready.
     serving_pid: The ID of the child process that answers requests, if there is exactly one.
@@ -83,7 +83,7 @@ class ReplicaStatus:
     staleness_p99_s: float | None
     last_error: str | None
     age_s: float | None = gauge(
-        "serving_age_seconds", "Age of a replica's weights for the job's own model.", default=None
+        "serving_age_seconds", "Staleness of the job's own model on a replica.", default=None
     )
     newest_event_ts_us: int | None = gauge(
         "serving_event_timestamp_seconds",

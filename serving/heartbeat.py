@@ -32,7 +32,7 @@ class ReplicaCounts:
     )
     staleness_by_shard_s: Mapping[int, float] = gauge(
         "serving_staleness_seconds",
-        "Time from reading an example to serving its update, for each shard's newest update.",
+        "Time since training last updated a replica's weights or confirmed that no examples were waiting.",
         by="shard",
     )
 

@@ -817,8 +817,8 @@ class PredictResponse(_message.Message):
     loss: _builtins.str
     """The job's label.loss. Empty means logistic."""
     staleness_s: _builtins.float
-    """The age of the weights in seconds, for the shard that is furthest behind. It grows while the replica
-    receives no updates.
+    """The seconds since training last updated the weights or confirmed that no examples were waiting, for the
+    shard that is furthest behind. It grows while training is paused or the replica receives no updates.
     """
     newest_event_ts_us: _builtins.int
     """The event time of the newest event trained on, in microseconds since the Unix epoch. It stops

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.fanout import Fanout
     from trilith.cluster.coordinator.fleet import Fleet
     from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership
+    from trilith.cluster.coordinator.staleness import VersionClock
     from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
     from trilith.cluster.coordinator.state.deletions import DeletionList
     from trilith.cluster.coordinator.state.leaders import LeaderRegistry
@@ -176,6 +177,7 @@ class CoordinatorContext:
     store: JobStore
     leaders: LeaderRegistry
     epochs: EpochSequence
+    version_clock: VersionClock
     members: Members
     ownership: PartitionOwnership
     barrier: PauseBarrier
@@ -204,6 +206,11 @@ class CoordinatorContext:
     @property
     def has_standbys(self) -> bool:
         return any(len(self.fleet.instances(shard)) > 1 for shard in range(self.shard_count))
+
+    def next_version_time_us(self) -> int:
+        """Return the time of a new model version, from which replicas measure their staleness."""
+        owners = {*self.ownership.partition_owners().values(), *self.ownership.taking_turns()}
+        return self.version_clock.next_time_us(owners)
 
     def prepare_leader(self, leader: ShardPort) -> None:
         """Give a new leader the rules that no checkpoint has. Call this before it enters the routing table."""

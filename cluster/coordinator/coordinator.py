@@ -57,6 +57,7 @@ from trilith.cluster.coordinator.publishing.withdrawals import WithdrawalList
 from trilith.cluster.coordinator.schedule import LONG_SYNC_INTERVAL_S, UNREAD_INTERVALS, Schedule
 from trilith.cluster.coordinator.shards.leadership import LeaderElector
 from trilith.cluster.coordinator.shards.standbys import Standbys
+from trilith.cluster.coordinator.staleness import VersionClock
 from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.state.deletions import DeletionList
 from trilith.cluster.coordinator.state.leaders import LeaderRegistry
@@ -760,6 +761,7 @@ def _create_context(
         store=store,
         leaders=LeaderRegistry(store.term, len(specs)),
         epochs=EpochSequence(start.recovery.newest),
+        version_clock=VersionClock(clock),
         members=members,
         ownership=PartitionOwnership(
             fleet,

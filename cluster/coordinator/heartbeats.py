@@ -59,6 +59,7 @@ class HeartbeatHandler:
         previous = job.members.last_heartbeat(heartbeat.worker)
         # Record the examples first, because members.record() may wake a checkpoint that saves them.
         job.sample.record(heartbeat)
+        job.version_clock.record(heartbeat)
         job.members.record(heartbeat)
         if heartbeat.suspects:
             self._supervisor.report_unresponsive(

@@ -17,6 +17,7 @@ from trilith.cluster.admin.job_target import JobTarget
 from trilith.cluster.admin.server import AdminServer
 from trilith.cluster.coordinator.operations.skip_watch import SkipWatch
 from trilith.cluster.coordinator.pace import seal_interval_s, shard_poll_interval_s
+from trilith.cluster.coordinator.staleness import job_staleness_s
 from trilith.cluster.coordinator.status import (
     live_worker_heartbeats,
     replica_heartbeats,
@@ -272,6 +273,7 @@ class RunningJob:
             joined=None if joining is None else joining.counts,
             joining=joining,
             is_replaced=self._is_replaced,
+            admin_address=self.admin_address,
             lately=RequestCounts() if page is None else page.lately,
             counters=TrainingCounters() if worker_state is None else worker_state.counters,
             outcomes={} if worker_state is None else worker_state.outcomes,
@@ -462,7 +464,9 @@ class RunningJob:
         progress.is_publishing = job.publishing.is_enabled
         progress.held = () if hold is None else hold.reasons
 
-        replicas = [heartbeat.status for heartbeat in job.members.replica_heartbeats()]
+        heartbeats = replica_heartbeats(job)
+        replicas = [heartbeat.status for heartbeat in heartbeats]
+        progress.staleness_s = job_staleness_s(heartbeats)
         progress.staleness_p50_s = _max_or_none(replica.staleness_p50_s for replica in replicas)
         progress.staleness_p99_s = _max_or_none(replica.staleness_p99_s for replica in replicas)
 

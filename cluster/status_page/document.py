@@ -113,7 +113,7 @@ def _replica_to_json(replica: ReplicaHeartbeat) -> dict[str, Any]:
         "rows": status.rows,
         "age_s": status.age_s,
         "layers_age_s": status.layers_age_s,
-        "staleness_s": max(replica.counts.staleness_by_shard_s.values(), default=None),
+        "staleness_s": status.age_s,
         "staleness_p99_s": status.staleness_p99_s,
         "answered": requests.success_count,
         "failed": requests.calls - requests.success_count,

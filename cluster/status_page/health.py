@@ -93,8 +93,8 @@ def _state_problems(job: JobSnapshot) -> Iterator[Problem]:
     if status.state == "failed":
         yield Problem("bad", "The job has failed", "check its log, then restart it")
     for what in status.paused:
-        kind: Kind = "paused" if what == "publishing" else "job"
-        yield Problem("warning", f"{what.capitalize()} is paused", f"ps-admin resume {what}", kind)
+        advice = f"run `ps-admin resume {what}`"
+        yield Problem("warning", f"{what.capitalize()} is paused", advice, "paused")
     failed = [worker.worker for worker in job.workers if worker.phase == "failed"]
     if failed and status.state != "failed":
         yield Problem("bad", f"Worker {join_with_commas(failed)} has failed", "check the job's log")

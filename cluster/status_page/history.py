@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from trilith.base.metrics import none_to_nan, sum_records
-from trilith.cluster.status_page.trainers import is_own_model_live
+from trilith.cluster.coordinator.staleness import job_staleness_s
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:
@@ -29,8 +29,7 @@ _RECENT_SAMPLES = 15
 class Sample(NamedTuple):
     """A job's key metrics at one moment. Unknown values are NaN. Latencies cover the last half minute.
 
-    staleness_s: Time from reading an example to serving its update on the worst replica, or the age of the
-        weights if no updates arrive. Unknown while another job's model is live.
+    staleness_s: The staleness of the live model on the worst ready replica.
     auc, log_loss, rmse, calibration: For the latest closed window, or for all examples until one closes.
     hit_rate, popular_hit_rate: The same for HR@k, of the model and of recently popular items.
     *_per_request, top_item_share: For the recent requests of a closed loop. lift*: For all its requests.
@@ -164,7 +163,7 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
     hit_rate = next((name for name in metrics if name.removeprefix("hr@").isdigit()), "")
     return Sample(
         examples_per_s=status.examples_per_s,
-        staleness_s=_worst_staleness_s(job),
+        staleness_s=none_to_nan(job_staleness_s(job.replicas)),
         auc=window_metric("auc"),
         log_loss=window_metric("log_loss"),
         rmse=window_metric("rmse"),
@@ -182,18 +181,6 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
         lift_high=none_to_nan(metrics.get("loop_lift_high")),
         value_per_request=none_to_nan(metrics.get("loop_recent_value_per_request")),
     )
-
-
-def _worst_staleness_s(job: JobSnapshot) -> float:
-    if not is_own_model_live(job.status):
-        return float("nan")
-
-    seconds: list[float | None] = []
-    for replica in job.replicas:
-        by_shard_s = replica.counts.staleness_by_shard_s
-        if replica.status.ready and by_shard_s:
-            seconds += [*by_shard_s.values(), replica.status.age_s]
-    return max((value for value in seconds if value is not None), default=float("nan"))
 
 
 def _mean_sample(samples: list[Sample]) -> Sample:

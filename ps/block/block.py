@@ -94,7 +94,8 @@ class Block:
 
     after: The version that these changes apply to. None means the previous version from the same writer. It
         is set after a failover, restore or rollback, and when several versions are merged into one block.
-    event_ts_us: The shard's latest event time. sealed_us: The wall time at which the version was completed.
+    event_ts_us: The shard's latest event time.
+    sealed_us: The wall time at which the version was completed, or at which training had stopped before that.
     ingest_us: The wall time at which the oldest example was read, or None if nothing was trained on.
     positions: Each stream partition's first unapplied offset. owners: The fencing token of its last worker.
     filters: The changes to the ID occurrence counts that decide when a new ID gets an embedding.

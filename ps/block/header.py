@@ -44,7 +44,7 @@ def merge_headers(before: Block | None, block: Block) -> Block:
     if block.previous_cursor != before.cursor:
         raise BlockGapError(block.shard, before.epoch + 1, block.epoch)
 
-    # Merged blocks keep their earliest ingest_us, from which staleness is measured. A base snapshot takes `block`'s.
+    # Merged blocks keep their earliest ingest_us. A base snapshot takes `block`'s.
     ingest_times_us = (None if before.base else before.ingest_us, block.ingest_us)
     ingest_us = min((us for us in ingest_times_us if us is not None), default=None)
 

@@ -1,4 +1,8 @@
-"""The freshness of a replica: each shard's version, and how old model updates were on arrival."""
+"""The versions of a replica's shards, and their staleness.
+
+*Staleness* is the time since training last updated the served weights, or confirmed that no examples were waiting. It
+grows while a replica gets no updates, and while training is paused or stalled. Event times play no part in it.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,8 @@ if TYPE_CHECKING:
 class ShardVersion:
     """The version of one shard's weights, identified by the last update that was fully applied.
 
-    event_ts_us: The newest event time that the shard had seen. sealed_us: The wall-clock time at which the
-        shard produced the update.
+    event_ts_us: The newest event time that the shard had seen.
+    sealed_us: The wall-clock time at which the shard produced the update, or at which training had stopped before that.
     """
 
     shard: int
@@ -30,6 +34,10 @@ class ShardVersion:
     def from_block(cls, block: Block) -> Self:
         """Return the version that a shard has after applying this block of changes."""
         return cls(block.shard, block.generation, block.epoch, block.event_ts_us, block.sealed_us)
+
+    def staleness_s(self, now_us: int) -> float:
+        """Return the staleness of the shard's weights in seconds."""
+        return max(0, now_us - self.sealed_us) / 1e6
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +60,13 @@ class ModelVersion:
         return min((shard.event_ts_us for shard in self.shards), default=0)
 
     def staleness_s(self, now_us: int) -> float:
-        """Return the age in seconds of the least recently updated shard's weights, or 0 without shards."""
-        if not self.shards:
-            return 0.0
-        return max(0, now_us - min(shard.sealed_us for shard in self.shards)) / 1e6
+        """Return the staleness in seconds of the least recently updated shard, or 0 without shards."""
+        return max((shard.staleness_s(now_us) for shard in self.shards), default=0.0)
 
 
 @dataclass(frozen=True, slots=True)
 class StalenessSummary:
-    """Staleness percentiles of recent model updates (None before the first), and the total update count."""
+    """Percentiles of the staleness just before recent model updates (None before the first), and the update count."""
 
     blocks: int
     p50_s: float | None
@@ -69,7 +75,7 @@ class StalenessSummary:
 
 
 class StalenessWindow:
-    """A thread-safe ring buffer of the staleness of the last `capacity` model updates."""
+    """A thread-safe ring buffer of the staleness just before each of the last `capacity` model updates."""
 
     def __init__(self, capacity: int = 4_096) -> None:
         self._ring = np.zeros(capacity, dtype=np.float64)
@@ -80,14 +86,14 @@ class StalenessWindow:
         self._lock = threading.Lock()
 
     def record(self, staleness_s: float, shard: int = 0) -> None:
-        """Record one model update's staleness in seconds, replacing the oldest value."""
+        """Record the staleness that a model update has ended, in seconds, replacing the oldest value."""
         with self._lock:
             self._by_shard[shard] = staleness_s
             self._ring[self._recorded % len(self._ring)] = staleness_s
             self._recorded += 1
 
-    def staleness_by_shard(self) -> dict[int, float]:
-        """Return the staleness of each shard's newest update, in seconds."""
+    def latest_by_shard(self) -> dict[int, float]:
+        """Return the staleness just before each shard's newest update, in seconds."""
         with self._lock:
             return dict(sorted(self._by_shard.items()))
 

@@ -53,7 +53,7 @@ _CATCH_UP_TIMEOUT_S = 15.0
 class ReplicaStats:
     """The counters, size and freshness of a replica.
 
-    staleness_s: The age of the served weights, or None until ready. staleness: The age of updates on arrival.
+    staleness_s: The current staleness, or None until ready. staleness: Its values just before recent updates.
     rows: Until the replica is ready, this includes the rows read so far, to show progress.
     """
 
@@ -82,7 +82,7 @@ class SyncTotals:
 
 @dataclass(frozen=True, slots=True)
 class SyncState:
-    """A replica's model version, its updates so far, and the staleness of each shard's latest update."""
+    """A replica's model version, its updates so far, and the staleness just before each shard's latest update."""
 
     version: ModelVersion
     totals: SyncTotals
@@ -224,8 +224,17 @@ class Replica:
         published = self._published.shards.shards[shard]
         return None if published is None else published.version
 
+    def has_reached(self, epochs: Sequence[int]) -> bool:
+        """Return whether the served rows and layers of each shard are at least as new as its model version in `epochs`."""
+        with self._apply_lock:
+            served = {shard.shard: shard.epoch for shard in self.version().shards}
+            if self._layers is not None:
+                served = dict(self._layers.epochs)  # the layers are never newer than the rows
+            is_reached = all(served.get(shard, 0) >= epoch for shard, epoch in enumerate(epochs))
+            return is_reached and self.ready and self.has_shard_count(len(epochs))
+
     def staleness_s(self) -> float | None:
-        """Return the age in seconds of the least recently updated shard's weights, or None until ready."""
+        """Return the staleness in seconds of the least recently updated shard, or None until ready."""
         published = self._published
         return published.version.staleness_s(self._clock.now_us()) if published.ready else None
 
@@ -259,11 +268,14 @@ class Replica:
             callback()
 
     def staleness_by_shard(self) -> dict[int, float]:
-        """Return each shard's latest delay in seconds from reading an example to serving its update."""
-        return self._window.staleness_by_shard()
+        """Return each shard's staleness in seconds. The result is empty until the replica is ready."""
+        published = self._published
+        now_us = self._clock.now_us()
+        shards = published.version.shards if published.ready else ()
+        return {shard.shard: shard.staleness_s(now_us) for shard in shards}
 
     def sync_state(self) -> SyncState:
-        return SyncState(self.version(), self.synced, self.staleness_by_shard())
+        return SyncState(self.version(), self.synced, self._window.latest_by_shard())
 
     def stats(self) -> ReplicaStats:
         published = self._published
@@ -311,6 +323,7 @@ class Replica:
             if not shards.should_apply(block, self.model):
                 return False
 
+            replaced = self.cursor(block.shard) if self.ready else None
             if self._layers is None:
                 shards = update(shards)
             else:
@@ -321,9 +334,9 @@ class Replica:
             self.blocks_applied += 1
             if not block.base:
                 self.synced = self.synced.with_block(block)
-            if block.ingest_us is not None and not block.base:
-                staleness_s = (self._clock.now_us() - block.ingest_us) / 1e6
-                self._window.record(staleness_s, block.shard)
+            has_new_examples = block.ingest_us is not None and not block.base
+            if has_new_examples and replaced is not None:
+                self._window.record(replaced.staleness_s(self._clock.now_us()), block.shard)
 
         for callback in ready_callbacks:
             callback()

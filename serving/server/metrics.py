@@ -128,7 +128,7 @@ class ServingMetrics:
         )
 
         self._new_gauge(
-            "staleness_seconds", "Age of the weights of the live model; NaN until ready."
+            "staleness_seconds", "Staleness of the live model; NaN until ready."
         ).set_function(lambda: none_to_nan(self.live.staleness_s()))
         self._new_gauge(
             "newest_event_timestamp_seconds",

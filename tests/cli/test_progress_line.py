@@ -47,7 +47,7 @@ def random_progress(rng: random.Random) -> RunProgress:
     fields = {name: random_count(rng) for name in counts} | {
         **{name: metric() for name in ("auc", "log_loss", "rmse")},
         "elapsed_s": 10 ** rng.uniform(-1, 9),
-        "staleness_p99_s": 10 ** rng.uniform(-3, 9),
+        "staleness_s": 10 ** rng.uniform(-3, 9),
         "state": rng.choice(["paused", "rolling back", "failing over", "finished", "failed"]),
         "is_publishing": False,
         "history": HistoryProgress(rng.random(), 10 ** rng.uniform(0, 9)),
@@ -110,7 +110,7 @@ def test_a_usual_job_keeps_its_main_fields() -> None:
         log_loss=0.41234,
         ranking={"gauc": None},  # unknown, so it must not displace a field
         rows=1_234_567,
-        staleness_p99_s=0.61,
+        staleness_s=0.61,
     )
     assert progress_line(progress) == (
         "  125.0 s  12,345,678 examples  98.8k/s  auc 0.7512  log loss 0.4123  1.23M rows  staleness 610 ms"

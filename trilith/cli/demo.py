@@ -130,7 +130,7 @@ def _run_phases(
 
     def show_progress(progress: RunProgress) -> None:
         # People see clicks per request and staleness only in the findings, so that each has one definition.
-        brief = replace(progress, loop={}, staleness_p50_s=None, staleness_p99_s=None)
+        brief = replace(progress, loop={}, staleness_s=None)
         reporter.show_progress(progress if is_json_logging() else brief)
 
     show_phase(f"Generate a week of history: {events:,} events")

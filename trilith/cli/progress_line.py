@@ -48,8 +48,8 @@ def progress_line(progress: RunProgress, width: int = formatting.LINE_COLUMNS) -
     # Fields at the end are dropped first, so only the two main metrics come early.
     quality = list(_quality_fields(progress))
     fields += [*quality[:2], f"{formatting.format_compact(progress.rows)} rows"]
-    if progress.staleness_p99_s is not None:
-        fields.append(f"staleness {formatting.format_seconds(progress.staleness_p99_s)}")
+    if progress.staleness_s is not None:
+        fields.append(f"staleness {formatting.format_seconds(progress.staleness_s)}")
     if quarantined := sum(progress.quarantined.values()):
         fields.append(f"quarantined {formatting.format_compact(quarantined)}")
     fields += [*quality[2:], *format_nonzero_counts(progress)]

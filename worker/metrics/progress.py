@@ -61,7 +61,8 @@ class RunProgress(TrainingCounters):
     passes: See PassProgress.pass_count_summary().
     window_*: Metrics of the last closed event-time window.
     ranking: Metrics within impressions.
-    staleness_*: Seconds from reading an example to serving its update, over recent model updates.
+    staleness_s: The live model's current staleness on the worst replica.
+    staleness_p50_s, staleness_p99_s: Percentiles of the staleness just before recent updates of the job's own model.
     saved_epoch: The model version of this run's newest checkpoint.
     state: As in `ps-admin status`.
     history: The progress through the historical data, until training reaches the live stream.
@@ -93,6 +94,7 @@ class RunProgress(TrainingCounters):
     state_rows: int = 0
     expiry_gap: str = ""
     epoch: int = 0
+    staleness_s: float | None = None
     staleness_p50_s: float | None = None
     staleness_p99_s: float | None = None
     quarantined: Mapping[str, int] = field(default_factory=dict)

@@ -294,8 +294,12 @@ class Checkpoints:
             saved = _SavedBlocks(job.epochs.next_epoch(), leaders={})
             return self._commit(saved, self._current_worker_state(), job.ownership.skips)
 
-    def commit_latest_metrics(self) -> None:
-        """Commit another checkpoint if the newest one lacks the workers' latest metrics."""
+    def commit_latest_metrics(self, *, keeps_version: bool = False) -> None:
+        """Commit another checkpoint if the newest one lacks the workers' latest metrics.
+
+        keeps_version: Commit it in any case. An idle job publishes versions without saving them, and the next run
+            would otherwise use their numbers again.
+        """
         with self._commit_lock:
             newest = self._store.newest
             state = self._job.members.merged_state()
@@ -303,7 +307,10 @@ class Checkpoints:
             if saved_state is None or state is None:
                 return
             # A late report or a correction changes the count, but may not move the offsets.
-            if saved_state.positions != state.positions or saved_state.examples != state.examples:
+            has_new_metrics = (
+                saved_state.positions != state.positions or saved_state.examples != state.examples
+            )
+            if has_new_metrics or keeps_version:
                 self.commit_chains()
 
     def _seal_and_save(
@@ -438,7 +445,7 @@ class Checkpoints:
     ) -> _SavedBlocks:
         """Tell all leaders to seal `epoch`. The result lists those that did, and has no blocks yet."""
         job = self._job
-        now_us = job.clock.now_us()
+        sealed_us = job.next_version_time_us()
         leaders = job.leaders.by_shard()
         self.seals += 1
         self.sealed_s = job.clock.monotonic_s()
@@ -451,7 +458,7 @@ class Checkpoints:
         responses = job.fanout.call_all(
             what,
             leaders,
-            lambda _, leader: leader.instance.port.seal(job.term, epoch, now_us, layers),
+            lambda _, leader: leader.instance.port.seal(job.term, epoch, sealed_us, layers),
             deadline_s,
             requested,
             extend,

@@ -62,7 +62,7 @@ class Cutter:
             _CALL_S,
         )
 
-        now_us = job.clock.now_us()
+        sealed_us = job.next_version_time_us()
         with self._request_pause():
             if keeper is not None:
                 self._wait_until(partial(self._is_paused_or_gone, keeper), _KEEPER_POLLS)
@@ -74,7 +74,7 @@ class Cutter:
             responses = job.fanout.call_all(
                 "cut",
                 job.leaders.by_shard(),
-                lambda _, leader: leader.instance.port.cut(job.term, epoch, now_us, layers),
+                lambda _, leader: leader.instance.port.cut(job.term, epoch, sealed_us, layers),
                 _CALL_S,
             )
             worker_state = job.members.merged_state() if is_exact else None

@@ -84,7 +84,7 @@ def test_numbers_and_dates_stay_on_one_line_in_100_columns(
     shown = run(*command, "-t", server.address, COLUMNS="100").output
     assert all(len(line) <= 100 for line in shown.splitlines())
     headings = {
-        "status": ("shard", "positions", "staleness p50"),
+        "status": ("shard", "positions", "staleness"),
         "list": ("created", "event time", "to read", "snapshot", "positions"),
         "inspect": ("last seen", "expires", "weights", "state"),
     }[command[0]]

@@ -38,8 +38,8 @@ def test_only_new_incremental_updates_count_in_sync_and_staleness_metrics():
     replica.set_change_listener(changes.append)
     status = replica_status("here", replica, None, "no leader")
     assert (status.rows, status.newest_event_ts_us, status.last_error) == (0, None, "no leader")
-    assert replica.apply(block(1, {1: 1.0}, base=True, ingest_us=0))
-    second = block(2, {2: 1.0, 3: 1.0}, ingest_us=7_500_000)
+    assert replica.apply(block(1, {1: 1.0}, base=True, ingest_us=0, sealed_us=7_500_000))
+    second = block(2, {2: 1.0, 3: 1.0}, ingest_us=9_000_000)
     assert [replica.apply(update) for update in (second, second, block(1, base=True))] == [1, 0, 0]
     size_bytes = replica.synced.size_bytes
     assert replica.apply(block(3, {4: 1.0, 5: 1.0}))
@@ -47,7 +47,7 @@ def test_only_new_incremental_updates_count_in_sync_and_staleness_metrics():
     assert (stats.blocks_applied, stats.rows, len(changes)) == (3, 5, 3)
     assert (replica.blocks_applied, replica.synced.updates, replica.synced.rows) == (3, 2, 4)
     assert replica.synced.size_bytes == 2 * size_bytes > 0
-    assert (stats.staleness.blocks, replica.staleness_by_shard()) == (1, {0: 2.5})
+    assert (stats.staleness.blocks, replica.sync_state().staleness_s) == (1, {0: 2.5})
     assert replica_status("here", replica, None).newest_event_ts_us == 3_000_000
     replica.set_change_listener(changes.append)
     assert len(changes) == 4
@@ -112,7 +112,7 @@ def test_staleness_percentiles_cover_the_latest_updates():
         window.record(seconds)
     summary = window.summary()
     assert (summary.blocks, summary.p50_s, summary.p99_s, summary.max_s) == (102, 50, 99, 100)
-    assert window.staleness_by_shard() == {0: 100}
+    assert window.latest_by_shard() == {0: 100}
 
 
 def test_staleness_percentiles_are_interpolated_and_follow_each_update():

@@ -195,7 +195,7 @@ def _shards_table(shards: Sequence[ShardStatus]) -> Table:
 
 def _replicas_table(replicas: Sequence[ReplicaStatus]) -> Table:
     table = screen.make_table(
-        "replica", "state", "rows", "epochs", "age", "newest event", "staleness p50", "p99",
+        "replica", "state", "rows", "epochs", "staleness", "newest event", "p50", "p99",
         text=("replica", "state", "epochs"), times=("newest event",),
     )  # fmt: skip
     for replica in replicas:
