@@ -319,6 +319,10 @@ class ReplicaProcess:
         if isinstance(self.server, SoleProcessServer) and self.replica.ready:
             self.server.wait_serving(timeout_s)
 
+    def wait_current(self, timeout_s: float) -> bool:
+        """Wait until all serving processes and catalogs have the replica's present model version. Return False on timeout."""
+        return self.server is not None and self.server.wait_current(timeout_s)
+
     def stop_following_job(self) -> None:
         """Stop heartbeats and model updates after training has ended, but keep serving until stop()."""
         self.is_behind = True

@@ -78,11 +78,13 @@ class LayerVersions:
     """The layers that a replica has received and those that it serves. Not thread-safe.
 
     sealed_us: The time of the served layers' version, or None until all shards have sent one version.
+    epochs: The model version of each shard's served layers, by shard number.
     requests: Increases whenever the replica needs another sync to get layers of one version.
     """
 
     def __init__(self) -> None:
         self.sealed_us: int | None = None
+        self.epochs: Mapping[int, int] = {}
         self.requests = 0
         # By shard number: the newest layers, and the layers in service. See also reset().
         self._received: dict[int, _ShardLayers] = {}
@@ -164,6 +166,7 @@ class LayerVersions:
     def serve_received(self, shards: ShardSet) -> ShardSet:
         """Return the shards with the newest layers of each."""
         self._served = {number: layers.weights for number, layers in self._received.items()}
+        self.epochs = {number: layers.version.epoch for number, layers in self._received.items()}
         self.sealed_us = min(layers.version.sealed_us for layers in self._received.values())
         return self._with_served(shards)
 

@@ -166,6 +166,11 @@ class ModelRouter:
         live = self._models.live
         return (self._own if live.recommender is None else live).get_items(request)
 
+    def wait_current(self, timeout_s: float) -> bool:
+        """Wait until each model's catalog reflects its replica's present version. Return False if one times out."""
+        recommenders = (model.recommender for model in self._models.by_name.values())
+        return all(each.wait_current(timeout_s) for each in recommenders if each is not None)
+
     def close(self) -> None:
         """Stop the background work of all models."""
         for model in self._models.by_name.values():

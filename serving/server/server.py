@@ -151,6 +151,10 @@ class PredictServer(ModelServer):
         self._is_warmed_up = True
         self._is_prepared = True
 
+    def wait_current(self, timeout_s: float) -> bool:
+        """Wait until responses reflect the model version that the replica has now. Return False on timeout."""
+        return self.router.wait_current(timeout_s)
+
     def prepare(self, predictor: Predictor, own: RecommendSettings | None = None) -> ModelHandlers:
         """Warm up another model, and return its handlers for serve(). `own` is its serve.recommend.
 

@@ -12,6 +12,7 @@ from trilith.base.rpc.certificates import internal_client_tls
 from trilith.base.rpc.tokens import pick_internal_token
 from trilith.cluster.errors import RunError
 from trilith.cluster.fleet.local.run import LocalRun
+from trilith.cluster.fleet.local.served_examples import ServedExamplesWait
 from trilith.job.opening.events import events_address
 from trilith.job.warmup import warm_up
 
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
     from trilith.worker.accounting.ledger import BatchObserver
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.metrics.progressive import ProgressiveMetrics
-
-_POLL_S = 0.02
 
 
 class Loop(Client):
@@ -118,19 +117,34 @@ class Loop(Client):
         return self._run.addresses[0]
 
     def wait_for(self, examples: int, timeout_s: float = 60.0) -> RunProgress:
-        """Block until the job has trained on at least `examples` examples, including earlier runs.
+        """Block until predictions and recommendations come from a model that has trained on `examples` examples.
 
-        Raises TimeoutError, or the job's error if it has failed.
+        The count includes earlier runs. The call sends any appended records, and then syncs the servers without
+        waiting for serve.sync_interval. Training pauses briefly for that.
+
+        Raises:
+            TimeoutError: If the examples are not served within `timeout_s`.
+            TemporaryError: If publishing is paused, or the guard holds it.
+            SpecError: If another job's model has been promoted.
+            TrilithError: The job's error, if it has failed.
         """
-        clock = SystemClock()
-        until_s = clock.monotonic_s() + timeout_s
-        while (progress := self.progress).examples < examples:
-            if clock.monotonic_s() > until_s:
-                raise TimeoutError(
-                    f"timed out after training on {progress.examples:,} of {examples:,} examples"
-                )
-            self._stop.wait(_POLL_S)
-        return progress
+        self.flush()
+        run = self._run
+        replicas = run.fleet.replica_processes
+        ServedExamplesWait(
+            run.coordinator, replicas, examples, timeout_s, self._raise_if_failed
+        ).run()
+        return self.progress
+
+    def failover(self, shard: int = 0) -> None:
+        """Replace a shard's leader as `ps-admin failover` does, and return once the new leader is in place.
+
+        Raises:
+            SpecError: If there is no such shard.
+            TrilithError: If the job has neither a standby (train.standbys) nor a store, or has failed.
+        """
+        self._raise_if_failed()
+        self._run.target.failover(shard)
 
     def close(self) -> None:
         """Stop the job gracefully, and save the model if the job has a store. Idempotent."""

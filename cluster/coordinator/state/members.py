@@ -249,6 +249,11 @@ class Members:
             return examples, max((report.event_ts_us for report in reports), default=0)
 
     @property
+    def prior_examples(self) -> int:
+        """The examples in the job's total that the shards' own count does not include."""
+        return self._counting.prior_examples
+
+    @property
     def metrics_positions(self) -> Positions:
         """The stream offsets up to which workers have reported metrics since the last reset(), as a copy."""
         with self._changed:

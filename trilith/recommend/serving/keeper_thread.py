@@ -7,8 +7,10 @@ the *sweep*, a cyclic refresh of all items. A model's item tower *drifts* if the
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import weakref
+from collections import deque
 from typing import TYPE_CHECKING
 
 from trilith.serving.errors import NotReadyError
@@ -45,6 +47,8 @@ class KeeperThread:
         self._thread: threading.Thread | None = None
         self.loaded = threading.Event()
         self._closed = threading.Event()
+        # The thread sets each of these events after a complete refresh that began after the event was added.
+        self._waiters: deque[threading.Event] = deque()
         weakref.finalize(self, self._closed.set)
 
     def start(self) -> None:
@@ -52,7 +56,7 @@ class KeeperThread:
         with self._lock:
             if self._thread is None:
                 # The thread must not refer to this object, or it would never be freed.
-                arguments = self.keeper, self._clock, self.loaded, self._closed
+                arguments = self.keeper, self._clock, self.loaded, self._closed, self._waiters
                 self._thread = threading.Thread(
                     target=_run_keeper, args=arguments, name="catalog", daemon=True
                 )
@@ -73,9 +77,22 @@ class KeeperThread:
                 "again shortly"
             )
 
+    def wait_current(self, timeout_s: float) -> bool:
+        """Wait until all items reflect the model version that the replica has now. Return False on timeout."""
+        # A catalog that loads later reads a newer version, and a closed one serves no request.
+        if self._thread is None or self._closed.is_set():
+            return True
+        refreshed = threading.Event()
+        self._waiters.append(refreshed)
+        return refreshed.wait(timeout_s)
+
 
 def _run_keeper(
-    keeper: CatalogKeeper, clock: Clock, loaded: threading.Event, closed: threading.Event
+    keeper: CatalogKeeper,
+    clock: Clock,
+    loaded: threading.Event,
+    closed: threading.Event,
+    waiters: deque[threading.Event],
 ) -> None:
     def repeat_until_done(step: Callable[[], bool], longest_s: float) -> bool:
         """Call `step` until it returns False or `longest_s` passes. Return whether work remains."""
@@ -85,11 +102,22 @@ def _run_keeper(
                 return True
         return False
 
+    def refresh_for_waiters() -> None:
+        waiter_count = len(waiters)
+        keeper.scan_changes()
+        repeat_until_done(keeper.catch_up, math.inf)
+        repeat_until_done(keeper.refresh_next_chunk, math.inf)
+        for _ in range(waiter_count):
+            waiters.popleft().set()
+
     pause_s = 0.0
     scanned_s = clock.monotonic_s()
     scanned_version = None
     while not closed.wait(pause_s):
         try:
+            if waiters:
+                refresh_for_waiters()
+
             version = keeper.replica.version()
             now_s = clock.monotonic_s()
             if version is not scanned_version or now_s >= scanned_s + _SCAN_S:

@@ -107,6 +107,9 @@ class Recommender:
         if self.retriever.needs_catalog:
             self._thread.wait_loaded(timeout_s)
 
+    def wait_current(self, timeout_s: float) -> bool:
+        return self._thread.wait_current(timeout_s)
+
     def warm_up_model(self) -> None:
         """Call each kernel once, so that no request waits for compilation."""
         self.retriever.warm_up()
