@@ -8,7 +8,7 @@ import uuid
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import JobBusyError
 from trilith.base.rpc.addresses import join_host_port
@@ -22,8 +22,8 @@ from trilith.ps.store.removals.stored import StoredRemovals
 from trilith.serving.background_task import BackgroundTask
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
+from trilith.serving.multiprocess.confirmations import Confirmations
 from trilith.serving.multiprocess.process_pool import MultiprocessServer
-from trilith.serving.multiprocess.sole_process import SoleProcessServer
 from trilith.serving.predict.predictor import Predictor
 from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.replication import LeaderReplication
@@ -68,6 +68,14 @@ _LINGER_S = 10.0
 _ANY_ADDRESS = ("0.0.0.0", "::", "[::]")  # noqa: S104  # compared with, not bound
 
 
+class _AppliedState(NamedTuple):
+    """The instructions that a replica has carried out, for whose confirmation the coordinator may wait."""
+
+    withdrawals_version: int
+    deletions_version: int
+    models: ModelsReport
+
+
 class ReplicaProcess:
     """One serving replica: its server, its weights, and the replication that keeps them current.
 
@@ -75,8 +83,8 @@ class ReplicaProcess:
     coordinator or the shards are unreachable, it keeps serving the weights it has. Health checks report
     SERVING from when the model is loaded until the replica is told to stop.
 
-    Requests are answered by threads of this process (PredictServer), by one child process (SoleProcessServer), or by
-    several (MultiprocessServer).
+    Requests are answered by threads of this process (PredictServer), or by child processes (MultiprocessServer).
+    In both cases, this process holds and updates the weights of all models.
 
     The heartbeat thread applies the desired state, and hands the steps that may block to `_deletion_task` and
     `_routing_task`. Once the replica has started, each of these fields has one writer, and other threads only read it:
@@ -181,8 +189,7 @@ class ReplicaProcess:
         )
 
         self.server: AnyServer | None = None
-        # None if the server has only one model, as with several serving processes.
-        self._models: ModelSet | SoleProcessServer | None = None
+        self._models: ModelSet | None = None
         # The instruction that `_models` received last, or None before the first.
         self._desired_models: ServedModels | None = None
 
@@ -195,6 +202,7 @@ class ReplicaProcess:
         self._routing_task = BackgroundTask("routing table")
 
         self._rejections = RejectionWindow()
+        self._confirmations = Confirmations(self._applied_state())
 
         self._is_listening = False
         self._is_marked_not_ready = False
@@ -248,7 +256,7 @@ class ReplicaProcess:
     @property
     def uses_child_processes(self) -> bool:
         """Whether child processes answer the requests, rather than threads of this process."""
-        return self.server is not None and not isinstance(self.server, PredictServer)
+        return isinstance(self.server, MultiprocessServer)
 
     @property
     def max_stop_s(self) -> float:
@@ -281,10 +289,16 @@ class ReplicaProcess:
 
     def start_without_listening(self) -> None:
         """Start heartbeats and replication, but accept no connections until listen() is called."""
-        self._start_serving(
-            self._start_child_server()
-            or create_server(self._predictor, self._clock, self._config, self._impressions)
+        server = self._start_child_server() or create_server(
+            self._predictor, self._clock, self._config, self._impressions
         )
+        if isinstance(server, MultiprocessServer):
+            try:
+                server.launch()  # the processes warm up other jobs' models before they listen
+            except BaseException:
+                server.stop(0)
+                raise
+        self._start_serving(server)
 
     def start_when_ready(self) -> None:
         """Start the replica, and accept connections once its model is loaded. Heartbeats report errors."""
@@ -299,7 +313,7 @@ class ReplicaProcess:
         Raises ServerStartError, or the errors of Predictor.predict().
         """
         server = self.server
-        if isinstance(server, PredictServer | SoleProcessServer):
+        if server is not None:
             if self._exchange is None:
                 server.warm_up()
             elif not self._exchange.weights.call_when_reachable(server.warm_up):
@@ -308,15 +322,13 @@ class ReplicaProcess:
         with self._open_lock:
             if server is not None and not self._is_listening and not self._is_marked_not_ready:
                 server.start()
-                if isinstance(server, MultiprocessServer) and self._config.is_multiprocess:
-                    server.wait_listening()
                 self._is_listening = True
                 self._announce_listening(server.config)
         self.request_heartbeat()
 
     def wait_serving(self, timeout_s: float) -> None:
-        """Wait until a model that the replica has loaded has also reached its serving process, if it has one."""
-        if isinstance(self.server, SoleProcessServer) and self.replica.ready:
+        """Wait until a model that the replica has loaded has also reached its serving processes, if it has any."""
+        if isinstance(self.server, MultiprocessServer) and self.replica.ready:
             self.server.wait_serving(timeout_s)
 
     def wait_current(self, timeout_s: float) -> bool:
@@ -359,28 +371,28 @@ class ReplicaProcess:
         fault = self._fault or self.replication.fault
         exchange = self._exchange
         server = self.server
-        # These versions are read before report(), which waits for a child process to receive the lists.
-        withdrawals_version = self.withdrawals.current.version
-        deletions_version = self._applied_deletions_version
         status = replica_status(self.address, self.replica, self.replication.follower, fault)
-        # After the status, because this waits until a child process serves that model version.
-        models = None if self._models is None else self._models.report()
-        if models is not None and self._desired_models is not None:
-            # A deletion is confirmed only once every model has applied it.
-            deletions_version = min(deletions_version, models.deletions_version)
+        applied = self._applied_state()
 
-        silent_pids = server.silent_pids if isinstance(server, MultiprocessServer) else ()
-        if isinstance(server, SoleProcessServer):
+        silent_pids: tuple[int, ...] = ()
+        if isinstance(server, MultiprocessServer):
+            # This follows the status, so that the processes normally serve the model version that it reports.
+            poll = server.poll()
+            applied = self._confirmations.update(
+                applied, poll=poll, confirmed_poll=server.confirmed_poll
+            )
+            silent_pids = server.silent_pids
             status = replace(
                 status,
-                ready=status.ready and bool(server.serving_count) and not silent_pids,
+                ready=status.ready and server.is_responsive,
                 last_error=status.last_error or server.fault,
-                serving_pid=next(iter(server.pids), None),
+                serving_pid=next(iter(server.pids), None) if self._config.in_child else None,
             )
-        elif isinstance(server, PredictServer):
+        elif server is not None:
             status = replace(status, why_in_threads=self._config.why_in_threads or None)
 
         requests = RequestCounts() if server is None else server.request_counts()
+        predictions = {} if server is None else server.predictions_by_model()
         status = replace(status, removed_features=requests.removed_features)
         return ReplicaHeartbeat(
             replica=self._number,
@@ -390,21 +402,33 @@ class ReplicaProcess:
             shards=self.replica.shard_count,
             status=status,
             part=None if exchange is None else exchange.part,
-            deletions_version=deletions_version,
+            deletions_version=applied.deletions_version,
             rows_address="" if exchange is None else exchange.address,
             http_url=self.http_url,
-            withdrawals_version=withdrawals_version,
+            withdrawals_version=applied.withdrawals_version,
             layer_requests=self.replica.layer_requests,
             port_fault=self._config.port_fault,
             silent_pids=silent_pids,
             rejections=self._rejections.update(requests, self._clock.monotonic_s()),
-            models=models or ModelsReport(models=(model_status(self._predictor, 0),)),
+            models=applied.models.with_answers(predictions),
             counts=ReplicaCounts(
                 requests,
                 self.replica.blocks_applied,
                 self.replica.staleness_by_shard(),
             ),
         )
+
+    def _applied_state(self) -> _AppliedState:
+        """Return the instructions that this process has carried out. Child processes may still lack them."""
+        deletions_version = self._applied_deletions_version
+        if self._models is None:
+            models = ModelsReport(models=(model_status(self._predictor),))
+        else:
+            models = self._models.report()
+        if self._desired_models is not None:
+            # A deletion is confirmed only once every model has applied it.
+            deletions_version = min(deletions_version, models.deletions_version)
+        return _AppliedState(self.withdrawals.current.version, deletions_version, models)
 
     def _advertised_host(self, host: str) -> str:
         return self._node_ip if host in _ANY_ADDRESS and self._node_ip is not None else host
@@ -424,16 +448,14 @@ class ReplicaProcess:
         announce(announce_owner, own_ports)
         self.replica.when_ready(partial(announce, announce_ready, all_ports))
 
-    def _start_child_server(self) -> SoleProcessServer | None:
-        """Start the child process that serves, or return None if this replica has none.
+    def _start_child_server(self) -> MultiprocessServer | None:
+        """Start the sole child process that serves by default, or return None if this replica has none.
 
         If the child fails to start, the replica switches its settings to serving from threads, and this returns None.
         """
         if not self._config.in_child:
             return None
-        server = SoleProcessServer(
-            self._predictor, self._clock, self._config, self._impressions, self.request_heartbeat
-        )
+        server = MultiprocessServer(self._predictor, self._clock, self._config, self._impressions)
         try:
             server.launch()
         except (ServerStartError, OSError) as error:
@@ -453,12 +475,10 @@ class ReplicaProcess:
 
         if self._exchange is not None:
             self._exchange.start()
-        if isinstance(server, PredictServer):
-            self._models = ModelSet(self._predictor, server, self._clock, self.request_heartbeat)
-        elif isinstance(server, SoleProcessServer):
-            self._models = server
-        else:
+        self._models = ModelSet(self._predictor, server, self._clock, self.request_heartbeat)
+        if isinstance(server, MultiprocessServer):
             server.on_change = self.request_heartbeat
+            server.on_model_fault = self._models.record_fault
 
         self.replica.when_ready(self.request_heartbeat)
         self._thread.start()
@@ -596,7 +616,7 @@ class ReplicaProcess:
             # The parts of a replaced run stop together, and no other copy can serve the rows of their last requests.
             self._exchange.stop(_LINGER_S if self.is_behind else 0.0)  # 2
         self.replication.stop()  # 3
-        if isinstance(self._models, ModelSet):
+        if self._models is not None:
             self._models.stop()
         self._ended.set()
 

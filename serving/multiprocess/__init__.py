@@ -1,4 +1,4 @@
-"""Serve one replica from child processes.
+"""Serve one replica's models from child processes.
 
-Interface: `process_pool.MultiprocessServer`, `sole_process.SoleProcessServer` and `early_fork`.
+Interface: `process_pool.MultiprocessServer`, `confirmations.Confirmations` and `early_fork`.
 """

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pyarrow as pa
 
 from trilith.base.forking import serve_forks
-from trilith.serving.multiprocess.child import ServingChild, SoleChild, warm_up_model
+from trilith.serving.multiprocess.child import ServingChild, warm_up_model
 from trilith.serving.multiprocess.process_messages import StartFailed
 
 if TYPE_CHECKING:
@@ -40,11 +40,7 @@ def serve_fork_requests(channel: ProcessChannel | None = None) -> None:
         return None
 
     def run_child(child_channel: ProcessChannel) -> None:
-        spec = specs[-1]
-        if spec.is_only_process:
-            SoleChild(child_channel, spec).run()
-        else:
-            ServingChild(child_channel, spec).run()
+        ServingChild(child_channel, specs[-1]).run()
 
     serve_forks(prepare, run_child, channel)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, Metric
 
-from trilith.serving.server.request_counts import request_counts
+from trilith.serving.server.request_counts import predictions_by_model, request_counts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -16,10 +16,6 @@ if TYPE_CHECKING:
     from trilith.serving.server.request_counts import RequestCounts
 
 _ADDITIVE_TYPES = ("counter", "histogram")
-_GAUGES_OF_LIVE_MODEL = tuple(
-    f"trilith_replica_{name}"
-    for name in ("staleness_seconds", "newest_event_timestamp_seconds", "rows")
-)
 # A name and its labels, sorted.
 _Key = tuple[str, tuple[tuple[str, str], ...]]
 
@@ -27,7 +23,7 @@ _Key = tuple[str, tuple[tuple[str, str], ...]]
 class MergedMetrics:
     """A thread-safe collector that sums the counters of this process and its children, live or exited.
 
-    Gauges come from this process, which holds the job's own model, unless a child has loaded the live model.
+    Gauges come from this process, which holds all models.
     refresh: Called before each scrape, to fetch the children's current metrics.
     """
 
@@ -36,23 +32,14 @@ class MergedMetrics:
         self._own = own
         self._lock = threading.Lock()
         self._exited_totals: Counter[_Key] = Counter()
-        # `_live_totals` has the counters of each running child. `_live_metrics` has the live model's gauges if a
-        # child holds that model. It is only replaced as a whole, so it needs no lock.
+        # The counters of each running child.
         self._live_totals: dict[int, Counter[_Key]] = {}
-        self._live_metrics: dict[str, Metric] = {}
         self.refresh: Callable[[], object] = lambda: None
         self.registry.register(self)
 
-    def update_process(
-        self, process: int, metrics: Sequence[Metric], *, is_live: bool = False
-    ) -> None:
-        """Replace the stored metrics of a child process. is_live: Whether it holds the live model."""
+    def update_process(self, process: int, metrics: Sequence[Metric]) -> None:
+        """Replace the stored metrics of a child process."""
         counted = _additive_samples(metrics)
-        self._live_metrics = {
-            metric.name: metric
-            for metric in metrics
-            if is_live and metric.name in _GAUGES_OF_LIVE_MODEL
-        }
         with self._lock:
             self._live_totals[process] = counted
 
@@ -63,15 +50,20 @@ class MergedMetrics:
 
     def request_counts(self) -> RequestCounts:
         """Return the Predict request counts of all processes so far."""
+        return request_counts(self._child_samples())
+
+    def predictions_by_model(self) -> dict[str, int]:
+        """Return each model's prediction count in all processes so far."""
+        return predictions_by_model(self._child_samples())
+
+    def _child_samples(self) -> Iterator[tuple[str, dict[str, str], float]]:
         with self._lock:
             counted = [
                 dict(counts) for counts in (*self._live_totals.values(), self._exited_totals)
             ]
-        return request_counts(
-            (name, dict(labels), value)
-            for counts in counted
-            for (name, labels), value in counts.items()
-        )
+        for counts in counted:
+            for (name, labels), value in counts.items():
+                yield name, dict(labels), value
 
     def collect(self) -> Iterator[Metric]:
         self.refresh()
@@ -83,7 +75,7 @@ class MergedMetrics:
 
         for metric in own_metrics:
             if metric.type not in _ADDITIVE_TYPES:
-                yield self._live_metrics.get(metric.name, metric)
+                yield metric
                 continue
             merged = Metric(metric.name, metric.documentation, metric.type)
             # The children may have samples of this metric even if this process has none, so the standard names count

@@ -1,14 +1,15 @@
-"""A multi-process Predict server: this process updates the embeddings, and its children serve one port.
+"""A Predict server whose child processes answer the requests, while this process updates the weights of all models.
 
-All processes map the same memory, so the embeddings are stored once. A child that dies or hangs is replaced.
-If this process dies, the children keep serving until a new replica takes over (docs/design/replicas.md#processes).
+All processes map the same memory, so each model is stored once. A child that dies or hangs is replaced
+(docs/design/replicas.md#processes).
 
-Each child has a supervising thread, which forks it and receives its messages. One more thread publishes model
-versions, and another reports silent children and later kills them. They all wait on the condition `_changed`, under whose lock
-`_newest`, `_stopping` and each slot's `process` are written. A child's supervising thread writes its `heard_s`, and the
-publishing thread records what has been sent to it.
+Each child has a supervising thread, which forks it and receives its messages. One more thread sends each change of the
+served state to the children, and another reports silent children and later kills them. They all wait on the condition
+`_changed`, under whose lock the state, each slot's `process` and each child's `report` are written. A child's supervising
+thread writes its `heard_s`, and the publishing thread its `sent`.
 
-`orphaned_s` is None only for the subclass SoleProcessServer, whose single child exits with this process.
+Messages have no replies. A child handles them in order, so the parent follows them with a numbered *poll*, and waits
+for a report with at least that number.
 """
 
 from __future__ import annotations
@@ -17,50 +18,51 @@ import atexit
 import logging
 import socket
 import threading
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from trilith.base.backoff import RetryDelays
 from trilith.base.errors import SpecError
-from trilith.base.process_channel import ProcessChannel, SharedPayload
+from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.grpc_tls import server_credentials
-from trilith.base.rpc.listening import PortUnavailableError
+from trilith.base.rpc.listening import PortUnavailableError, stop_startup_server
 from trilith.base.stopwatch import Stopwatch
-from trilith.serving.errors import ServerStartError
+from trilith.base.watched_files import reload_listeners
+from trilith.serving.errors import ServerStartError, ServingError
 from trilith.serving.multiprocess.child import ServingProcessSpec
 from trilith.serving.multiprocess.child_handle import ServingProcess
 from trilith.serving.multiprocess.fork_client import ForkClient
 from trilith.serving.multiprocess.impression_channel import write_impressions
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
 from trilith.serving.multiprocess.process_messages import (
-    FirstModelReceived,
-    MetricsReport,
+    Orders,
+    ProcessReport,
     ProcessStarted,
-    ServedSet,
+    Reload,
     StartFailed,
     Stop,
     Stopped,
-    Withdraw,
 )
-from trilith.serving.multiprocess.shared_model import describe_shared_shards
+from trilith.serving.multiprocess.published_models import PublishedModels
 from trilith.serving.multiprocess.shared_port import SharedPort
+from trilith.serving.multiprocess.state_sender import StateSender
 from trilith.serving.replica.row_store import shared_store_factories
+from trilith.serving.server.bound_port import BoundPort
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from trilith.base.clock import Clock
     from trilith.base.rpc.web_server import WebServer
-    from trilith.ps.deletions import Deletions
-    from trilith.ps.withdrawals import Withdrawals
-    from trilith.serving.config import ServingConfig
+    from trilith.serving.config import RecommendSettings, ServingConfig
+    from trilith.serving.multiprocess.published_models import PublishedModel
     from trilith.serving.predict.predictor import Predictor
-    from trilith.serving.replica.shard_set import ShardSet
-    from trilith.serving.server.bound_port import BoundPort
     from trilith.serving.server.impressions import ImpressionSink
     from trilith.serving.server.request_counts import RequestCounts
+    from trilith.serving.server.traffic_split import TrafficSplit
 
 logger = logging.getLogger(__name__)
 
@@ -73,10 +75,16 @@ _DELAYS = RetryDelays()
 _SLOW_S = 0.05
 # Startup can take a minute if the model's kernels are not compiled yet.
 START_S = 300.0
+# Another model may also have to load its item catalog, for which a process allows ten minutes.
+_PREPARE_S = START_S + 600.0
+# How long a heartbeat or a scrape waits for the processes' current state before it uses the previous one.
+_POLL_S = 0.5
 # Each process sends metrics this often.
 _PULSE_S = 1.0
 # A process that has missed its reports for this long counts as hung in the job's status.
 _SILENT_S = 3.0
+# A sole process is killed no sooner than this. No other process can take its requests, so a slow one is better than none.
+_SOLE_HUNG_S = 30.0
 # The time allowed for shutdown beyond the requests' grace period.
 _END_S = 2.0
 # The time allowed for writing the last impressions.
@@ -100,11 +108,12 @@ class ProcessSlot:
 class MultiprocessServer:
     """A PredictServer equivalent that serves from config.processes processes over shared-memory rows.
 
-    Start and stop it from a single thread.
-    """
+    Several processes listen once they have a model, and outlive this process. With config.in_child, the sole process
+    also listens before that, and exits with this process. Start and stop the server from a single thread.
 
-    # The lower bound of the time after which a silent process is killed.
-    _least_hung_s = 0.0
+    on_change: Called when a process becomes ready, falls silent or recovers.
+    on_model_fault: Called with a served model and the error, if a replacement process cannot warm that model up.
+    """
 
     def __init__(
         self,
@@ -113,7 +122,7 @@ class MultiprocessServer:
         config: ServingConfig,
         impressions: ImpressionSink | None = None,
         *,
-        orphaned_s: float | None = ORPHANED_S,
+        orphaned_s: float = ORPHANED_S,
     ) -> None:
         """Create the server. See PredictServer for `impressions`, and ServingProcessSpec for `orphaned_s`."""
         if not shared_store_factories(predictor.replica.store_factories):
@@ -127,20 +136,35 @@ class MultiprocessServer:
         self._predictor = predictor
         self._clock = clock
         self._impressions = impressions
-        self._orphaned_s = orphaned_s
-        # This is called when a process falls silent or recovers.
+        self._orphaned_s = None if config.in_child else orphaned_s
+        self._hung_s = max(config.hang_timeout_s, _SOLE_HUNG_S if config.in_child else 0.0)
         self.on_change: Callable[[], None] = lambda: None
+        self.on_model_fault: Callable[[PublishedModel, str], None] = lambda _model, _error: None
+        self._merged.refresh = self.poll
 
         self._port: BoundPort | None = None
         self._http_port: BoundPort | None = None
+        # The reservations of several processes, of which the first is that of the gRPC port.
+        self._shared_ports: list[SharedPort] = []
         self._fork_server: ForkClient | None = None
         self._page: WebServer | None = None  # the metrics endpoint
         self._instances = [ProcessSlot(number) for number in range(config.processes or 1)]
         self._threads: list[threading.Thread] = []
 
         self._changed = threading.Condition()
-        # The replica's current model version, or None before the first.
-        self._newest: ShardSet | None = None
+        self._models = PublishedModels(predictor, self._changed, self._publish)
+        # The count of changes of the state. A process is stale until it has been sent this revision.
+        self._revision = 0
+        # The orders of the processes that may listen. If other replicas share the port, they can take the requests
+        # while a process warms up.
+        self._orders = Orders(
+            poll=0,
+            catalog_poll=0,
+            should_warm_up=config.shares_port,
+            should_listen=False,
+            is_leaving=False,
+        )
+        self._has_started = False
         # The reason for the latest failure to start a process, if any.
         self._fault: str | None = None
         self._stopping = False
@@ -173,73 +197,171 @@ class MultiprocessServer:
     def pids(self) -> list[int]:
         """The process IDs of the running request-serving processes."""
         with self._changed:
-            return [slot.process.pid for slot in self._instances if slot.process]
+            return [process.pid for process in self._running()]
 
     @property
     def fork_server_pid(self) -> int | None:
         return None if self._fork_server is None else self._fork_server.pid
 
     @property
+    def fault(self) -> str | None:
+        """The reason why a process cannot start, or None."""
+        return self._fault
+
+    @property
     def serving_count(self) -> int:
+        """The number of processes that are ready, and that listen if the server has started."""
         with self._changed:
-            return sum(slot.process.is_serving for slot in self._instances if slot.process)
+            should_listen = self._orders.should_listen
+            return sum(
+                process.is_serving and (process.report.is_listening or not should_listen)
+                for process in self._running()
+            )
+
+    @property
+    def is_responsive(self) -> bool:
+        """Whether a process is ready, and neither stopped nor hung."""
+        with self._changed:
+            return any(process.is_serving and not process.is_silent for process in self._running())
 
     @property
     def silent_pids(self) -> tuple[int, ...]:
         """The process IDs of the serving processes that are stopped or hung."""
         with self._changed:
-            running = [slot.process for slot in self._instances if slot.process]
-        return tuple(process.pid for process in running if process.is_silent)
+            return tuple(process.pid for process in self._running() if process.is_silent)
+
+    @property
+    def confirmed_poll(self) -> int:
+        """The number of the last poll that every process has confirmed, if it may get requests."""
+        with self._changed:
+            polls = [process.report.poll for process in self._running() if process.may_listen]
+            return min(polls, default=self._orders.poll)
 
     def request_counts(self) -> RequestCounts:
-        """Return the Predict request counts of all processes, as of about a second ago."""
+        """Return the Predict request counts of all processes, as of their last reports."""
         return self._merged.request_counts()
 
-    def start(self) -> None:
-        """Start the processes, which listen as soon as there is a model. Raises ServerStartError."""
-        config = self.config
+    def predictions_by_model(self) -> dict[str, int]:
+        return self._merged.predictions_by_model()
+
+    def launch(self) -> None:
+        """Start the processes, unless they are running. They do not listen before start(). Raises ServerStartError."""
+        if self._fork_server is not None:
+            return
         try:
-            if config.tls is not None:
+            if self.config.tls is not None:
                 # This call only validates the certificate. Each child loads it again.
-                server_credentials(config.tls)
-            self._reserve_ports()
-            self._fork_server = ForkClient(self._build_process_spec(self.port))
-            atexit.register(self.stop, 0.0)
-
-            self._start_thread(self._publish_loop)
-            self._start_thread(self._kill_hung_processes)
-            self._predictor.withdrawals.on_change = self._wake_publisher
-            self._predictor.replica.set_change_listener(self._set_newest_version)
-            for slot in self._instances:
-                self._start_thread(self._supervise_process, slot)
-
-            with self._changed:
-                have_started = self._changed.wait_for(
-                    lambda: self._fault or all(slot.has_begun for slot in self._instances),
-                    START_S,
-                )
-                if self._fault or not have_started:
-                    raise ServerStartError(
-                        self._fault or "timed out waiting for the serving processes to start"
-                    )
+                server_credentials(self.config.tls)
+            self._choose_ports()
         except (PortUnavailableError, SpecError) as error:
             raise ServerStartError(str(error)) from error
 
-    def wait_listening(self) -> None:
-        """Wait until all processes listen, which needs start() and a model. Raises ServerStartError."""
+        self._fork_server = ForkClient(self._build_process_spec())
+        atexit.register(self.stop, 0.0)
+        reload_listeners.append(self._request_reload)
+        self._start_thread(self._publish_loop)
+        self._start_thread(self._kill_hung_processes)
+        self._models.start()
+        for slot in self._instances:
+            self._start_thread(self._supervise_process, slot)
+        self._wait_for_step(lambda: all(slot.has_begun for slot in self._instances), "start")
+
+    def warm_up(self) -> None:
+        """Warm up between launch() and start(), so that even the first request is fast. Raises ServerStartError."""
+        with self._changed:
+            poll = self._update_orders(replace(self._orders, should_warm_up=True))
+        self._wait_for_step(
+            lambda: self._are_all_serving() and self.confirmed_poll >= poll, "warm up"
+        )
+
+    def start(self) -> None:
+        """Launch the processes if necessary, and wait until those listen that can. Raises ServerStartError."""
+        try:
+            self._choose_ports()
+            self._claim_ports()
+        except (PortUnavailableError, SpecError) as error:
+            raise ServerStartError(str(error)) from error
+        self.launch()
+
+        has_model = self._predictor.replica.ready
+        with self._changed:
+            for process in self._running():
+                process.listens_early = self.config.in_child
+            poll = self._update_orders(replace(self._orders, should_listen=True))
+        self._wait_for_step(
+            self._are_all_serving if has_model else lambda: self.confirmed_poll >= poll, "listen"
+        )
+        self._has_started = True
+
+    def wait_serving(self, timeout_s: float) -> None:
+        """Wait until all processes count in `serving_count`, or one fails, or the timeout passes."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._stopping or self._fault or self._are_all_serving(), timeout_s
+            )
+
+    def poll(self) -> int:
+        """Let the processes confirm all changes so far, wait briefly for that, and return the poll's number."""
+        with self._changed:
+            poll = self._update_orders(self._orders)
+            # Waiting for a hung process would delay the heartbeat that reports it.
+            self._changed.wait_for(
+                lambda: self._stopping or self.silent_pids or self.confirmed_poll >= poll, _POLL_S
+            )
+            return poll
+
+    def wait_current(self, timeout_s: float) -> bool:
+        """Wait until all processes and their catalogs serve the current weights. Return False on timeout."""
+
+        def is_current() -> bool:
+            polls = (process.report.catalog_poll for process in self._running())
+            return self._are_all_serving() and min(polls) >= catalog_poll
+
+        with self._changed:
+            catalog_poll = self._orders.catalog_poll + 1
+            self._update_orders(replace(self._orders, catalog_poll=catalog_poll))
+            self._changed.wait_for(lambda: self._stopping or is_current(), timeout_s)
+            return is_current()
+
+    def prepare(self, predictor: Predictor, own: RecommendSettings | None = None) -> PublishedModel:
+        """Warm up another model in all processes, like PredictServer.prepare(). Raises ServingError.
+
+        The model's rows must be in shared memory.
+        """
+        model = self._models.add(predictor, own)
+
+        def fault() -> str | None:
+            faults = (process.report.faults.get(model.key) for process in self._running())
+            return next(filter(None, faults), None)
+
+        def is_prepared() -> bool:
+            running = self._running()
+            return bool(running) and all(
+                model.key in process.report.prepared for process in running
+            )
+
         with self._changed:
             has_ended = self._changed.wait_for(
-                lambda: self._stopping or self._fault or self.serving_count == len(self._instances),
-                START_S,
+                lambda: self._stopping or fault() or is_prepared(), _PREPARE_S
             )
-            if self._fault or not has_ended:
-                raise ServerStartError(
-                    self._fault or "timed out waiting for the serving processes to listen"
-                )
+            reason = fault() if has_ended else "timed out waiting for the serving processes"
+        if reason is not None:
+            self.release(model)
+            raise ServingError(reason)
+        return model
+
+    def serve(self, others: Iterable[PublishedModel], split: TrafficSplit) -> None:
+        """Replace the models served besides the server's own. A later poll confirms that all processes have switched."""
+        self.metrics.live = self._models.route(others, split)
+
+    def release(self, model: PublishedModel) -> None:
+        """Free a prepared model that is not served."""
+        self._models.remove(model)
 
     def mark_not_ready(self) -> None:
         """Report NOT_SERVING to health checks but keep serving, so that clients move to other servers."""
-        self._broadcast(Withdraw())
+        with self._changed:
+            self._update_orders(replace(self._orders, is_leaving=True))
 
     def stop(self, grace_s: float | None = None) -> bool:
         """Reject new requests, drain those in flight and stop all processes. Safe to call again.
@@ -251,6 +373,8 @@ class MultiprocessServer:
             self._stopping = True
             self._changed.notify_all()
         self._broadcast(Stop(grace_s))
+        with suppress(ValueError):
+            reload_listeners.remove(self._request_reload)
 
         until_s = self._clock.monotonic_s() + grace_s + _END_S
         if self._impressions is not None:
@@ -271,24 +395,50 @@ class MultiprocessServer:
         if self._page is not None:
             self._page.close()
             self._page = None
-        for port in (self._port, self._http_port):
+        for port in (self._port, self._http_port, *self._shared_ports):
             if port is not None:
                 port.release()
         atexit.unregister(self.stop)
         return all(slot.has_finished for slot in self._instances)
 
-    def _reserve_ports(self) -> None:
-        """Reserve the server's ports. Raises PortUnavailableError or ServerStartError."""
-        config = self.config
-        self._port = SharedPort(config.host, config.port, is_claimed=config.shares_port)
-        if config.http_port is not None:
-            self._http_port = SharedPort(
-                config.http_host, config.http_port, is_claimed=config.shares_port
-            )
-        self._serve_metrics()
+    def _running(self) -> list[ServingProcess]:
+        """Return the running processes. The caller holds the lock of `_changed`."""
+        return [slot.process for slot in self._instances if slot.process]
 
-    def _serve_metrics(self) -> None:
+    def _are_all_serving(self) -> bool:
+        return self.serving_count == len(self._instances)
+
+    def _wait_for_step(self, is_done: Callable[[], bool], step: str) -> None:
+        """Wait until the processes have completed a step of the start, or the server stops. Raises ServerStartError."""
+        with self._changed:
+            has_ended = self._changed.wait_for(
+                lambda: self._stopping or self._fault or is_done(), START_S
+            )
+            if self._fault or not has_ended:
+                raise ServerStartError(
+                    self._fault or f"timed out waiting for the serving processes to {step}"
+                )
+
+    def _choose_ports(self) -> None:
+        """Choose the free ports, if any, so that all processes listen on the same ones. Raises PortUnavailableError."""
         config = self.config
+        if self._port is None:
+            self._port = BoundPort(config.host, config.port, only_if_free=True)
+        if self._http_port is None and config.http_port is not None:
+            self._http_port = BoundPort(config.http_host, config.http_port, only_if_free=True)
+
+    def _claim_ports(self) -> None:
+        """Take the ports for the processes, and serve the metrics. Raises PortUnavailableError or ServerStartError."""
+        config = self.config
+        chosen = {"listen": (config.host, self.port)}
+        if self.http_port is not None:
+            chosen["http"] = config.http_host, self.http_port
+        for name, (host, port) in chosen.items():
+            stop_startup_server(host, port)
+            if not config.in_child:
+                is_claimed = config.shares_port and name in config.client_ports
+                self._shared_ports.append(SharedPort(host, port, is_claimed=is_claimed))
+
         if config.metrics_port is not None:
             self._page = serve_metrics(
                 config.metrics_host,
@@ -299,7 +449,7 @@ class MultiprocessServer:
                 tls=config.tls,
             )
 
-    def _build_process_spec(self, port: int) -> ServingProcessSpec:
+    def _build_process_spec(self) -> ServingProcessSpec:
         predictor = self._predictor
         replica = self._predictor.replica
         return ServingProcessSpec(
@@ -310,16 +460,15 @@ class MultiprocessServer:
             tables=shared_store_factories(replica.store_factories),
             config=replace(
                 self.config,
-                port=port,
+                port=self.port,
                 http_port=self.http_port,
                 metrics_port=None,
                 processes=1,
                 # Several children listen on the same port, but a sole child shares it only if the job does.
-                shares_port=self.config.shares_port or self._orphaned_s is not None,
+                shares_port=self.config.shares_port or not self.config.in_child,
             ),
             impressions=None if self._impressions is None else self._impressions.settings,
             orphaned_s=self._orphaned_s,
-            has_neighbors=self.config.shares_port,
         )
 
     def _start_thread(self, work: Callable[..., None], *args: object) -> None:
@@ -361,7 +510,6 @@ class MultiprocessServer:
 
         with self._changed:
             slot.process = process
-            self._initialize_process(process)
             self._changed.notify_all()
 
         try:
@@ -387,9 +535,6 @@ class MultiprocessServer:
             self._merged.retire_process(slot.number)
             channel.shutdown()
 
-    def _initialize_process(self, process: ServingProcess) -> None:
-        """Send a new process whatever it needs before its first model."""
-
     def _start_impression_writer(self, file: int) -> None:
         """Start a thread that writes the impressions that arrive on a socket."""
         assert self._impressions is not None  # noqa: S101  # otherwise no process sends a socket
@@ -405,29 +550,47 @@ class MultiprocessServer:
                     slot.has_begun = True
                     self._changed.notify_all()
             case StartFailed(reason):
-                self._record_fault(reason)
-            case FirstModelReceived():
                 with self._changed:
-                    process.is_serving = True
-                    self._changed.notify_all()
-                are_all_serving = self.serving_count == len(self._instances)
-                if are_all_serving and isinstance(self._port, SharedPort):
-                    self._port.mark_ready()
-            case MetricsReport(metrics):
-                self._merged.update_process(slot.number, metrics)
+                    self._stopping |= not self._has_started  # a replacement would fail too
+                    self._record_fault(reason)
+            case ProcessReport():
+                self._merged.update_process(slot.number, message.metrics)
+                self._on_report(process, message)
             case Stopped(finished):
                 slot.has_finished = finished
+
+    def _on_report(self, process: ServingProcess, report: ProcessReport) -> None:
+        with self._changed:
+            previous = process.report
+            process.report = report
+            became_ready = report.is_ready and not previous.is_ready
+            if became_ready:
+                process.is_serving = True
+            if became_ready and self._has_started:
+                self._fault = None
+            # The process may now listen, or apply a routing that has waited for a model.
+            if became_ready or report.prepared != previous.prepared:
+                self._update_orders(self._orders)
+            self._changed.notify_all()
+
+            began_listening = report.is_listening and not previous.is_listening
+            if began_listening and self._shared_ports and self._are_all_serving():
+                self._shared_ports[0].mark_ready()
+            failed = [model for model in self._models.routed if model.key in report.faults]
+
+        for model in failed:
+            self.on_model_fault(model, report.faults[model.key])
+        if became_ready:
+            self.on_change()
 
     def _kill_hung_processes(self) -> None:
         """Mark serving processes that have gone silent, and kill them later. Their supervising threads start replacements."""
         stopwatch = Stopwatch(self._clock, _PULSE_S)
-        hung_s = max(self.config.hang_timeout_s, self._least_hung_s)
         while True:
             with self._changed:
                 if self._changed.wait_for(lambda: self._stopping, _PULSE_S / 4):
                     return
-                running = [slot.process for slot in self._instances if slot.process]
-                serving = [process for process in running if process.is_serving]
+                serving = [process for process in self._running() if process.is_serving]
 
             self._stopwatch_s = stopwatch.elapsed_s()
             for process in serving:
@@ -437,84 +600,71 @@ class MultiprocessServer:
                 if is_silent != process.is_silent:
                     process.is_silent = is_silent
                     self.on_change()
-                if silent_s >= hung_s:
+                if silent_s >= self._hung_s:
                     logger.warning(
                         "a serving process of %s is not responding; killing it", self.target
                     )
-                    process.is_serving = False
                     process.kill()
+                    process.is_serving = False
 
     def _record_fault(self, reason: str) -> None:
         with self._changed:
             self._fault = reason
             self._changed.notify_all()
         # Before the first model, the fault is only recorded. start() raises it if it is still waiting.
-        if self._newest is not None and not self._stopping:
+        if self._predictor.replica.ready and not self._stopping:
             logger.warning("cannot start a serving process: %s", reason)
 
-    # Forwarding the served model from the replica to all processes.
+    # Sending the served state to all processes.
 
-    def _set_newest_version(self, shards: ShardSet) -> None:
-        with self._changed:
-            self._newest = shards
-            self._changed.notify_all()
+    def _publish(self, *, polls: bool = False) -> None:
+        """Have a change sent to the processes. With `polls`, they also report. The caller holds the lock."""
+        if polls:
+            self._orders = replace(self._orders, poll=self._orders.poll + 1)
+        self._revision += 1
+        self._changed.notify_all()
 
-    def _wake_publisher(self) -> None:
-        with self._changed:
-            self._changed.notify_all()
+    def _update_orders(self, orders: Orders) -> int:
+        """Send these orders with a new poll, and return its number. The caller holds the lock of `_changed`."""
+        self._orders = orders
+        self._publish(polls=True)
+        return self._orders.poll
 
-    def _removal_lists(self) -> list[Withdrawals | Deletions]:
-        """Return the current withdrawals and, if there are any, the deletions. Each child needs both lists."""
-        deleted = self._predictor.deleted
-        withdrawals = self._predictor.withdrawals.current
-        return [withdrawals, deleted.deletions] if deleted else [withdrawals]
+    def _orders_for(self, process: ServingProcess) -> Orders:
+        # Linux would route connections to a listening process before it can serve them.
+        return self._orders if process.may_listen else replace(self._orders, should_listen=False)
 
     def _stale_processes(self) -> list[ServingProcess]:
-        """Return the serving processes that lack the newest model version, withdrawals or deletions."""
-        running = [slot.process for slot in self._instances if slot.process]
-        # `reported` is the last version sent to a process. Before the first version, both are None, and nobody is stale.
-        lists = [] if self._newest is None else self._removal_lists()
-        return [
-            process
-            for process in running
-            if process.reported is not self._newest or any(map(process.lacks, lists))
-        ]
+        return [process for process in self._running() if process.revision != self._revision]
 
     def _publish_loop(self) -> None:
-        """Send each new model version to every serving process, skipping versions that are already outdated."""
-        while True:
-            with self._changed:
-                self._changed.wait_for(lambda: self._stopping or self._stale_processes())
-                if self._stopping:
-                    return
-                newest = self._newest
-                behind = self._stale_processes()
-
-            assert newest is not None  # noqa: S101  # otherwise no process is behind
-            is_sent = self._send_version(newest, behind)
-            with self._changed:
-                self._changed.notify_all()  # other threads may wait until no process is stale
-                if not is_sent:
+        """Send each change to every serving process, skipping states that are already outdated."""
+        while not self._stopping:
+            is_sent = self._send_next_state()
+            if not is_sent:
+                with self._changed:
                     self._changed.wait_for(lambda: self._stopping, _SLOW_S)
 
-    def _send_version(self, newest: ShardSet, behind: list[ServingProcess]) -> bool:
-        """Send a model version to these processes. Return False if some must be tried again."""
-        shards, files = describe_shared_shards(newest, [process.reported for process in behind])
-        try:
-            payload = SharedPayload(ServedSet(shards))
-        except OSError:  # this process is short of files or memory
-            return False
+    def _send_next_state(self) -> bool:
+        """Wait until processes are stale, and send them the current state. Return False if some must be tried again."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._stopping or self._stale_processes())
+            if self._stopping:
+                return True
+            revision = self._revision
+            stale = [(process, self._orders_for(process)) for process in self._stale_processes()]
+            sender = StateSender(self._models.state(), [process.sent for process, _ in stale])
 
-        # The lists go first, so that no process serves a version without them.
-        lists = self._removal_lists()
-        sent = [
-            all(map(process.send_list, lists)) and process.send_shards(newest, payload, files)
-            for process in behind
-        ]
-        return all(sent)
+        for process, orders in stale:
+            if sender.try_send(process.channel, process.sent, orders):
+                process.revision = revision
+        return all(process.revision == revision for process, _ in stale)
+
+    def _request_reload(self) -> None:
+        self._broadcast(Reload())
 
     def _broadcast(self, message: object) -> None:
         with self._changed:
-            running = [slot.process for slot in self._instances if slot.process]
+            running = self._running()
         for process in running:
             process.try_send(message)

@@ -16,6 +16,7 @@ from trilith.base.rpc.tokens import TokenChecker
 from trilith.serving.errors import ServerStartError
 from trilith.serving.server.rejections import CauseNames
 from trilith.serving.server.request_counts import (
+    ANSWERS,
     COUNTED_METHODS,
     DROPPED,
     LATENCY,
@@ -25,6 +26,7 @@ from trilith.serving.server.request_counts import (
     REQUESTS,
     UNUSED,
     WRITTEN,
+    predictions_by_model,
     request_counts,
 )
 
@@ -104,7 +106,7 @@ class ServingMetrics:
         )
         self._causes = CauseNames()
         self.answers = counter(
-            "trilith_serving_answers",
+            ANSWERS,
             "Predictions served, by model. Counted only while the server has several models.",
             ("model",),
         )
@@ -198,11 +200,7 @@ class ServingMetrics:
 
     def predictions_by_model(self) -> dict[str, int]:
         """Return each model's prediction count, which grows only while the server has several models."""
-        return {
-            sample.labels["model"]: int(sample.value)
-            for sample in _collect_samples(self.answers)
-            if sample.name.endswith("_total")
-        }
+        return predictions_by_model(sample[:3] for sample in _collect_samples(self.answers))
 
     def collect(self) -> tuple[()]:
         """Add buffered measurements to the Prometheus metrics before a scrape, and return no samples."""

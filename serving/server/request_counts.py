@@ -27,6 +27,7 @@ UNUSED = "trilith_serving_impressions_unused"
 DROPPED = "trilith_serving_impressions_dropped_by_reason"
 REMOVED = "trilith_serving_removed_features"
 REJECTED = "trilith_serving_rejected_requests"
+ANSWERS = "trilith_serving_answers"
 # The methods of user traffic, which the job's status counts. Only a server's own metrics have the others.
 COUNTED_METHODS = ("Predict", "Recommend", "Lookup")
 DROP_REASONS = "queue full", "write failed", "too large", "invalid"
@@ -118,6 +119,15 @@ class RequestCounts:
         below = cumulative[bucket - 1] if bucket else 0
         share = (rank - below) / self.by_latency[bucket] if self.by_latency[bucket] else 1.0
         return low + share * (LATENCY_BUCKETS_S[bucket] - low)
+
+
+def predictions_by_model(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> dict[str, int]:
+    """Sum each model's predictions in Prometheus (name, labels, value) samples."""
+    counts = Counter[str]()
+    for name, labels, value in samples:
+        if name == f"{ANSWERS}_total":
+            counts[labels["model"]] += int(value)
+    return dict(counts)
 
 
 def request_counts(samples: Iterable[tuple[str, Mapping[str, str], float]]) -> RequestCounts:

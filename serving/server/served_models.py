@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Self
 
 from trilith.ps.deletions import NO_DELETIONS
 
@@ -88,3 +88,8 @@ class ModelsReport:
     live: str = ""
     models: tuple[ModelStatus, ...] = ()
     deletions_version: int = 0
+
+    def with_answers(self, counts: Mapping[str, int]) -> Self:
+        """Return the report with these prediction counts, by model name."""
+        models = (replace(model, answers=counts.get(model.name, 0)) for model in self.models)
+        return replace(self, models=tuple(models))

@@ -99,6 +99,9 @@ class PredictServer(ModelServer):
     def request_counts(self) -> RequestCounts:
         return self.metrics.request_counts()
 
+    def predictions_by_model(self) -> dict[str, int]:
+        return self.metrics.predictions_by_model()
+
     def start(self) -> None:
         """Start listening. Raises ServerStartError if an address or the certificate is unusable."""
         config = self.config
@@ -179,6 +182,10 @@ class PredictServer(ModelServer):
         self.router.serve(others, split)
         replicas = {model.name: model.replica for model in (self._own_handlers, *others)}
         self.metrics.live = replicas[split.live]
+
+    def release(self, model: ModelHandlers) -> None:
+        """Stop the background work of a prepared model that is not served. Its requests in flight still complete."""
+        model.close()
 
     def stop(self, grace_s: float | None = None) -> bool:
         grace_s = self.config.grace_s if grace_s is None else grace_s

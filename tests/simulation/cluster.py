@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -358,7 +357,6 @@ class _NoServer:
 
     port, http_port = 1, None
     config = ServingConfig()
-    metrics = SimpleNamespace(predictions_by_model=dict)
 
     def __init__(self, predictor: Predictor, *_: object) -> None:
         self.live = predictor.name
@@ -369,8 +367,14 @@ class _NoServer:
     def serve(self, _: object, split: TrafficSplit) -> None:
         self.live = split.live
 
+    def release(self, _: object) -> None:
+        pass
+
     def request_counts(self) -> RequestCounts:
         return RequestCounts()
+
+    def predictions_by_model(self) -> dict[str, int]:
+        return {}
 
     def mark_not_ready(self) -> None:
         pass

@@ -37,11 +37,6 @@ def check_multi_model_support(job: CoordinatorContext) -> None:
         raise SpecError(f"{NO_MODEL}, so it serves no other model; use a job that has a model")
     if not job.fleet.replicas:
         raise SpecError("this job has no servers; start it with trilith serve")
-    if serve.is_multiprocess:
-        raise SpecError(
-            "serving several models requires serve.processes: 1; if one process is too slow, raise "
-            "serve.replicas instead"
-        )
     if serve.parts > 1:
         raise SpecError(
             "serving several models requires serve.parts: 1, because each server needs all embeddings "

@@ -377,7 +377,7 @@ class WaitingProcess:
         try:
             record = self._record = read_serving_record(self._location)
             is_known = record.version == self._models.version
-            if is_known or plan.follow_model is None or plan.serve.is_multiprocess:
+            if is_known or plan.follow_model is None:
                 return
             followed: list[FollowedModel] = [
                 replace(plan.follow_model(source), added=source.added) for source in record.sources

@@ -105,7 +105,6 @@ class Job:
                 layer_sync_interval_s=None,
                 replicas=1,
                 parts=1,
-                is_multiprocess=False,
             ),
             guard=None,
             active_guard=None,

@@ -250,7 +250,6 @@ def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location
     ("replicas", "serve", "why"),
     [
         (0, {}, "has no servers"),
-        (1, {"is_multiprocess": True}, "serve.processes: 1"),
         (1, {"parts": 2}, "serve.parts: 1"),
     ],
 )

@@ -52,11 +52,14 @@ def test_message_carries_arrays_and_file_descriptors() -> None:
 @pytest.mark.parametrize("hang_timeout_s", [5.0, 120.0])
 def test_unresponsive_process_is_killed_after_the_configured_timeout(hang_timeout_s: float) -> None:
     clock, process = ManualClock(), MagicMock(heard_s=0.0)
-    began_s, config = clock.monotonic_s(), ServingConfig(hang_timeout_s=hang_timeout_s)
-    server = MagicMock(config=config, _clock=clock, _least_hung_s=0.0)
-    server._instances = [MagicMock(process=process)]
+    began_s = clock.monotonic_s()
+    replica = Replica(MODEL, {TABLE: TableStores(ServingTable(TABLE_SPEC, 7), shared=True)}, clock)
+    config = ServingConfig(hang_timeout_s=hang_timeout_s)
+    server = MultiprocessServer(MagicMock(replica=replica), clock, config)
+    server._instances[0].process = process
+    server._port = MagicMock(port=1)
     server._changed.wait_for = lambda _, seconds: process.kill.called or clock.advance_s(seconds)
-    MultiprocessServer._kill_hung_processes(server)
+    server._kill_hung_processes()
     assert clock.monotonic_s() - began_s == pytest.approx(hang_timeout_s, abs=0.5)
 
 
