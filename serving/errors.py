@@ -57,6 +57,10 @@ class PartAwayError(NotReadyError):
     """A request needs embeddings from other servers of a partitioned model, but none of them is reachable."""
 
 
+class PartMismatchError(PartAwayError):
+    """A part of a model is reachable, but lacks the model, or has a version that does not fit the other parts."""
+
+
 class PartBusyError(ServingError, TemporaryError):
     """The servers that hold a partition of the model are overloaded. Reduce the load, or start more of them."""
 

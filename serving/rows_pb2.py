@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atrilith/serving/rows.proto\x12\x12trilith.serving.v1\"\x83\x01\n\x0fReadRowsRequest\x12\x0c\n\x04part\x18\x01 \x01(\r\x12\r\n\x05parts\x18\x02 \x01(\r\x12.\n\x06tables\x18\x03 \x03(\x0b\x32\x1e.trilith.serving.v1.WantedRows\x12\x12\n\nwith_found\x18\x04 \x01(\x08\x12\x0f\n\x07secrets\x18\x05 \x03(\x0c\")\n\nWantedRows\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0c\n\x04\x66ids\x18\x02 \x01(\x0c\"\x82\x01\n\x10ReadRowsResponse\x12\x30\n\x07version\x18\x01 \x01(\x0b\x32\x1f.trilith.serving.v1.HeldVersion\x12,\n\x06tables\x18\x02 \x03(\x0b\x32\x1c.trilith.serving.v1.HeldRows\x12\x0e\n\x06\x64\x65nied\x18\x03 \x01(\x08\";\n\x08HeldRows\x12\x0f\n\x07weights\x18\x01 \x01(\x0c\x12\x0f\n\x07unknown\x18\x02 \x01(\r\x12\r\n\x05\x66ound\x18\x03 \x01(\x0c\"K\n\x0bHeldVersion\x12\r\n\x05model\x18\x01 \x01(\t\x12-\n\x06shards\x18\x02 \x03(\x0b\x32\x1d.trilith.serving.v1.HeldShard\"V\n\tHeldShard\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x13\n\x0b\x65vent_ts_us\x18\x03 \x01(\x03\x12\x11\n\tsealed_us\x18\x04 \x01(\x03\x32Y\n\x04Rows\x12Q\n\x04Read\x12#.trilith.serving.v1.ReadRowsRequest\x1a$.trilith.serving.v1.ReadRowsResponseB2\n\x12trilith.serving.v1Z\x1ctrilith/serving/v1;servingv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atrilith/serving/rows.proto\x12\x12trilith.serving.v1\"\xba\x01\n\x0fReadRowsRequest\x12\x0c\n\x04part\x18\x01 \x01(\r\x12\r\n\x05parts\x18\x02 \x01(\r\x12.\n\x06tables\x18\x03 \x03(\x0b\x32\x1e.trilith.serving.v1.WantedRows\x12\x12\n\nwith_found\x18\x04 \x01(\x08\x12\x0f\n\x07secrets\x18\x05 \x03(\x0c\x12\x35\n\x08\x66ollowed\x18\x06 \x01(\x0b\x32#.trilith.serving.v1.FollowedModelId\"H\n\x0f\x46ollowedModelId\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x02 \x01(\x04\x12\x18\n\x10store_created_us\x18\x03 \x01(\x03\")\n\nWantedRows\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0c\n\x04\x66ids\x18\x02 \x01(\x0c\"\x93\x01\n\x10ReadRowsResponse\x12\x30\n\x07version\x18\x01 \x01(\x0b\x32\x1f.trilith.serving.v1.HeldVersion\x12,\n\x06tables\x18\x02 \x03(\x0b\x32\x1c.trilith.serving.v1.HeldRows\x12\x0e\n\x06\x64\x65nied\x18\x03 \x01(\x08\x12\x0f\n\x07missing\x18\x04 \x01(\x08\";\n\x08HeldRows\x12\x0f\n\x07weights\x18\x01 \x01(\x0c\x12\x0f\n\x07unknown\x18\x02 \x01(\r\x12\r\n\x05\x66ound\x18\x03 \x01(\x0c\"K\n\x0bHeldVersion\x12\r\n\x05model\x18\x01 \x01(\t\x12-\n\x06shards\x18\x02 \x03(\x0b\x32\x1d.trilith.serving.v1.HeldShard\"V\n\tHeldShard\x12\x12\n\ngeneration\x18\x01 \x01(\x04\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\x13\n\x0b\x65vent_ts_us\x18\x03 \x01(\x03\x12\x11\n\tsealed_us\x18\x04 \x01(\x03\x32Y\n\x04Rows\x12Q\n\x04Read\x12#.trilith.serving.v1.ReadRowsRequest\x1a$.trilith.serving.v1.ReadRowsResponseB2\n\x12trilith.serving.v1Z\x1ctrilith/serving/v1;servingv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,17 +33,19 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\022trilith.serving.v1Z\034trilith/serving/v1;servingv1'
   _globals['_READROWSREQUEST']._serialized_start=51
-  _globals['_READROWSREQUEST']._serialized_end=182
-  _globals['_WANTEDROWS']._serialized_start=184
-  _globals['_WANTEDROWS']._serialized_end=225
-  _globals['_READROWSRESPONSE']._serialized_start=228
-  _globals['_READROWSRESPONSE']._serialized_end=358
-  _globals['_HELDROWS']._serialized_start=360
-  _globals['_HELDROWS']._serialized_end=419
-  _globals['_HELDVERSION']._serialized_start=421
-  _globals['_HELDVERSION']._serialized_end=496
-  _globals['_HELDSHARD']._serialized_start=498
-  _globals['_HELDSHARD']._serialized_end=584
-  _globals['_ROWS']._serialized_start=586
-  _globals['_ROWS']._serialized_end=675
+  _globals['_READROWSREQUEST']._serialized_end=237
+  _globals['_FOLLOWEDMODELID']._serialized_start=239
+  _globals['_FOLLOWEDMODELID']._serialized_end=311
+  _globals['_WANTEDROWS']._serialized_start=313
+  _globals['_WANTEDROWS']._serialized_end=354
+  _globals['_READROWSRESPONSE']._serialized_start=357
+  _globals['_READROWSRESPONSE']._serialized_end=504
+  _globals['_HELDROWS']._serialized_start=506
+  _globals['_HELDROWS']._serialized_end=565
+  _globals['_HELDVERSION']._serialized_start=567
+  _globals['_HELDVERSION']._serialized_end=642
+  _globals['_HELDSHARD']._serialized_start=644
+  _globals['_HELDSHARD']._serialized_end=730
+  _globals['_ROWS']._serialized_start=732
+  _globals['_ROWS']._serialized_end=821
 # @@protoc_insertion_point(module_scope)

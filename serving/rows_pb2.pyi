@@ -30,6 +30,7 @@ class ReadRowsRequest(_message.Message):
     TABLES_FIELD_NUMBER: _builtins.int
     WITH_FOUND_FIELD_NUMBER: _builtins.int
     SECRETS_FIELD_NUMBER: _builtins.int
+    FOLLOWED_FIELD_NUMBER: _builtins.int
     part: _builtins.int
     """The part (1 to parts) that the caller expects this server to hold, and the total number of parts."""
     parts: _builtins.int
@@ -41,6 +42,10 @@ class ReadRowsRequest(_message.Message):
     def secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """Secrets that only readers of the store know. A frozen server requires one that it knows too."""
 
+    @_builtins.property
+    def followed(self) -> Global___FollowedModelId:
+        """The model to read if another job trains it. Without this field, the server reads its own job's model."""
+
     def __init__(
         self,
         *,
@@ -49,14 +54,46 @@ class ReadRowsRequest(_message.Message):
         tables: _abc.Iterable[Global___WantedRows] | None = ...,
         with_found: _builtins.bool = ...,
         secrets: _abc.Iterable[_builtins.bytes] | None = ...,
+        followed: Global___FollowedModelId | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["followed", b"followed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "parts", b"parts", "secrets", b"secrets", "tables", b"tables", "with_found", b"with_found"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["followed", b"followed", "part", b"part", "parts", b"parts", "secrets", b"secrets", "tables", b"tables", "with_found", b"with_found"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReadRowsRequest: _TypeAlias = ReadRowsRequest  # noqa: Y015
+
+@_typing.final
+class FollowedModelId(_message.Message):
+    """Identifies the weights of a model that a server reads from another job's store. A name and a fingerprint cannot,
+    because both stay the same if that store is replaced.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    STORE_CREATED_US_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    added: _builtins.int
+    """The version of the list of served models that added the model."""
+    store_created_us: _builtins.int
+    """The time at which the model's store was created, in microseconds since the Unix epoch, or 0 if it is unknown."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        added: _builtins.int = ...,
+        store_created_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "name", b"name", "store_created_us", b"store_created_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FollowedModelId: _TypeAlias = FollowedModelId  # noqa: Y015
 
 @_typing.final
 class WantedRows(_message.Message):
@@ -88,10 +125,13 @@ class ReadRowsResponse(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     TABLES_FIELD_NUMBER: _builtins.int
     DENIED_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
     denied: _builtins.bool
     """Whether the server knows none of the request's secrets. The response then has only the version, which tells the
     caller whether the two serve different checkpoints.
     """
+    missing: _builtins.bool
+    """Whether the server does not have the followed model yet, or no longer has it. The response then has nothing else."""
     @_builtins.property
     def version(self) -> Global___HeldVersion: ...
     @_builtins.property
@@ -104,10 +144,11 @@ class ReadRowsResponse(_message.Message):
         version: Global___HeldVersion | None = ...,
         tables: _abc.Iterable[Global___HeldRows] | None = ...,
         denied: _builtins.bool = ...,
+        missing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["version", b"version"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied", "tables", b"tables", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["denied", b"denied", "missing", b"missing", "tables", b"tables", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

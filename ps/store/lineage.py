@@ -65,6 +65,13 @@ class Lineage:
         # Once this is set, it stays set, and the reader needs a new object for the new model.
         self.is_broken = False
 
+    @property
+    def store_created_us(self) -> int:
+        """The creation time of the store that had the last checkpoint seen, or 0 if it is unknown. Thread-safe."""
+        seen = self._seen
+        identity = None if seen is None else seen.origin.identity
+        return 0 if identity is None else identity.created_us
+
     def advance(self, newest: Manifest | None) -> None:
         """Record the store's newest checkpoint. Raises StoreReplacedError, or another StoreError."""
         seen = self._seen

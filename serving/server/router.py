@@ -5,17 +5,22 @@ the main traffic, and the challengers. The job's *own* model takes over if the c
 
 Handlers know only their name and fingerprint, so the router clears a name that it has resolved, which may be an alias.
 It passes an unknown name on to the live model, which rejects it.
+
+A request may find that another part of its model lacks that model. The routes have then changed by the time it fails,
+so it is routed again.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from trilith.base.section import NO_KEYS
+from trilith.serving.errors import PartMismatchError
 from trilith.serving.predict.cells import WireRequest
 from trilith.serving.server.traffic_split import CANDIDATE, LIVE, TrafficSplit, split_key
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from trilith.model.columns.missing import MissingStrings
     from trilith.serving import predict_pb2 as pb
@@ -29,13 +34,22 @@ if TYPE_CHECKING:
 
 
 class _AssignedModel(NamedTuple):
-    """The model that an A/B test chose for a request, and the columns that log this choice."""
+    """The model that `routes` chose for the request `body`, and the columns that log the choice of an A/B test."""
 
     model: ModelHandlers
     assignment: Mapping[str, Any]
+    router: ModelRouter
+    routes: _RoutingState
+    body: bytes
 
     def predict(self, request: Request, caller: Caller) -> bytes:
-        return self.model.predict(request, caller, self.assignment)
+        try:
+            return self.model.predict(request, caller, self.assignment)
+        except PartMismatchError:
+            if not self.router.has_replaced(self.routes):
+                raise
+        model, request = self.router.decode(self.body)
+        return model.predict(request, caller)
 
 
 class _RoutingState(NamedTuple):
@@ -81,6 +95,9 @@ class ModelRouter:
         self.never_waits = all(model.never_waits for model in by_name.values())
         self._models = _RoutingState(by_name[split.live], by_name, split)
 
+    def has_replaced(self, routes: _RoutingState) -> bool:
+        return self._models is not routes
+
     def decode(self, body: bytes) -> Routed:
         """Choose the model for a serialized PredictRequest, and return it with the decoded request.
 
@@ -95,7 +112,8 @@ class ModelRouter:
                 return live, request  # the live model rejects the unknown name
             if named_model is not live:
                 request = named_model.decode(body)
-            return named_model, _clear_model_name(request)
+            routed = _AssignedModel(named_model, NO_KEYS, self, models, body)
+            return routed, _clear_model_name(request)
 
         chosen = live
         assignment = None
@@ -109,29 +127,37 @@ class ModelRouter:
 
         if chosen is not live:
             request = chosen.decode(body)  # each model parses its own columns
-        if assignment is None:
+        if assignment is None and chosen is self._own:
             return chosen, request
-        return _AssignedModel(chosen, assignment), request
+        return _AssignedModel(chosen, assignment or NO_KEYS, self, models, body), request
 
     def explain(self, request: pb.PredictRequest, caller: Caller) -> pb.ExplainResponse:
         """Explain a prediction with the model that the request names, or else with the live model."""
-        return self._named_or_live(request).explain(request, caller)
+        return self._call_named_or_live(request, lambda model: model.explain(request, caller))
 
     def lookup(self, request: pb.LookupRequest, caller: Caller) -> Embeddings:
         """Read from the model that the request names, or else from the live one.
 
         The traffic split does not apply, because the embeddings of two models cannot be compared.
         """
-        return self._named_or_live(request).lookup(request, caller)
+        return self._call_named_or_live(request, lambda model: model.lookup(request, caller))
 
-    def _named_or_live(self, request: pb.PredictRequest | pb.LookupRequest) -> ModelHandlers:
-        """Return the model that a request names and clear that name, or else return the live model."""
-        models = self._models
-        named_model = models.find(request.model)
-        if named_model is None:
-            return models.live
-        request.model = ""
-        return named_model
+    def _call_named_or_live[Response](
+        self,
+        request: pb.PredictRequest | pb.LookupRequest,
+        handle: Callable[[ModelHandlers], Response],
+    ) -> Response:
+        """Handle a request with the model that it names, after clearing that name, or else with the live model."""
+        name = request.model
+        while True:
+            models = self._models
+            named_model = models.find(name)
+            request.model = name if named_model is None else ""
+            try:
+                return handle(named_model or models.live)
+            except PartMismatchError:
+                if not self.has_replaced(models):
+                    raise
 
     def recommend(self, request: pb.RecommendRequest, caller: Caller) -> pb.RecommendResponse:
         """Route a Recommend request. If the traffic split picks a model without retrieval, use the job's own."""

@@ -1,5 +1,5 @@
 """Serve a model that is split across machines.
 
-Interface: `part.Part`, `other_parts.OtherParts`, `part_client.PartClient`, `rows_service.RowsServer` and
-`store_secret.StoreSecret`.
+Interface: `part.Part`, `part_exchange.PartExchange`, `other_parts.OtherParts`, `followed_parts.FollowedParts`,
+`part_client.PartClient`, `rows_service.RowsServer` and `store_secret.StoreSecret`.
 """

@@ -11,13 +11,7 @@ import numpy as np
 
 from trilith.ps.routing import route_fids
 from trilith.ps.shard.buckets import even_shard_map
-from trilith.serving.errors import (
-    BusyError,
-    PartAwayError,
-    PartBusyError,
-    PredictError,
-    ServingError,
-)
+from trilith.serving.errors import PartAwayError, PartBusyError, PartMismatchError, ServingError
 from trilith.serving.replica.weights import ModelWeights
 from trilith.serving.sharded.version_rules import oldest_version
 
@@ -109,10 +103,7 @@ class OtherParts:
 
         versions = [held.version]
         for part, client, owned, begun in requested:
-            try:
-                response = client.finish_read(begun)
-            except PredictError as error:
-                raise _part_error(client, error) from error
+            response = client.finish_read(begun)
             versions.append(response.version)
             # A response lists its tables in the order of the request, each as the bytes of float32[IDs, width].
             for name, remote in zip(owned, response.tables, strict=True):
@@ -138,7 +129,7 @@ class OtherParts:
 
     def call_when_reachable(self, then: Callable[[], object]) -> bool:
         """Wait until all model partitions are reachable, and call `then`. Return False if close() comes first."""
-        return self.wait_reachable(self._closed, logger.warning, then, _SILENT_TRIES)
+        return self.wait_reachable(self._closed, self._report_waiting, then, _SILENT_TRIES)
 
     def wait_reachable(
         self,
@@ -168,13 +159,12 @@ class OtherParts:
         return False
 
     def check_reachable(self) -> None:
-        """Check that every model partition is reachable. Raises PartAwayError or PartBusyError if one is not."""
+        """Check that every model partition can be read. Raises PartAwayError or PartBusyError if one cannot."""
         for client in self._parts:
             if client is not None:
-                try:
-                    client.finish_read(client.begin_read({}))
-                except PredictError as error:
-                    raise _part_error(client, error) from error
+                client.finish_read(client.begin_read({}))
+        if self.held.ready:
+            self._check_version(self.held.version())
 
     def close(self) -> None:
         self._closed.set()
@@ -182,16 +172,19 @@ class OtherParts:
             if client is not None:
                 client.close()
 
+    def _report_waiting(self, reason: str) -> None:
+        logger.warning(reason)
+
     def _call_in_thread(self, callback: Callable[[], None]) -> None:
         threading.Thread(
             target=self.call_when_reachable, args=(callback,), name="parts", daemon=True
         ).start()
 
     def _check_version(self, version: ModelVersion) -> None:
-        """Raise PartAwayError if this replica's model version is too old to combine with other partitions."""
+        """Raise PartMismatchError if this replica's model version is too old to combine with other partitions."""
         why = self._rule.rejection_reason(version)
         if why is not None:
-            raise PartAwayError(
+            raise PartMismatchError(
                 "this server's model version cannot be combined with those of the servers that hold "
                 f"the other parts of the model: {why}"
             )
@@ -204,8 +197,3 @@ class OtherParts:
         oldest = oldest_version(versions)
         self._cached_version = versions, oldest
         return oldest
-
-
-def _part_error(client: PartClient, error: PredictError) -> ServingError:
-    kind = PartBusyError if isinstance(error, BusyError) else PartAwayError
-    return kind(f"cannot read part {client.part} of the model: {error}")

@@ -9,7 +9,15 @@ from trilith.serving import rows_pb2 as pb
 from trilith.serving import rows_pb2_grpc as pb_grpc
 from trilith.serving.client.service_client import RetrySettings, ServiceClient
 from trilith.serving.client.upstream import Service, Upstream
-from trilith.serving.errors import NoReplicaError
+from trilith.serving.errors import (
+    BusyError,
+    NoReplicaError,
+    PartAwayError,
+    PartBusyError,
+    PartMismatchError,
+    PredictError,
+    ServingError,
+)
 from trilith.serving.replica.freshness import ModelVersion, ShardVersion
 
 if TYPE_CHECKING:
@@ -39,6 +47,7 @@ _DENIED = (
     "the part has read other checkpoint files than this server; if this lasts, start all servers "
     "again on the same store"
 )
+_MISSING = "the part has not loaded this model yet, or no longer has it"
 
 
 class PartRows(NamedTuple):
@@ -46,6 +55,13 @@ class PartRows(NamedTuple):
 
     tables: Sequence[pb.HeldRows]
     version: ModelVersion
+
+
+class _Rejection(NamedTuple):
+    """The reason why a server's response could not be used, and the monotonic time of that response."""
+
+    reason: str
+    at_s: float
 
 
 class PartClient(ServiceClient):
@@ -58,6 +74,7 @@ class PartClient(ServiceClient):
         rule: VersionRule,
         *,
         token: ClientToken,
+        followed: Callable[[], pb.FollowedModelId] | None = None,
         secret: StoreSecret | None = None,
         tls: Tls | None = None,
         clock: Clock | None = None,
@@ -66,12 +83,15 @@ class PartClient(ServiceClient):
         """Connect to the servers that hold one partition of the embeddings.
 
         rule: Decides which model versions are acceptable. Servers with other versions are skipped.
+        followed: Identifies the model to read, if another job trains it.
         secret: The proof of access to the store, which frozen servers require.
         Raises ConfigError if there are no targets.
         """
         self.part = part
         self._rule = rule
+        self._followed = followed
         self._secret = secret
+        self._last_rejection: _Rejection | None = None
         self._versions: dict[bytes, ModelVersion] = {}
         super().__init__(
             targets,
@@ -91,23 +111,45 @@ class PartClient(ServiceClient):
             tables=tables,
             with_found=with_found,
             secrets=() if self._secret is None else self._secret.values,
+            followed=None if self._followed is None else self._followed(),
         )
         return self._start_call("Read", request)
 
     def finish_read(self, begun: InFlightCall) -> PartRows:
-        """Wait for a read that begin_read() started, and return its rows. Raises PredictError."""
-        response: pb.ReadRowsResponse = self._finish_call(begun)
+        """Wait for a read that begin_read() started, and return its rows.
+
+        Raises PartMismatchError, PartBusyError or PartAwayError if no server of the part can provide them.
+        """
+        try:
+            response: pb.ReadRowsResponse = self._finish_call(begun)
+        except PredictError as error:
+            raise self._explain_failure(error, begun) from error
         return PartRows(response.tables, self._decode_version(response.version))
 
+    def _explain_failure(self, error: PredictError, begun: InFlightCall) -> ServingError:
+        """Return the error of a failed read. `error` comes from the last server that it tried."""
+        prefix = f"cannot read part {self.part} of the model"
+        if isinstance(error, BusyError):
+            return PartBusyError(f"{prefix}: {error}")
+
+        # The last server may be down, although another one has responded since the read began.
+        rejection = self._last_rejection
+        if rejection is not None and rejection.at_s + self._timeout_s >= begun.deadline_s:
+            return PartMismatchError(f"{prefix}: {rejection.reason}")
+        return PartAwayError(f"{prefix}: {error}")
+
     def _validate_response(self, response: Any, server: Upstream) -> Any:
-        why = self._rule.rejection_reason(self._decode_version(response.version))
+        version = self._decode_version(response.version)
+        why = _MISSING if response.missing else self._rule.rejection_reason(version)
         if why is None and response.denied:
             why = _DENIED
             if self._secret is not None:
                 self._secret.refresh()  # the part may have started after the files were rewritten
         if why is not None:
             server.mark_unavailable()
-            raise NoReplicaError(why, server.target)
+            error = NoReplicaError(why, server.target)
+            self._last_rejection = _Rejection(str(error), self._clock.monotonic_s())
+            raise error
         return response
 
     def _decode_version(self, message: pb.HeldVersion) -> ModelVersion:

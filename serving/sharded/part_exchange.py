@@ -8,25 +8,35 @@ from typing import TYPE_CHECKING
 
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.tokens import ClientToken, TokenSource
+from trilith.serving import rows_pb2 as pb
 from trilith.serving.config import ServingConfig
+from trilith.serving.sharded.followed_parts import FollowedParts
 from trilith.serving.sharded.other_parts import OtherParts
 from trilith.serving.sharded.part import Part
 from trilith.serving.sharded.part_client import TIMEOUT_S, PartClient
 from trilith.serving.sharded.rows_service import RowsServer
-from trilith.serving.sharded.version_rules import SpreadingVersions
+from trilith.serving.sharded.version_rules import FollowedVersions, SpreadingVersions
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from trilith.base.clock import Clock
     from trilith.ps.net.access import DataAccess
+    from trilith.ps.store.lineage import Lineage
     from trilith.serving.replica.replica import Replica
+    from trilith.serving.server.served_models import FollowedModel
+    from trilith.serving.sharded.version_rules import VersionRule
 
 _POLL_S = 0.02
+# Replicas remove or replace a model at different moments. Its rows stay until nobody has read them for this long.
+_UNREAD_S = 10.0
 
 
 class PartExchange:
-    """Serves one replica's model partition to its peers, and reads their partitions through `weights`."""
+    """Serves one part of each of a replica's models to its peers, and reads their parts. Thread-safe.
+
+    weights: The weights of the job's own model. follow() returns those of other jobs' models.
+    """
 
     def __init__(
         self,
@@ -44,9 +54,16 @@ class PartExchange:
         host: The address at which peers reach this replica, or None for loopback.
         """
         self.part = part
+        self._access = access
         self._clock = clock
         self._host = host or "127.0.0.1"
         self._addresses: Mapping[int, Sequence[str]] = {}
+
+        # The key is a model's name and the version that added it. Writers hold the lock, and readers do not.
+        self._followed: dict[tuple[str, int], FollowedParts] = {}
+        self._lock = threading.Lock()
+        self._stopped = threading.Event()
+
         self._server = RowsServer(
             replica,
             part,
@@ -59,26 +76,10 @@ class PartExchange:
                 tls=access.tls,
                 tokens=(TokenSource(access.token),),
             ),
+            find_followed=self._find_followed,
         )
-
         self._rule = SpreadingVersions(replica.model, clock)
-        token = ClientToken(access.token)
-
-        def connect(number: int) -> PartClient:
-            return PartClient(
-                Part(number, part.of),
-                partial(self._part_addresses, number),
-                self._rule,
-                token=token,
-                tls=access.tls,
-                clock=clock,
-                timeout_s=TIMEOUT_S,
-            )
-
-        clients = [
-            None if number == part.number else connect(number) for number in range(1, part.of + 1)
-        ]
-        self.weights = OtherParts(replica, clients, self._rule)
+        self.weights = OtherParts(replica, self._connect(self._rule), self._rule)
 
     @property
     def address(self) -> str:
@@ -94,6 +95,39 @@ class PartExchange:
         self._addresses = rows_at
         self._rule.pause(paused=not publishing)
 
+    def follow(
+        self,
+        model: FollowedModel,
+        replica: Replica,
+        lineage: Lineage,
+        on_change: Callable[[], None],
+    ) -> FollowedParts:
+        """Serve this part of another job's model to the peers until release(), and return all of its weights.
+
+        replica: Holds this part. lineage: The store that it reads. on_change: See FollowedParts.
+        """
+
+        def identify() -> pb.FollowedModelId:
+            return pb.FollowedModelId(
+                name=model.name, added=model.added, store_created_us=lineage.store_created_us
+            )
+
+        rule = FollowedVersions(replica, self._clock)
+        weights = FollowedParts(replica, self._connect(rule, identify), rule, identify, on_change)
+        with self._lock:
+            self._followed[model.name, model.added] = weights
+            if self._stopped.is_set():
+                weights.close()
+        return weights
+
+    def release(self, weights: FollowedParts) -> None:
+        """Drop a model that this replica no longer serves, once its peers have stopped reading it. Does not block."""
+        if not weights.is_released:
+            weights.is_released = True
+            threading.Thread(
+                target=self._drop_when_unread, args=(weights,), name="release", daemon=True
+            ).start()
+
     def mark_not_ready(self) -> None:
         """Keep serving rows, but tell peers to move to other replicas of this model partition."""
         self._server.mark_not_ready()
@@ -103,11 +137,56 @@ class PartExchange:
 
         linger_s: How long to keep serving rows to peers that have not stopped yet.
         """
-        self.weights.close()
+        with self._lock:
+            self._stopped.set()
+            for weights in (self.weights, *self._followed.values()):
+                weights.close()
+
         until_s = self._clock.monotonic_s() + linger_s
         while self._server.has_clients and self._clock.monotonic_s() < until_s:
             threading.Event().wait(_POLL_S)
         self._server.stop()
+
+    def _connect(
+        self, rule: VersionRule, followed: Callable[[], pb.FollowedModelId] | None = None
+    ) -> list[PartClient | None]:
+        """Return a model's client for each part, with None for this part.
+
+        Each model has its own clients, because a server that lacks one model must not be avoided for the others.
+        """
+
+        def connect(part: Part) -> PartClient:
+            return PartClient(
+                part,
+                partial(self._part_addresses, part.number),
+                rule,
+                token=ClientToken(self._access.token),
+                followed=followed,
+                tls=self._access.tls,
+                clock=self._clock,
+                timeout_s=TIMEOUT_S,
+            )
+
+        parts = (Part(number, self.part.of) for number in range(1, self.part.of + 1))
+        return [None if part == self.part else connect(part) for part in parts]
+
+    def _find_followed(self, request: pb.ReadRowsRequest) -> Replica | None:
+        weights = self._followed.get((request.followed.name, request.followed.added))
+        return None if weights is None else weights.lend_replica(request)
+
+    def _drop_when_unread(self, weights: FollowedParts) -> None:
+        weights.was_read = True
+        while weights.was_read and not self._stopped.is_set():
+            weights.was_read = False
+            self._stopped.wait(_UNREAD_S)
+        weights.close()
+
+        # After stop(), peers may still finish their requests.
+        with self._lock:
+            if not self._stopped.is_set():
+                self._followed = {
+                    key: other for key, other in self._followed.items() if other is not weights
+                }
 
     def _part_addresses(self, number: int) -> Sequence[str]:
         return self._addresses.get(number, ())

@@ -17,12 +17,17 @@ from trilith.serving.errors import NotReadyError
 from trilith.serving.server.model_server import ModelServer
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from trilith.base.arrays import U64
     from trilith.serving.config import ServingConfig
     from trilith.serving.replica.freshness import ModelVersion
     from trilith.serving.replica.replica import Replica
     from trilith.serving.sharded.part import Part
     from trilith.serving.sharded.store_secret import StoreSecret
+
+    # Returns the replica from which to answer a request for another job's model, or None if there is none.
+    FindFollowed = Callable[[pb.ReadRowsRequest], Replica | None]
 
 logger = logging.getLogger(__name__)
 
@@ -33,13 +38,17 @@ _HEAD_BYTES = 64 << 10
 
 
 class RowsService(pb_grpc.RowsServicer):
-    """The thread-safe gRPC service that reads the rows a replica holds."""
+    """The thread-safe gRPC service that reads one part of each of a server's models."""
 
-    def __init__(self, replica: Replica, part: Part, secret: StoreSecret | None) -> None:
+    def __init__(
+        self, replica: Replica, part: Part, secret: StoreSecret | None, find_followed: FindFollowed
+    ) -> None:
         self._replica = replica
         self._part = part
         self._secret = secret
-        self._cached_version: tuple[ModelVersion | None, pb.HeldVersion] = None, pb.HeldVersion()
+        self._find_followed = find_followed
+        # The latest version of each model and its message, by name. The job's own model has the empty name.
+        self._cached_versions: dict[str, tuple[ModelVersion, pb.HeldVersion]] = {}
 
     def Read(  # noqa: N802  # gRPC calls this name
         self, request: pb.ReadRowsRequest, context: grpc.ServicerContext
@@ -72,8 +81,15 @@ class RowsService(pb_grpc.RowsServicer):
 
     def _read_requested_rows(self, request: pb.ReadRowsRequest) -> pb.ReadRowsResponse:
         if self._secret is not None and not self._secret.admits(request.secrets):
-            version = self._encode_version(self._replica.version())
+            version = self._encode_version("", self._replica.version())
             return pb.ReadRowsResponse(version=version, denied=True)
+
+        replica = self._find_followed(request) if request.HasField("followed") else self._replica
+        if replica is None:
+            # A server that starts loads the live model first. Its peers must wait for that, and not replace the model.
+            if not self._replica.ready:
+                raise NotReadyError("the server is still loading its models; try again shortly")
+            return pb.ReadRowsResponse(missing=True)
 
         fids: dict[str, U64] = {}
         for wanted in request.tables:
@@ -86,9 +102,9 @@ class RowsService(pb_grpc.RowsServicer):
                 )
             fids[wanted.table] = np.frombuffer(wanted.fids, "<u8")
 
-        weights = self._replica.read(fids, with_found=request.with_found)
+        weights = replica.read(fids, with_found=request.with_found)
         return pb.ReadRowsResponse(
-            version=self._encode_version(weights.version),
+            version=self._encode_version(request.followed.name, weights.version),
             tables=[
                 pb.HeldRows(
                     weights=rows.astype("<f4", copy=False).tobytes(),
@@ -99,23 +115,25 @@ class RowsService(pb_grpc.RowsServicer):
             ],
         )
 
-    def _encode_version(self, version: ModelVersion) -> pb.HeldVersion:
-        """Convert a version to its message, caching the latest."""
-        cached_version, message = self._cached_version
-        if cached_version is not version:
-            message = pb.HeldVersion(
-                model=version.model,
-                shards=[
-                    pb.HeldShard(
-                        generation=shard.generation,
-                        epoch=shard.epoch,
-                        event_ts_us=shard.event_ts_us,
-                        sealed_us=shard.sealed_us,
-                    )
-                    for shard in version.shards
-                ],
-            )
-            self._cached_version = version, message
+    def _encode_version(self, name: str, version: ModelVersion) -> pb.HeldVersion:
+        """Convert a version of the model `name` to its message, caching the latest."""
+        cached = self._cached_versions.get(name)
+        if cached is not None and cached[0] is version:
+            return cached[1]
+
+        message = pb.HeldVersion(
+            model=version.model,
+            shards=[
+                pb.HeldShard(
+                    generation=shard.generation,
+                    epoch=shard.epoch,
+                    event_ts_us=shard.event_ts_us,
+                    sealed_us=shard.sealed_us,
+                )
+                for shard in version.shards
+            ],
+        )
+        self._cached_versions[name] = version, message
         return message
 
 
@@ -123,15 +141,21 @@ class RowsServer(ModelServer):
     """An in-process Rows server, healthy once its replica is ready. Start and stop it from one thread."""
 
     def __init__(
-        self, replica: Replica, part: Part, config: ServingConfig, secret: StoreSecret | None = None
+        self,
+        replica: Replica,
+        part: Part,
+        config: ServingConfig,
+        secret: StoreSecret | None = None,
+        find_followed: FindFollowed = lambda _: None,
     ) -> None:
         """Create the server. `config` sets its address, access and limits, up to max_ids IDs per request.
 
         secret: Callers must know it too. It may be None only if clients lack the tokens of `config`.
+        find_followed: Finds the models of other jobs. `replica` holds the job's own.
         """
         super().__init__(config)
         self._replica = replica
-        self._service = RowsService(replica, part, secret)
+        self._service = RowsService(replica, part, secret, find_followed)
         self._server = GrpcServer(
             SERVICE,
             GrpcSettings(

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
 
     from trilith.base.clock import Clock
     from trilith.serving.replica.freshness import ModelVersion, ShardVersion
+    from trilith.serving.replica.replica import Replica
 
 # A new generation of a shard reaches all replicas that run within a second or two.
 SPREADING_S = 5.0
@@ -98,6 +99,18 @@ class SpreadingVersions:
             newest = self._newest.get(key)
             if newest is None or generation > newest.generation:
                 self._newest[key] = _NewestGeneration(generation, self._clock.monotonic_s())
+
+
+class FollowedVersions(SpreadingVersions):
+    """The same rule for another job's model. Both jobs can pause its updates, so the rule pauses with its replica."""
+
+    def __init__(self, replica: Replica, clock: Clock) -> None:
+        super().__init__(replica.model, clock)
+        self._replica = replica
+
+    def rejection_reason(self, version: ModelVersion) -> str | None:
+        self.pause(paused=self._replica.is_held)
+        return super().rejection_reason(version)
 
 
 def oldest_version(versions: Sequence[ModelVersion]) -> ModelVersion:

@@ -21,7 +21,7 @@ from trilith.job.opening.checkpoint import open_checkpoint
 from trilith.job.planner import resolve_job_config
 from trilith.ps.store.inventory import manifest_file_names
 from trilith.serving.config import ServingConfig
-from trilith.serving.errors import NoReplicaError
+from trilith.serving.errors import PartMismatchError
 from trilith.serving.sharded.part import Part
 from trilith.serving.sharded.part_client import PartClient
 from trilith.serving.sharded.rows_service import RowsServer
@@ -83,7 +83,7 @@ def erase_a_user(job, store):
 
 def test_a_clients_token_is_not_enough(store, read_rows):
     assert read_rows(secret_of(store), secret_of(store))
-    with pytest.raises(NoReplicaError, match="other checkpoint files"):
+    with pytest.raises(PartMismatchError, match="other checkpoint files"):
         read_rows(secret_of(store), None)
 
 
@@ -101,7 +101,7 @@ def test_a_caller_recovers_if_a_part_has_started_after_an_erasure(job, store, re
     erase_a_user(job, store)
     later = secret_of(store)
 
-    with pytest.raises(NoReplicaError, match="other checkpoint files"):
+    with pytest.raises(PartMismatchError, match="other checkpoint files"):
         read_rows(later, earlier)
     assert read_rows(later, earlier)
 
