@@ -475,7 +475,9 @@ class ReplicaProcess:
 
         if self._exchange is not None:
             self._exchange.start()
-        self._models = ModelSet(self._predictor, server, self._clock, self.request_heartbeat)
+        self._models = ModelSet(
+            self._predictor, server, self._clock, self.request_heartbeat, self._exchange
+        )
         if isinstance(server, MultiprocessServer):
             server.on_change = self.request_heartbeat
             server.on_model_fault = self._models.record_fault

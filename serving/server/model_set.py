@@ -84,12 +84,6 @@ class _FollowedModelState:
         return None if self.parts is None else self.parts.fault
 
     @property
-    def ready_handlers(self) -> ModelHandlers | None:
-        """The handlers that can answer this model's requests now, if any."""
-        serving = self.serving
-        return None if serving.parts_fault else serving.answers
-
-    @property
     def serving(self) -> _FollowedModelState:
         """The state whose weights answer this model's requests."""
         return self.previous or self
@@ -181,19 +175,18 @@ class ModelSet:
             self._switch_to_ready_models()
             unused = self._unused_models()
             self._prepared = self._ready_models()
+            kept_parts = [
+                state.parts for model in followed.values() for state in (model, model.serving)
+            ]
 
         # Removed models get no new requests, but requests in flight can still read their rows.
         for prepared in unused:
             self._server.release(prepared)
         for name, state in before.items():
-            successor = followed.get(name)
-            if successor is state:
-                continue
-            if state.replication is not None:
+            if followed.get(name) is not state and state.replication is not None:
                 threading.Thread(target=state.replication.stop, daemon=True).start()
-            for old in (state, state.previous):
-                if successor is None or old is not successor.previous:
-                    self._release_parts(old)
+        if self._exchange is not None:
+            self._exchange.release_all_except(kept_parts)
         # A concurrent stop() may have missed the models that were just added.
         if self._is_stopped:
             self.stop()
@@ -260,7 +253,7 @@ class ModelSet:
             return followed
         lineage = Lineage(location, model.store)
         if exchange is not None:
-            followed.parts = exchange.follow(model, replica, lineage, self._on_readiness_change)
+            followed.parts = exchange.follow(model, replica, lineage, self._on_parts_change)
             predictor.weights = followed.parts
         stored = StoredBlocks(
             location,
@@ -324,6 +317,11 @@ class ModelSet:
             self._task.submit(partial(self._change_models))
         self._on_change()
 
+    def _on_parts_change(self) -> None:
+        with self._lock:
+            self._switch_to_ready_models()
+        self._on_change()
+
     def _ready_models(self) -> list[PreparedModel]:
         prepared = (model.serving.answers for model in self._followed.values())
         return [model for model in prepared if model is not None]
@@ -335,7 +333,8 @@ class ModelSet:
     def _switch_to_ready_models(self) -> None:
         """Make the server use the desired models that are ready."""
         wanted = self._desired_models
-        ready = self._ready_models()
+        serving = (model.serving for model in self._followed.values())
+        ready = [model.answers for model in serving if model.answers and not model.parts_fault]
         names = {self._own.name, *(model.name for model in ready)}
         live = wanted.live if wanted.live in names else self._own.name
         shares = {
@@ -365,7 +364,7 @@ def _followed_status(model: _FollowedModelState) -> ModelStatus:
     return replace(
         status,
         # A model is ready only after its warm-up prediction.
-        ready=status.ready and bool(model.ready_handlers),
+        ready=status.ready and bool(serving.answers) and not serving.parts_fault,
         fault=model.predictor.replica.describe_fault(fault),
         # The event time of outdated weights does not show how far they are behind.
         newest_event_ts_us=0 if is_outdated else status.newest_event_ts_us,

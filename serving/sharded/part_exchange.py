@@ -18,7 +18,7 @@ from trilith.serving.sharded.rows_service import RowsServer
 from trilith.serving.sharded.version_rules import FollowedVersions, SpreadingVersions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Container, Mapping, Sequence
 
     from trilith.base.clock import Clock
     from trilith.ps.net.access import DataAccess
@@ -102,7 +102,7 @@ class PartExchange:
         lineage: Lineage,
         on_change: Callable[[], None],
     ) -> FollowedParts:
-        """Serve this part of another job's model to the peers until release(), and return all of its weights.
+        """Serve this part of another job's model to the peers until it is released, and return all of its weights.
 
         replica: Holds this part. lineage: The store that it reads. on_change: See FollowedParts.
         """
@@ -120,13 +120,14 @@ class PartExchange:
                 weights.close()
         return weights
 
-    def release(self, weights: FollowedParts) -> None:
-        """Drop a model that this replica no longer serves, once its peers have stopped reading it. Does not block."""
-        if not weights.is_released:
-            weights.is_released = True
-            threading.Thread(
-                target=self._drop_when_unread, args=(weights,), name="release", daemon=True
-            ).start()
+    def release_all_except(self, kept: Container[FollowedParts | None]) -> None:
+        """Drop the models that this replica no longer serves, once its peers stop reading them. Does not block."""
+        with self._lock:
+            for weights in self._followed.values():
+                if weights not in kept and not weights.is_released:
+                    weights.is_released = True
+                    drop = partial(self._drop_when_unread, weights)
+                    threading.Thread(target=drop, name="release", daemon=True).start()
 
     def mark_not_ready(self) -> None:
         """Keep serving rows, but tell peers to move to other replicas of this model partition."""
