@@ -94,6 +94,8 @@ class LastCheckpoint:
         else:
             retrain_s = 0.0
         deadline_s = job.clock.monotonic_s() + retrain_s
+        # Only a run that a user stops can have been idle. Repeated failures must not displace older checkpoints.
+        keeps_version = not to_end and self._training.failed_heartbeat is None
 
         # `finished` is the routing table's version at the end of the stream, or None while training continues. Every
         # new leader changes the version, so only an equal version shows that the current leaders have reached the end.
@@ -108,7 +110,7 @@ class LastCheckpoint:
                 crash_point("last_checkpoint.pause")
                 with paused_workers(job, "stopping", _BARRIER_S, reporter):
                     crash_point("last_checkpoint.commit")
-                    if not self._try_commit(whole=True):
+                    if not self._try_commit(whole=True, keeps_version=keeps_version):
                         continue
 
                     crash_point("last_checkpoint.check_leaders")
@@ -171,7 +173,7 @@ class LastCheckpoint:
             or self._is_training_paused()
         )
 
-    def _try_commit(self, *, whole: bool) -> bool:
+    def _try_commit(self, *, whole: bool, keeps_version: bool = False) -> bool:
         """Commit a checkpoint. Return False if `whole` requires all shards and one is unavailable."""
         job = self._job
         checkpoints = self._checkpoints
@@ -179,7 +181,7 @@ class LastCheckpoint:
             if job.plan.store is None:
                 checkpoints.seal(layers=Layers.SAVED | Layers.SERVED)
             elif checkpoints.commit(whole=whole, is_served=whole) is None:
-                self._finish_without_changes()
+                self._finish_without_changes(keeps_version=keeps_version)
         except ShardUnavailableError, NotLeadingError, BlockGapError:
             if not whole:
                 raise
@@ -191,7 +193,7 @@ class LastCheckpoint:
                 raise
         return True
 
-    def _finish_without_changes(self) -> None:
+    def _finish_without_changes(self, *, keeps_version: bool) -> None:
         """Save the latest metrics if the newest checkpoint has all training, and otherwise report what it lacks."""
         if self._checkpoints.left_out.includes_latest:
             self._job.notify(
@@ -199,4 +201,4 @@ class LastCheckpoint:
                 "version of the layers; the next run repeats it"
             )
         else:
-            self._checkpoints.commit_latest_metrics()
+            self._checkpoints.commit_latest_metrics(keeps_version=keeps_version)

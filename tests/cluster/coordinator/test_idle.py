@@ -56,6 +56,18 @@ def test_checkpoint_wakes_a_worker_that_waits_on_an_idle_stream(idle):
         assert world.scheduler.monotonic_s() - began_s < 0.1
 
 
+def test_model_version_does_not_go_back_after_a_clean_restart(idle):
+    world = idle()
+    world.scheduler.sleep(20.0)
+    before = world.target.status().epoch
+    assert before > world.newest().at.epoch + 10
+
+    world.coordinator.stop()
+    world.start()
+    world.until(lambda: world.target.status().shards, "the shards report")
+    assert world.target.status().epoch >= before
+
+
 def test_table_statistics_are_fetched_after_training_or_every_five_seconds(idle):
     world = idle()
     job = RunningJob(world.coordinator, IncidentLog(world.scheduler))
