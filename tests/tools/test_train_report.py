@@ -108,6 +108,19 @@ def test_the_report_has_the_metrics_of_the_stream(tmp_path: Path) -> None:
     assert re.search(r"<th scope=row>[^<]*time[^<]*</th><td>1</td>", html)
 
 
+def test_report_of_several_passes_says_which_examples_its_metrics_cover(tmp_path: Path) -> None:
+    write_clicks(tmp_path, a_day=30)
+    report = tmp_path / "report.html"
+    result = train(tmp_path, "--report", str(report), train={"passes": 3})
+    assert result.exit_code == 0, result.output
+
+    html = report.read_text(encoding="utf-8")
+    assert "Trained on 720 examples" in html
+    assert "The metrics cover the 240 of the first pass" in html
+    [verdict] = re.findall(r'<p class="verdict.*', html)
+    assert "use <code>passes</code> with" in verdict
+
+
 def test_frozen_model_comparison_is_reported_and_does_not_affect_training(tmp_path: Path) -> None:
     write_clicks(tmp_path, a_day=1_600)
     found = []

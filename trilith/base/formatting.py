@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -15,6 +16,8 @@ LINE_COLUMNS = 100
 REASONS_SHOWN = 3
 # A list of up to this many lines fits on a screen, and is shown in full.
 LINES_SHOWN = 40
+# Messages mark commands and keys with backticks, as Markdown does.
+CODE_SPAN = re.compile(r"`([^`]+)`")
 
 
 def format_number(value: float | None, digits: int = 0) -> str:

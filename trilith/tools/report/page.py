@@ -8,6 +8,7 @@ from html import escape
 from importlib.resources import files
 from typing import TYPE_CHECKING
 
+from trilith.base.formatting import CODE_SPAN
 from trilith.tools.report.charts import line_chart
 
 if TYPE_CHECKING:
@@ -145,11 +146,16 @@ def _status_style(good: bool | None) -> tuple[str, str]:
     return {None: ("", ""), True: (" good", "✓ "), False: (" bad", "✗ ")}[good]
 
 
+def _render_prose(text: str) -> str:
+    """Escape a message, and show its spans in backticks as code."""
+    return CODE_SPAN.sub(r"<code>\1</code>", escape(text))
+
+
 def _render_verdict(verdict: Verdict | None) -> str:
     if verdict is None:
         return ""
     state, sign = _status_style(verdict.good)
-    return f'<p class="verdict{state}">{sign}{escape(verdict.text)}</p>'
+    return f'<p class="verdict{state}">{sign}{_render_prose(verdict.text)}</p>'
 
 
 def _render_tile(tile: Tile) -> str:
@@ -180,6 +186,6 @@ def _render_table(table: DataTable) -> str:
         for number, row in enumerate(table.rows)
     )
     return (
-        f'<div class="table"><h2>{escape(table.title)}</h2><p>{escape(table.caption)}</p>'
+        f'<div class="table"><h2>{escape(table.title)}</h2><p>{_render_prose(table.caption)}</p>'
         f"<div><table><thead><tr>{head}</tr></thead><tbody>{rows}</tbody></table></div></div>"
     )

@@ -263,11 +263,18 @@ def _subtitle(run: Run) -> str:
 
     if not run.metrics.spec.has_labels:
         return f"{text}. A sample of the events was predicted before it was trained on."
-    how = (
-        served_predictions_note(run.metrics)
-        or "Each example was predicted before it was trained on."
-    )
-    return f"{text}. {how}"
+    return f"{text}. {served_predictions_note(run.metrics) or _describe_validation(run)}"
+
+
+def _describe_validation(run: Run) -> str:
+    """State which of the trained examples the metrics cover."""
+    scored = run.metrics.totals().examples
+    if scored >= run.final.examples:
+        return "Each example was predicted before it was trained on."
+
+    has_extra_passes = bool(run.final.passes or run.metrics.unchecked)
+    covered = f"the {scored:,} of the first pass" if has_extra_passes else f"{scored:,} of them"
+    return f"The metrics cover {covered}, which were predicted before they were trained on."
 
 
 def _format_day(ts_us: int) -> str:
