@@ -108,8 +108,9 @@ def test_job_start_falls_back_past_several_corrupt_checkpoints(started):
 
 def test_a_job_without_a_readable_checkpoint_does_not_start(started):
     world = started()
-    damage(world, [block_name(0, checkpoint_at(world, 10).shards[0].cursor)])
+    only = checkpoint_at(world, 10)
     world.coordinator.stop()
+    damage(world, [block_name(0, only.shards[0].cursor)])
     with pytest.raises(NoCheckpointError, match="no checkpoint is fully readable"):
         world.start()
 
