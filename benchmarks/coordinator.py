@@ -1,9 +1,9 @@
 """Measure the CPU that the coordinator of a large job uses.
 
-    python -m benchmarks.coordinator [--workers 256] [--shards 64] [--seconds 100] [--quick] [--json FILE]
+    python -m benchmarks.coordinator [--workers 256] [--shards 64] [--replicas 2] [--seconds 100] [--quick] [--json FILE]
 
 The product's coordinator actor runs on a real Ray node with default settings. Every heartbeat and every command is a Ray
-actor call. Workers, shards and two replicas are simulated (benchmarks.simulated_members). A command watches the job, a
+actor call. Workers, shards and replicas are simulated (benchmarks.simulated_members). A command watches the job, a
 browser shows the status page, and Prometheus scrapes it. The result is the CPU time of the coordinator's process, Ray's
 threads included. The members share two processes, so the coordinator has 2 connections instead of one for each member.
 
@@ -83,14 +83,14 @@ _START_S, _SETTLE_S = 180.0, 8.0
 _PAGE_READS_PER_SCRAPE = 7
 
 
-def write_job(folder: Path, workers: int, shards: int) -> JobText:
+def write_job(folder: Path, workers: int, shards: int, replicas: int) -> JobText:
     """Write a job with slates and one partition for each worker."""
     fields = "".join(f', "C{number}": "x"' for number in range(1, 9))
     for number in range(workers):
         record = f'{{"ts": 1700000000, "user": "u{number}", "item": ["a", "b"], "click": [0, 1]{fields}}}\n'
         (folder / f"log-{number:04}.jsonl").write_text(record)
     (folder / "job.yaml").write_text(JOB)
-    spread = ProcessCounts(shards=shards, workers=workers, standbys=0, replicas=2)
+    spread = ProcessCounts(shards=shards, workers=workers, standbys=0, replicas=replicas)
     return JobText.read(folder / "job.yaml", spread=spread)
 
 
@@ -138,9 +138,10 @@ def wait_until_running(handle: Any, workers: int) -> str:
     raise TimeoutError(f"the job did not start within {_START_S:g} s")
 
 
-def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
+def measure(folder: Path, workers: int, shards: int, replicas: int, seconds: float) -> Figures:
     """Run the simulated job, and return the coordinator's usage per second. Needs a connection to Ray."""
-    job, clock, stop = write_job(folder, workers, shards), SystemClock(), threading.Event()
+    job = write_job(folder, workers, shards, replicas)
+    clock, stop = SystemClock(), threading.Event()
     plan, began_s = job.plan(), time.time()
     crowd = ray.remote(num_cpus=0, max_concurrency=10_000)(Crowd).remote(job, began_s)
     ray.get(crowd.call.remote("worker-0", "hello"))
@@ -188,6 +189,8 @@ def measure(folder: Path, workers: int, shards: int, seconds: float) -> Figures:
         # Shows that the checkpoints keep up with what the workers count.
         "checkpointed_examples_per_s": per_s["examples"],
         "training_workers": after["workers"],
+        # Below --replicas, some heartbeats took too long.
+        "reporting_replicas": after["replicas"],
         # Above 0, the machine was too busy: shards or workers timed out and were replaced.
         "replacements": after["generation"] - before["generation"],
         "load_average": os.getloadavg()[0],
@@ -231,6 +234,7 @@ def main() -> None:
     )
     parser.add_argument("--workers", type=int, default=256)
     parser.add_argument("--shards", type=int, default=64)
+    parser.add_argument("--replicas", type=int, default=2)
     parser.add_argument("--seconds", type=float, default=100.0, help="how long to measure")
     parser.add_argument("--quick", action="store_true", help="8 workers, 2 shards, 5 seconds")
     parser.add_argument(
@@ -238,7 +242,9 @@ def main() -> None:
     )
     given = parser.parse_args()
     sys.setswitchinterval(0.05)  # This process has a thread for each worker.
-    size = (8, 2, 5.0) if given.quick else (given.workers, given.shards, given.seconds)
+    size = given.workers, given.shards, given.replicas, given.seconds
+    if given.quick:
+        size = 8, 2, 2, 5.0
     with tempfile.TemporaryDirectory(prefix="bench-coordinator-") as folder, one_node():
         metrics = measure(Path(folder), *size)
     notify("pruning a full store")

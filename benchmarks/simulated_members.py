@@ -29,8 +29,10 @@ from trilith.ps.server.shard_server import ShardServer
 from trilith.ps.status import ReplicaStatus
 from trilith.ps.store.opening import open_location
 from trilith.ps.stream import Span
-from trilith.serving.heartbeat import ReplicaHeartbeat
+from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
 from trilith.serving.replica_process import BEAT_S as REPLICA_BEAT_S
+from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
+from trilith.serving.server.served_models import ModelsReport, ModelStatus
 from trilith.worker.accounting.state import WorkerState, read_worker_state
 from trilith.worker.actor import WorkerHello
 from trilith.worker.guard.observation import Observation, ObservedColumns, ObservedWindows
@@ -55,6 +57,8 @@ _GUARD_WINDOWS = 64
 # Workers share so many streams of metrics, to save the simulation's CPU. The coordinator gets a copy from each worker.
 _STREAMS = 4
 _JOIN_S = 10.0
+# A withdrawal must reach every replica within this time.
+_REPORTING_S = 2.0
 _STARTED_PER_POLL = 2
 _PUSH_S, _POLL_S = 0.5, 0.1
 
@@ -111,7 +115,8 @@ class MetricsStream:
     def _observation(self, examples: int) -> Observation:
         found = Observation.empty(self._columns)
         found.sums[:3] = examples, 0, examples
-        found.sums[3:10] = np.array([0.1, 0.1, 0.1, 0.02, 0.02, 0.3, 0.4]) * examples
+        found.labels[:, :2] = examples, 0.1 * examples
+        found.scores[:] = np.array([1.0, 0.1, 0.1, 0.1, 0.02, 0.02, 0.3, 0.4]) * examples
         found.values[:] = self._random.poisson(examples / 130, found.values.shape)
         return found
 
@@ -210,9 +215,13 @@ def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
 def _run_replica(plan: Plan, number: int, stop: threading.Event) -> None:
     coordination = _PatientCoordination(plan.name, SystemClock(), plan.cluster.hang_timeout_s)
     heartbeat = _replica(plan, number)
-    while not stop.wait(REPLICA_BEAT_S):
+    beat_s = (
+        REPLICA_BEAT_S * number / plan.serve.replicas
+    )  # real replicas do not start at the same instant
+    while not stop.wait(beat_s):
+        beat_s = REPLICA_BEAT_S
         with suppress(JobBusyError):
-            coordination.replica_heartbeat(heartbeat)
+            beat_s = coordination.replica_heartbeat(heartbeat).beat_s or beat_s
 
 
 def _identity(number: int) -> WorkerIdentity:
@@ -222,8 +231,17 @@ def _identity(number: int) -> WorkerIdentity:
 def _replica(plan: Plan, number: int) -> ReplicaHeartbeat:
     shards = len(plan.shards)
     status = ReplicaStatus("127.0.0.1:0", True, [1] * shards, [1] * shards, 0, 1.0, 1.0, None, 1.0)
+    model = ModelStatus(plan.name, True, 1.0, _BEGIN_US, 0, 0, epochs=(1,) * shards)
+    requests = RequestCounts({"OK": 1_000}, (50,) * (len(LATENCY_BUCKETS_S) + 1), 1.0)
     return ReplicaHeartbeat(
-        number, f"replica-{number}", "simulated", code_fingerprint(), shards, status
+        number,
+        f"replica-{number}",
+        "simulated",
+        code_fingerprint(),
+        shards,
+        status,
+        models=ModelsReport(models=(model,)),
+        counts=ReplicaCounts(requests, 1_000, dict.fromkeys(range(shards), 1.0)),
     )
 
 
@@ -329,5 +347,6 @@ class MeasuredCoordinator(CoordinatorActor):
                     if worker.state
                 }
             ),
+            "replicas": len(job.members.replica_heartbeats(_REPORTING_S)),
             "examples": 0 if state is None else state.examples,
         }

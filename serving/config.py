@@ -19,6 +19,9 @@ from trilith.serving.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+# With more replicas, withdrawals and model versions would arrive later than documented (docs/design/control-plane.md#heartbeats).
+MAX_REPLICAS = 256
+MAX_PARTS = 64
 _PORTS = range(65_536)
 _SYNC_INTERVAL_S = 0.25
 ValueWeights = dict[str, Annotated[float, bounded(ge=-1e12, le=1e12)]]
@@ -126,7 +129,7 @@ class ServeSection:
         "`parts` splits the model, this is the number of servers for each part.",
         2,
         ge=1,
-        le=64,
+        le=MAX_REPLICAS,
         default=1,
     )
     parts: int = key(
@@ -134,7 +137,7 @@ class ServeSection:
         "server holds one part and reads the rest from its peers. Clients can call any server.",
         4,
         ge=1,
-        le=64,
+        le=MAX_PARTS,
         default=1,
     )
     listen: Address = key(
@@ -158,8 +161,8 @@ class ServeSection:
     )
     sync_interval_s: Annotated[Duration, at_most("30d")] = key(
         "How often replicas receive a new model version, in wall-clock time. A job with more than 16 "
-        "shards waits at least 1/64 second per shard. Under load, servers also buffer impressions for this "
-        "long, but for at most 250 ms.",
+        "shards waits at least 1/64 second per shard, and one with more than 64 replicas 1/256 second per "
+        "replica. Under load, servers also buffer impressions for this long, but for at most 250 ms.",
         "50ms",
         name="sync_interval",
         default=_SYNC_INTERVAL_S,

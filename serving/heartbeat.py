@@ -50,6 +50,7 @@ class ReplicaHeartbeat:
     port_fault: Why the replica does not get a port that the job file sets, or "".
     rejections: The requests that it has rejected recently.
     silent_pids: Its serving processes that are stopped or hung.
+    machine_bytes: The memory of its container or machine.
     """
 
     replica: int
@@ -69,6 +70,7 @@ class ReplicaHeartbeat:
     port_fault: str = ""
     rejections: RecentRejections = field(default_factory=RecentRejections)
     silent_pids: tuple[int, ...] = ()
+    machine_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +84,7 @@ class DesiredReplicaState:
     deletions: The deleted IDs, or None if the replica has them.
     other_checkpoints: Like `checkpoint`, for the models of other jobs, by name.
     withdrawals: The withdrawn items, or None for no change.
+    beat_s: The time until the next regular heartbeat, or None for the replica's default.
     """
 
     routing_table: RoutingTable
@@ -93,6 +96,7 @@ class DesiredReplicaState:
     checkpoint: Cursor | None = None
     other_checkpoints: Mapping[str, Cursor] = field(default_factory=dict)
     withdrawals: Withdrawals | None = None
+    beat_s: float | None = None
 
 
 def addresses_by_partition(heartbeats: Iterable[ReplicaHeartbeat]) -> dict[int, list[str]]:

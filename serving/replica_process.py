@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from trilith.base.errors import JobBusyError
+from trilith.base.machine import memory_limit_bytes
 from trilith.base.rpc.addresses import join_host_port
 from trilith.ps.deletions import NO_DELETIONS
 from trilith.ps.net.stored_blocks import StoredBlocks
@@ -148,6 +149,7 @@ class ReplicaProcess:
         self.process = uuid.uuid4().hex
         self._number = number
         self._node = node
+        self._machine_bytes = memory_limit_bytes()
         self._node_ip = node_ip
         self._fingerprint = fingerprint
         self._config = config
@@ -398,6 +400,7 @@ class ReplicaProcess:
             replica=self._number,
             process=self.process,
             node=self._node,
+            machine_bytes=self._machine_bytes,
             fingerprint=self._fingerprint,
             shards=self.replica.shard_count,
             status=status,
@@ -518,6 +521,7 @@ class ReplicaProcess:
                 server.stop(0)  # it may have bound some of its ports
 
     def _heartbeat_loop(self) -> None:
+        beat_s = self._beat_s
         while not self._stopping:
             desired = None if self.is_behind else self._send_heartbeat()
             # A coordinator that still waits for the store's lease responds too, but has no shards, and counts as absent.
@@ -527,9 +531,10 @@ class ReplicaProcess:
                 if desired.stop:
                     break
                 self._apply_desired_state(desired)
+                beat_s = desired.beat_s or self._beat_s
             with self._changed:
                 self._changed.wait_for(
-                    lambda: self._stopping or self._is_heartbeat_requested, self._beat_s
+                    lambda: self._stopping or self._is_heartbeat_requested, beat_s
                 )
                 self._is_heartbeat_requested = False
         self._shut_down()

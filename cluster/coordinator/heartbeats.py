@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError
-from trilith.cluster.coordinator.pace import heartbeat_interval_s
+from trilith.cluster.coordinator.pace import heartbeat_interval_s, replica_heartbeat_interval_s
 from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.ps.net.routing_table import RoutingTable
 from trilith.serving.heartbeat import DesiredReplicaState, addresses_by_partition
@@ -132,6 +132,7 @@ class HeartbeatHandler:
             checkpoint=job.publishing.checkpoint,
             other_checkpoints=job.publishing.others,
             deletions=deletions if deletions.version > heartbeat.deletions_version else None,
+            beat_s=replica_heartbeat_interval_s(job.fleet.replicas),
         )
 
     def _accepts_worker(self, heartbeat: WorkerHeartbeat) -> bool:

@@ -18,6 +18,15 @@ _LONGEST_SCAN_INTERVAL_S = 1.5
 _POLLS_PER_S = 16
 # The most model versions between two polls of a large job. At 16 shards, this gives the default serve.sync_interval.
 _SEALS_PER_POLL = 4
+# Up to this many replicas send heartbeats at their default interval, and up to this many get every serve.sync_interval.
+_PROMPT_REPLICAS = 128
+_PROMPTLY_SYNCED_REPLICAS = 64
+# The total rate of the replicas' heartbeats in a larger job.
+_REPLICA_BEATS_PER_S = 256
+# A withdrawal must reach every replica within 2 s.
+_LONGEST_REPLICA_BEAT_S = 1.5
+# The rate of calls in which a shard of a larger job sends model versions. Each call takes CPU time from training.
+_READS_PER_S = 256
 # Status reports merge the metrics of this many workers per second, at up to 2 ms each. At this pace, a status of a
 # large job reuses the merge of a checkpoint.
 _MERGED_PER_S = 20
@@ -35,6 +44,13 @@ def heartbeat_interval_s(workers: int) -> float:
 def is_throttled(workers: int) -> bool:
     """Return whether a job has so many workers that their heartbeats are slowed down."""
     return workers > _PROMPT_WORKERS
+
+
+def replica_heartbeat_interval_s(replicas: int) -> float | None:
+    """Return the time between two regular heartbeats of a replica, or None if its default applies."""
+    if replicas <= _PROMPT_REPLICAS:
+        return None
+    return min(replicas / _REPLICA_BEATS_PER_S, _LONGEST_REPLICA_BEAT_S)
 
 
 def heartbeat_scan_interval_s(workers: int) -> float:
@@ -61,6 +77,8 @@ def checkpoint_interval_s(workers: int, wanted_s: float) -> float:
     return max(wanted_s, _BEATS_PER_CHECKPOINT * heartbeat_interval_s(workers))
 
 
-def seal_interval_s(shards: int, sync_interval_s: float) -> float:
-    """Return the interval between model versions in seconds: `sync_interval_s`, or longer with many shards."""
-    return max(sync_interval_s, shard_poll_interval_s(shards) / _SEALS_PER_POLL)
+def seal_interval_s(shards: int, replicas: int, sync_interval_s: float) -> float:
+    """Return the interval between model versions in seconds: `sync_interval_s`, or longer with many shards or replicas."""
+    for_shards_s = shard_poll_interval_s(shards) / _SEALS_PER_POLL
+    for_replicas_s = replicas / _READS_PER_S if replicas > _PROMPTLY_SYNCED_REPLICAS else 0.0
+    return max(sync_interval_s, for_shards_s, for_replicas_s)

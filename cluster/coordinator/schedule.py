@@ -139,12 +139,13 @@ class Schedule:
         checkpoints = self._checkpoints
         idle_detector = _IdleDetector(job)
         wanted_s = intervals * job.plan.serve.sync_interval_s
-        pause_s = seal_interval_s(job.shard_count, wanted_s)
+        pause_s = seal_interval_s(job.shard_count, job.fleet.replicas, wanted_s)
         # The count of seals at the end of the previous iteration. Any seal beyond it was made by another thread.
         seen_seals = checkpoints.seals
 
         while not job.lifecycle.stopped.wait(max(pause_s, _LEAST_PAUSE_S)):
-            every_s = seal_interval_s(job.shard_count, wanted_s)  # resharding may change it
+            # Resharding and scaling may change the interval.
+            every_s = seal_interval_s(job.shard_count, job.fleet.replicas, wanted_s)
             since_seal_s = job.clock.monotonic_s() - checkpoints.sealed_s
             just_sealed_elsewhere = checkpoints.seals != seen_seals and since_seal_s < every_s / 2
 

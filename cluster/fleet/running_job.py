@@ -280,7 +280,9 @@ class RunningJob:
             underperformance=self._compare_with_baseline(status.shards),
             loop_problem=self._diagnose_closed_loop(),
             logged_share=1.0 if plan.serve.impressions is None else plan.serve.impressions.sample,
-            sync_interval_s=seal_interval_s(job.shard_count, plan.serve.sync_interval_s),
+            sync_interval_s=seal_interval_s(
+                job.shard_count, job.fleet.replicas, plan.serve.sync_interval_s
+            ),
             evicts=plan.shards[0].evicts,
             guard_problems=[
                 *(() if self._guard is None else self._guard.problems()),

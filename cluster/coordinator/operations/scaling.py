@@ -9,8 +9,9 @@ from trilith.base.errors import JobBusyError, SpecError
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers
 from trilith.cluster.coordinator.operations.snapshot import PAUSE_WORKERS_S
 from trilith.cluster.coordinator.reports import ScaleReport
-from trilith.job.schema.operator_sections import MAX_REPLICAS, MAX_WORKERS
+from trilith.job.schema.operator_sections import MAX_WORKERS
 from trilith.model.models.external import NO_MODEL
+from trilith.serving.config import MAX_REPLICAS
 
 if TYPE_CHECKING:
     from trilith.cluster.coordinator.coordinator import Coordinator

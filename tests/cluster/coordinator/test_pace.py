@@ -9,6 +9,7 @@ from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator import pace
 from trilith.cluster.coordinator.partitions.ownership import SILENT_S
 from trilith.cluster.coordinator.state.members import Members
+from trilith.serving.config import MAX_REPLICAS
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 from trilith.worker.reporting.heartbeat import WorkerHeartbeat
@@ -37,9 +38,22 @@ def test_checkpoint_and_rebalance_intervals_grow_with_the_worker_count() -> None
 
 
 def test_publish_and_poll_intervals_grow_only_beyond_16_shards() -> None:
-    assert (pace.seal_interval_s(16, 0.05), pace.shard_poll_interval_s(16)) == (0.05, 0.0)
-    assert (pace.seal_interval_s(64, 0.25), pace.shard_poll_interval_s(64)) == (1.0, 4.0)
-    assert pace.seal_interval_s(64, 5.0) == 5.0
+    assert (pace.seal_interval_s(16, 2, 0.05), pace.shard_poll_interval_s(16)) == (0.05, 0.0)
+    assert (pace.seal_interval_s(64, 2, 0.25), pace.shard_poll_interval_s(64)) == (1.0, 4.0)
+    assert pace.seal_interval_s(64, 2, 5.0) == 5.0
+
+
+def test_the_most_replicas_load_the_job_no_more_than_half_as_many() -> None:
+    assert pace.seal_interval_s(1, 64, 0.05) == 0.05
+    assert pace.replica_heartbeat_interval_s(128) is None
+
+    assert pace.seal_interval_s(1, 128, 0.25) == 0.5
+    assert pace.seal_interval_s(1, MAX_REPLICAS, 0.25) == 1.0
+    assert pace.replica_heartbeat_interval_s(MAX_REPLICAS) == 1.0
+
+
+def test_withdrawals_reach_any_number_of_parts_within_two_seconds() -> None:
+    assert pace.replica_heartbeat_interval_s(64 * MAX_REPLICAS) < 2.0
 
 
 def test_job_with_slow_heartbeats_checkpoints_up_to_date_worker_offsets(

@@ -62,7 +62,7 @@ def test_running_workers_adopt_the_heartbeat_interval_of_the_new_size(make_world
     ("replicas", "wanted", "message"),
     [
         (1, {"workers": 0}, "from 1 to 1,024"),
-        (1, {"replicas": 65}, "from 1 to 64"),
+        (1, {"replicas": 257}, "from 1 to 256"),
         (0, {"replicas": 1}, "start it with trilith serve"),
         (1, {"replicas": 2}, "resume publishing first"),
     ],

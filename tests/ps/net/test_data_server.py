@@ -4,8 +4,9 @@ import resource
 
 from tests.ps.net.served import ConcurrentShard, serve
 from tests.ps.shards import make_shard
-from trilith.job.schema.operator_sections import MAX_REPLICAS, MAX_WORKERS
+from trilith.job.schema.operator_sections import MAX_WORKERS
 from trilith.ps.net import data_server
+from trilith.serving.config import MAX_REPLICAS
 
 
 def test_thread_and_connection_limits_cover_the_maximum_cluster_size(monkeypatch):

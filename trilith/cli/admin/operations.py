@@ -238,7 +238,7 @@ def reshard(
 def scale(
     session: Session,
     workers: Annotated[int | None, typer.Option(min=1, max=1024, help="Workers to run.")] = None,
-    replicas: Annotated[int | None, typer.Option(min=1, max=64, help="Replicas to run.")] = None,
+    replicas: Annotated[int | None, typer.Option(min=1, help="Replicas to run.")] = None,
 ) -> None:
     """Change the numbers of workers and replicas of a job on Ray, while it trains and serves.
 

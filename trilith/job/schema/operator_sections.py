@@ -19,6 +19,7 @@ from trilith.base.section import (
     section,
     written_as,
 )
+from trilith.serving.config import MAX_REPLICAS
 
 
 @section
@@ -57,7 +58,7 @@ class StatusPageSection:
     tokens: ServiceTokens = tokens_config_field()
 
 
-MAX_WORKERS, MAX_REPLICAS = 1_024, 64
+MAX_WORKERS = 1_024
 # required: never two on one machine. preferred: on separate machines if there are enough.
 Apart = Literal["required", "preferred"]
 
