@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -62,6 +63,7 @@ def validate(
     from trilith.job.plan import Plan
     from trilith.job.planner import resolve_job_config, resolve_plan
     from trilith.job.replica_memory import check_replica_memory
+    from trilith.job.served_memory import check_stored_challengers
     from trilith.job.tasks import task_of
     from trilith.ps.store.resume import ResumeSpec
 
@@ -77,11 +79,13 @@ def validate(
             plan = resolve_job_config(job, store=store)
             source_error = error
 
+        notify = partial(typer.echo, err=True)
         resume = ResumeSpec(reset=tuple(reset or ()), accepts_change=accept_change)
         # `fitted` has the plan as adapted to the store's checkpoint, and the job's changes since then.
-        fitted = check_plan(plan, resume, lambda line: typer.echo(line, err=True))
+        fitted = check_plan(plan, resume, notify)
         check_feedback_path(job)
         check_replica_memory(job, fitted.plan, fitted.rows or {})
+        check_stored_challengers(job, fitted.plan, fitted.rows or {}, notify)
 
         screen = make_console(quiet=as_json)
         print_plan(screen, fitted.plan, job.settings.model)

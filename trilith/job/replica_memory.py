@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from trilith.job.plan import JobConfig
     from trilith.job.schema.job_file import LoadedJob
+    from trilith.ps.shard.spec import ShardSpec
     from trilith.ps.table.spec import TableSpec
 
 # The approximate memory of a process without rows.
@@ -57,7 +58,15 @@ def replica_peak_factor(plan: JobConfig, shards: int) -> float:
     size_ratio = max(
         (ServingTable(table, spec.seed).row_bytes / row_bytes(table) for table in served), default=0
     )
-    return _reload_peak_factor(parts, shards) * size_ratio / parts
+    return reload_peak_factor(parts, shards) * size_ratio / parts
+
+
+def served_row_bytes(spec: ShardSpec, rows: Mapping[str, int]) -> int:
+    """Return the memory that this many rows of each table take in a replica."""
+    served = (table for table in spec.tables if table.is_served)
+    return sum(
+        rows.get(table.name, 0) * ServingTable(table, spec.seed).row_bytes for table in served
+    )
 
 
 def check_replica_memory(job: LoadedJob, plan: JobConfig, stored: Mapping[str, int]) -> None:
@@ -76,13 +85,13 @@ def check_replica_memory(job: LoadedJob, plan: JobConfig, stored: Mapping[str, i
         for table in spec.tables
         if table.is_served
     ]
-    stored_bytes = sum(stored.get(table.name, 0) * row_size for table, row_size in served)
+    stored_bytes = served_row_bytes(spec, stored)
     model_bytes = max(stored_bytes, _largest_served_bytes(plan, served))
 
     def budget_bytes(part_count: int) -> int:
         """Return the bytes of rows that one replica can hold, if the model is split into this many parts."""
         return row_memory_budget(
-            needs.replica.memory_bytes or 0, _reload_peak_factor(part_count, cluster.shards)
+            needs.replica.memory_bytes or 0, reload_peak_factor(part_count, cluster.shards)
         )
 
     def fits(part_count: int) -> bool:
@@ -130,7 +139,7 @@ def _largest_served_bytes(plan: JobConfig, served: Sequence[tuple[TableSpec, flo
     return largest_bytes if largest_bytes < math.inf else 0
 
 
-def _reload_peak_factor(parts: int, shards: int) -> float:
+def reload_peak_factor(parts: int, shards: int) -> float:
     """Return a replica's memory while it serves its rows and reloads one shard, as a multiple of its rows.
 
     A replica holds 1 / parts of the model, and a shard holds 1 / shards. The second copy of a shard's rows therefore
