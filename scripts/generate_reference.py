@@ -89,6 +89,7 @@ _PRINTED_TERMS = {
     "train.keep_adapting: false": "`train.keep_adapting: false`",
     "host with Predict": "challenger of a job that serves `Predict`",
     "host with Recommend": "challenger of a job that serves `Recommend`",
+    "host with parts": "challenger of a job with `serve.parts > 1`",
     "argument y": "the argument `y` of a `Model`",
     "attribute with slot": "`attribute_of` with `slot`",
     "attribute with ttl": "`attribute_of` with `ttl`",

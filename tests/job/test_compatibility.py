@@ -241,7 +241,7 @@ def command(*arguments):
 
 def challenge(keys, *host):
     plan = resolve_job_config(parse_job(json.dumps(keys_with(*host))))
-    if "computed" not in keys and "model" in keys:
+    if keys.keys().isdisjoint(("computed", "base")) and "model" in keys:
         model(keys).fit(ROWS).save("saved")
     plan.follow_model(ModelSource("", FILE.read_text(), str(FILE), ".", "saved/store"))
 
@@ -291,6 +291,7 @@ ENTRY_POINTS = {
     "challenger": challenge,
     "host with Predict": challenge,
     "host with Recommend": lambda keys: challenge(keys, "serve.recommend"),
+    "host with parts": lambda keys: challenge(keys, "serve.parts > 1"),
 }
 # These cases fork, or need a broker.
 UNTESTED = [("--parts", "serve.processes > 1"), ("followed source", "train.passes > 1")]
@@ -329,7 +330,9 @@ def _in_an_empty_folder(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("terms", "text"), [*cases(REJECTED)])
 def test_rejected_combination_raises_an_error_with_its_reason(terms, text):
-    is_api = any(term.startswith(("Model", "argument", "challenger", "ONNX")) for term in terms)
+    is_api = any(
+        term.startswith(("Model", "argument", "challenger", "host", "ONNX")) for term in terms
+    )
     with (
         warnings.catch_warnings(action="ignore"),
         pytest.raises((SpecError, SourceSpecError) if is_api else JobFileError) as caught,

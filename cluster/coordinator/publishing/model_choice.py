@@ -32,16 +32,10 @@ RUN_ITS_JOB = "run its job, which then goes back and skips them"
 
 def check_multi_model_support(job: CoordinatorContext) -> None:
     """Raise SpecError if the job's serving configuration does not support serving additional models."""
-    serve = job.plan.serve
     if not job.plan.task.has_model:
         raise SpecError(f"{NO_MODEL}, so it serves no other model; use a job that has a model")
     if not job.fleet.replicas:
         raise SpecError("this job has no servers; start it with trilith serve")
-    if serve.parts > 1:
-        raise SpecError(
-            "serving several models requires serve.parts: 1, because each server needs all embeddings "
-            "of the other model; remove serve.parts"
-        )
 
 
 class ServedModelSet:

@@ -32,6 +32,7 @@ from trilith.ps.store.records.lease import LEASE_S, acquire_lease
 from trilith.ps.store.records.lease_record import LeaseHolder
 from trilith.ps.store.records.serving_record import HeldModels, ModelSource, ServingRecord
 from trilith.serving.server.served_models import ModelsReport, ModelStatus
+from trilith.serving.sharded.part import Part
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.metrics.progressive import MetricsSpec, ProgressiveMetrics
 
@@ -240,31 +241,24 @@ def test_a_challenger_is_scored_by_the_metrics_in_its_newest_checkpoint(location
         live_model="job",
         followed_model={"other": SimpleNamespace(store=location.url, shares_replica=False)}.get,
     )
-    scores = model_scores.model_scores(SimpleNamespace(models=choice, job=job))
+    scores, _ = model_scores.model_scores(SimpleNamespace(models=choice, job=job))
     assert {name: score.difference for name, score in scores.items()} == pytest.approx(
         {"job": 0, "other": np.log(2)}, rel=1e-5
     )
 
 
-@pytest.mark.parametrize(
-    ("replicas", "serve", "why"),
-    [
-        (0, {}, "has no servers"),
-        (1, {"parts": 2}, "serve.parts: 1"),
-    ],
-)
-def test_unservable_stored_challengers_are_reported_and_kept(replicas, serve, why):
+def test_unservable_stored_challengers_are_reported_and_kept():
     job, stored = Job(ManualClock()), ServingRecord(1, sources=(ModelSource("other", ""),))
-    job.fleet.replicas, job.store.read_serving_record, job.store.save_serving_record = (
-        replicas,
-        lambda: stored,
-        Mock(),
-    )
-    vars(job.plan.serve).update(serve)
+    job.fleet.replicas = 0
+    job.store.read_serving_record = lambda: stored
+    job.store.save_serving_record = Mock()
     choice = ServedModelSet(job)
     choice.load()
     choice.start_serving()
-    assert (choice.names, [why in message for message in job.messages]) == (["job"], [True])
+    assert (choice.names, ["has no servers" in message for message in job.messages]) == (
+        ["job"],
+        [True],
+    )
     choice.save_hold(held := HeldModels(0, True, (), None, {}))
     job.store.save_serving_record.assert_called_once_with(replace(stored, held=held))
 
@@ -357,3 +351,16 @@ def test_challenger_lagging_on_a_live_replica_is_rejected_with_advice(state, adv
     choice.trainers.trainer_of.return_value = Trainer("other", "url", state)
     with pytest.raises(SpecError, match=f"is 7 s of event time behind .*; {advice}"):
         models.promote(SimpleNamespace(job=job, models=choice), "other", max_behind_s=6.5)
+
+
+def test_challenger_is_not_promoted_while_a_part_has_no_replica():
+    job = Job(ManualClock())
+    job.plan.serve.parts = 2
+    report = ModelsReport(1, "job", (ModelStatus("other", True, 0.0, 9_000_000, 0, 0),))
+    for number in range(2):
+        heartbeat = replica_heartbeat(number, models=report)
+        job.members.record_replica(replace(heartbeat, part=Part(number + 1, 2)))
+    job.fleet.down_reasons = lambda: {"replica-1": "killed"}
+    choice = Mock(names=["job", "other"], live_model="job", faults={})
+    with pytest.raises(SpecError, match="no replica of part 2/2 is running"):
+        models.promote(SimpleNamespace(job=job, models=choice), "other", max_behind_s=60.0)

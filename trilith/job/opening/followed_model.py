@@ -114,6 +114,8 @@ def describe_followed_model(
         )
 
     require_compatible(job.document, "challenger", SpecError)
+    if host is not None and host.settings.serve.parts > 1:
+        require_compatible(job.document, "host with parts", SpecError)
     allowed_code = (
         () if host is None else (*_imported_code_names(host), *host.settings.serve.modules)
     )
