@@ -60,9 +60,9 @@ STATS = (
         },
     ),
     Graph(
-        "AUC, latest window",
+        "Recent AUC, lowest label",
         "none",
-        {"": 'avg(trilith_training_quality{metric="auc",over="window",})'},
+        {"": 'min(trilith_label_quality{metric="auc",over="recent",})'},
     ),
 )
 ROWS: dict[str, tuple[Graph, ...]] = {
@@ -98,12 +98,6 @@ ROWS: dict[str, tuple[Graph, ...]] = {
             "none",
             {"{{metric}}, {{over}}": 'trilith_training_quality{metric!="calibration",}'},
             "Progressive validation: each example is predicted before it is trained on.",
-        ),
-        Graph(
-            "Calibration",
-            "none",
-            {"{{over}}": 'trilith_training_quality{metric="calibration",}'},
-            "Sum of predictions divided by positives; 1 is perfect.",
         ),
         Graph(
             "Training stalls",
@@ -146,6 +140,42 @@ ROWS: dict[str, tuple[Graph, ...]] = {
                 "replica {{replica}}": "time() - trilith_serving_event_timestamp_seconds{}",
             },
             "Age of the newest event that was read, and that the served weights include. Meaningless when replaying old data.",
+        ),
+    ),
+    "Labels and slices, in the current and the previous metrics window": (
+        Graph(
+            "AUC",
+            "none",
+            {
+                "{{label}}": 'trilith_label_quality{metric="auc",over="recent",}',
+                "{{label}}, within each user": 'trilith_label_quality{metric="user_auc",over="recent",}',
+            },
+            "The AUC within each user needs train.metrics.user.",
+        ),
+        Graph(
+            "Relative loss",
+            "none",
+            {"{{label}}": 'trilith_label_quality{metric="relative_loss",over="recent",}'},
+            "The loss divided by that of the base-rate baseline. Below 1 is better.",
+        ),
+        Graph(
+            "Calibration",
+            "none",
+            {"{{label}}": 'trilith_label_quality{metric="calibration",over="recent",}'},
+            "Sum of predictions divided by the sum of labels; 1 is perfect.",
+        ),
+        *(
+            Graph(
+                f"{title} by slice",
+                "none",
+                {"{{label}}, {{column}} {{value}}": f'trilith_slice_quality{{metric="{metric}",}}'},
+                "The slices are the values of the columns in train.metrics.group_by.",
+            )
+            for title, metric in (
+                ("AUC", "auc"),
+                ("Relative loss", "relative_loss"),
+                ("Calibration", "calibration"),
+            )
         ),
     ),
     "Serving": (

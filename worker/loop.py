@@ -360,6 +360,7 @@ class WorkerLoop:
             with self._connections.cancelable_handles(leaders) as shards:
                 client = stream.claim_partitions(shards, suspects)
             self._leaders = tuple(leaders)
+            stream.ledger.metrics.forget(desired.deletions.ids)
             self._heartbeats.set_reported_state(stream.state, stream.offsets_in_metrics)
             self._heartbeats.set_phase(seen, "learning")
             self._batch_loop.deletions = desired.deletions

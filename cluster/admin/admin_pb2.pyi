@@ -889,7 +889,7 @@ class PeriodMetrics(_message.Message):
     auc_error: _builtins.float
     rmse: _builtins.float
     user_auc: _builtins.float
-    """The AUC within each user, and its standard error."""
+    """The AUC within each user, and a 95 % bound on its error."""
     user_auc_error: _builtins.float
     def __init__(
         self,
@@ -2463,6 +2463,8 @@ class ModelScore(_message.Message):
     MARGIN_FIELD_NUMBER: _builtins.int
     LOSS_NAME_FIELD_NUMBER: _builtins.int
     LOSS_FIELD_NUMBER: _builtins.int
+    BEGIN_US_FIELD_NUMBER: _builtins.int
+    END_US_FIELD_NUMBER: _builtins.int
     examples: _builtins.int
     log_loss: _builtins.float
     auc: _builtins.float
@@ -2473,6 +2475,9 @@ class ModelScore(_message.Message):
     loss_name: _builtins.str
     """The name and value of the compared loss if it is not the log loss, such as "1 - GAUC"."""
     loss: _builtins.float
+    begin_us: _builtins.int
+    """The range of event time from the first to the last of these windows."""
+    end_us: _builtins.int
     def __init__(
         self,
         *,
@@ -2484,17 +2489,23 @@ class ModelScore(_message.Message):
         margin: _builtins.float | None = ...,
         loss_name: _builtins.str | None = ...,
         loss: _builtins.float | None = ...,
+        begin_us: _builtins.int | None = ...,
+        end_us: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_begin_us", b"_begin_us", "_calibration", b"_calibration", "_difference", b"_difference", "_end_us", b"_end_us", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "begin_us", b"begin_us", "calibration", b"calibration", "difference", b"difference", "end_us", b"end_us", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_calibration", b"_calibration", "_difference", b"_difference", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "calibration", b"calibration", "difference", b"difference", "examples", b"examples", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_auc", b"_auc", "_begin_us", b"_begin_us", "_calibration", b"_calibration", "_difference", b"_difference", "_end_us", b"_end_us", "_log_loss", b"_log_loss", "_loss", b"_loss", "_loss_name", b"_loss_name", "_margin", b"_margin", "auc", b"auc", "begin_us", b"begin_us", "calibration", b"calibration", "difference", b"difference", "end_us", b"end_us", "examples", b"examples", "log_loss", b"log_loss", "loss", b"loss", "loss_name", b"loss_name", "margin", b"margin"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__auc: _TypeAlias = _typing.Literal["auc"]  # noqa: Y015
     _WhichOneofArgType__auc: _TypeAlias = _typing.Literal["_auc", b"_auc"]  # noqa: Y015
+    _WhichOneofReturnType__begin_us: _TypeAlias = _typing.Literal["begin_us"]  # noqa: Y015
+    _WhichOneofArgType__begin_us: _TypeAlias = _typing.Literal["_begin_us", b"_begin_us"]  # noqa: Y015
     _WhichOneofReturnType__calibration: _TypeAlias = _typing.Literal["calibration"]  # noqa: Y015
     _WhichOneofArgType__calibration: _TypeAlias = _typing.Literal["_calibration", b"_calibration"]  # noqa: Y015
     _WhichOneofReturnType__difference: _TypeAlias = _typing.Literal["difference"]  # noqa: Y015
     _WhichOneofArgType__difference: _TypeAlias = _typing.Literal["_difference", b"_difference"]  # noqa: Y015
+    _WhichOneofReturnType__end_us: _TypeAlias = _typing.Literal["end_us"]  # noqa: Y015
+    _WhichOneofArgType__end_us: _TypeAlias = _typing.Literal["_end_us", b"_end_us"]  # noqa: Y015
     _WhichOneofReturnType__log_loss: _TypeAlias = _typing.Literal["log_loss"]  # noqa: Y015
     _WhichOneofArgType__log_loss: _TypeAlias = _typing.Literal["_log_loss", b"_log_loss"]  # noqa: Y015
     _WhichOneofReturnType__loss: _TypeAlias = _typing.Literal["loss"]  # noqa: Y015
@@ -2506,9 +2517,13 @@ class ModelScore(_message.Message):
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__auc) -> _WhichOneofReturnType__auc | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__begin_us) -> _WhichOneofReturnType__begin_us | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__calibration) -> _WhichOneofReturnType__calibration | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__difference) -> _WhichOneofReturnType__difference | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end_us) -> _WhichOneofReturnType__end_us | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__log_loss) -> _WhichOneofReturnType__log_loss | None: ...
     @_typing.overload

@@ -11,6 +11,7 @@ from trilith.cluster.admin import journal, operation_names
 from trilith.cluster.admin.journal import OperationLog
 from trilith.cluster.admin.loop_target import LoopTarget
 from trilith.cluster.coordinator.checkpointing.loop_barrier import interrupt_loop
+from trilith.cluster.coordinator.label_status import LabelStatus
 from trilith.cluster.coordinator.operations import inspection, models, scaling, snapshot
 from trilith.cluster.coordinator.operations.failover import check_shard_exists, fail_over
 from trilith.cluster.coordinator.operations.resharding import plan_reshard, reshard
@@ -68,6 +69,7 @@ class JobTarget:
         self._journal = OperationLog(self._job.notify, self._job.clock)
         self._started_us = self._job.clock.now_us()
         self._operations = coordinator.operations
+        self._label_status = LabelStatus(self._job)
         self.loop = LoopTarget(coordinator)
         # Adds the problems and the balances to a status. RunningJob sets this after it has created the target.
         self.diagnose: Callable[[JobStatus], JobStatus] = lambda status: status
@@ -89,6 +91,7 @@ class JobTarget:
             paused=self._paused_activities,
             guard=None if self._guard is None else self._guard.status(),
             models=self._served_models() if self._job.fleet.replicas else (),
+            labels=self._label_status.labels(),
         )
         return self.diagnose(status)
 

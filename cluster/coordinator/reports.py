@@ -29,6 +29,7 @@ LEVELS: tuple[Level, ...] = ("bad", "warning")
 # quality: the model is worse than the base-rate baseline. loop: a closed loop has collapsed, earns no more
 # than random slates, or trains on candidates that were not shown. expiry: a gap in the stream has
 # expired most embeddings of a feature. drain: a process cannot leave a machine that will end.
+# predictions: a label is miscalibrated. slice: the metrics of one slice of the traffic have changed sharply.
 Kind = Literal[
     "job",
     "paused",
@@ -50,6 +51,7 @@ Kind = Literal[
     "weights",
     "requests",
     "predictions",
+    "slice",
     "quality",
     "loop",
     "memory",
@@ -306,6 +308,7 @@ class ModelScore:
     difference: The model's loss minus the live model's. Negative is better.
     margin: Half the width of its 95 % confidence interval, or None if there are too few windows.
     loss_name, loss: The compared loss if it is not the log loss, such as "1 - GAUC".
+    begin_us, end_us: The range of event time from the first to the last of these windows.
     """
 
     examples: int
@@ -316,6 +319,8 @@ class ModelScore:
     margin: float | None = None
     loss_name: str | None = None
     loss: float | None = None
+    begin_us: int | None = None
+    end_us: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

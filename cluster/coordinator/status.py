@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.reports import GuardStatus, Pausable, ServedModel
     from trilith.ps.status import ShardStatus
     from trilith.serving.heartbeat import ReplicaHeartbeat
+    from trilith.worker.metrics.label_metrics import LabelMetrics
     from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 
@@ -31,6 +32,7 @@ def job_status(
     paused: Sequence[Pausable],
     guard: GuardStatus | None = None,
     models: Sequence[ServedModel] = (),
+    labels: Sequence[LabelMetrics] = (),
 ) -> JobStatus:
     """Return the job's status. If given, `doing` names a running operation and is reported as the state."""
     job = coordinator.job
@@ -83,6 +85,7 @@ def job_status(
         store=job.store.status(),
         guard=guard,
         models=models,
+        labels=labels,
         operations=coordinator.operations.list_running(),
         active_workers=job.ownership.active.workers,
         idle_workers_reason=job.ownership.active.reason,

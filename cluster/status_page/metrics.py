@@ -20,6 +20,7 @@ from trilith.cluster.coordinator.reports import (
     TrainerState,
 )
 from trilith.cluster.status_page.health import find_problems
+from trilith.cluster.status_page.label_series import label_samples, period_samples, slice_samples
 from trilith.cluster.status_page.rising_counters import MonotonicCounters
 from trilith.ingest.joiner.balance import join_balances
 from trilith.ingest.joiner.records import JoinCounts
@@ -74,6 +75,7 @@ class JobMetrics:
         for family in chain(*checkpointed):
             yield self._counters.make_monotonic(family, job)
 
+        yield from _label_metrics(job.status)
         yield from _serving_metrics(job.replicas)
         yield from _model_metrics(job.status.models)
         yield from _store_and_guard_metrics(job.status)
@@ -243,6 +245,15 @@ def _quality_samples(metrics: Mapping[str, float | None]) -> list[_Sample]:
         period = "window" if "window_" in name else "all"
         samples.append(({"metric": name.removeprefix("window_"), "over": period}, value))
     return samples
+
+
+def _label_metrics(status: JobStatus) -> Iterator[Metric]:
+    text = "Progressive validation of each label, over the period that trilith_label_period_seconds gives."
+    yield _gauge("label_quality", text, label_samples(status.labels))
+    text = "Begin and end of the period of a label's metrics, as event times in Unix seconds."
+    yield _gauge("label_period_seconds", text, period_samples(status.labels))
+    text = "Progressive validation of each label by the values of a group_by column, over the recent period."
+    yield _gauge("slice_quality", text, slice_samples(status.labels))
 
 
 def _shard_metrics(job: JobSnapshot) -> Iterator[Metric]:

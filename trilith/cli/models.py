@@ -18,6 +18,7 @@ from trilith.cluster.admin import operation_names
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from rich.console import RenderableType
     from rich.table import Table
 
     from trilith.cluster.coordinator.reports import ServedModel
@@ -54,7 +55,7 @@ def list_(session: Session) -> None:
     the live model. The column "difference" is the model's loss minus the live model's, with a 95 %
     confidence interval. Negative values are better. In a closed loop, "gain" is the same difference for the
     realized value per request, and positive values are better. Both omit the "pending" requests, whose
-    label windows are still open.
+    label windows are still open. Further tables compare every label and slice in the latest common windows.
 
     \b
     Examples:
@@ -64,7 +65,7 @@ def list_(session: Session) -> None:
     job = session.job_client()
     with show_progress("reading the metrics of all models"):
         models = job.models()
-    session.show(models, lambda: _models_table(models))
+    session.show(models, lambda: _render_models(models))
 
 
 @models_app.command()
@@ -201,6 +202,21 @@ def _parse_share(text: str) -> float:
         return float(text[:-1]) / 100 if text.endswith("%") else float(text)
     except ValueError:
         raise typer.BadParameter(f"invalid share {text!r}; write it like 5% or 0.05") from None
+
+
+def _render_models(models: Sequence[ServedModel]) -> RenderableType:
+    """Render the served models, the period of their scores, and their labels and slices."""
+    from rich.console import Group
+    from rich.text import Text
+
+    from trilith.cli.admin.label_tables import comparison_tables
+    from trilith.worker.metrics.label_metrics import format_period
+
+    parts: list[RenderableType] = [_models_table(models)]
+    score = next((model.score for model in models if model.score is not None), None)
+    if score is not None and score.end_us is not None:
+        parts.append(Text(f"scored on the common windows of {format_period(score)}\n", "dim"))
+    return Group(*parts, *comparison_tables(models))
 
 
 def _models_table(models: Sequence[ServedModel]) -> Table:

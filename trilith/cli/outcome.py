@@ -161,6 +161,12 @@ def _add_quality_rows(table: Table, results: dict[str, Any]) -> None:
         table.add_row("normalized entropy", formatting.format_metric(results["normalized_entropy"]))
         table.add_row("calibration", formatting.format_metric(results["calibration"]))
 
+    for name, label in (results.get("labels") or {"": results}).items():
+        if label.get("user_auc") is not None:
+            value = formatting.format_metric(label["user_auc"])
+            error = formatting.format_metric(label["user_auc_error"])
+            table.add_row(f"{name} AUC within each user".lstrip(), f"{value} ± {error}")
+
     if "impressions" in results:
         table.add_row("impressions", f"{results['impressions']:,}")
         table.add_row("  with a click", f"{results['impressions_clicked']:,}")

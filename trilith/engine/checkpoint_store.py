@@ -46,7 +46,7 @@ from trilith.ps.store.resume import Restorer
 from trilith.ps.store.writer import StoreWriter
 from trilith.worker.accounting.state import WorkerState
 from trilith.worker.errors import WorkerStateError
-from trilith.worker.metrics.groups import GroupedSums
+from trilith.worker.metrics.heads import read_metrics
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -457,18 +457,13 @@ class CheckpointStore:
 
 
 def without_deleted_groups(encoded: bytes, ids: Mapping[str, U64]) -> bytes:
-    """Return an encoded WorkerState in which the groups of these IDs, given by column, count as "(other)"."""
+    """Return an encoded WorkerState whose metrics lack these IDs, given by column. Their groups count as "(other)"."""
     with suppress(WorkerStateError):  # a rollback may copy an unreadable state
         state = WorkerState.decode(encoded)
-        # The first label's metrics are at the top level, and those of further labels are under "others". Each has
-        # the sums of its group_by columns under "groups".
-        for metrics in (state.metrics, *state.metrics.get("others", {}).values()):
-            for column in ids.keys() & metrics.get("groups", ()):
-                spec = metrics["spec"]
-                bins = None if spec.get("of_numbers") else spec["group_bins"]
-                groups = GroupedSums(spec["group_capacity"], bins)
-                groups.load(metrics["groups"][column])
-                groups.forget(ids[column])
-                metrics["groups"][column] = groups.to_dict()
+        settings = state.metrics.get("spec", {})
+        if ids.keys() & {*settings.get("group_by", ()), settings.get("user_column")}:
+            metrics = read_metrics(state.metrics)
+            if metrics.forget(ids):
+                state = replace(state, metrics=metrics.to_dict())
         return state.encode()
     return encoded

@@ -36,7 +36,6 @@ from trilith.ps.store.removals.skips import NO_SKIPS
 from trilith.ps.stream import min_positions, parse_stage_partition
 from trilith.ps.withdrawals import ServedWithdrawals
 from trilith.worker.accounting.quarantine import Quarantine
-from trilith.worker.accounting.state import WorkerState
 from trilith.worker.assigned_stream import AssignedStream
 from trilith.worker.batch_loop import BatchLoop
 from trilith.worker.metrics.stages import StageTimer
@@ -52,6 +51,7 @@ if TYPE_CHECKING:
     from trilith.ps.block.block import Block
     from trilith.serving.predict.predictor import Predictor
     from trilith.worker.accounting.ledger import Ledger
+    from trilith.worker.accounting.state import WorkerState
     from trilith.worker.batch_loop import Passes
     from trilith.worker.metrics.progress import RunProgress
     from trilith.worker.stream.preparation import PreparedBatch
@@ -265,11 +265,7 @@ class Engine:
             shard.forget(keys, rule.history_tables)
 
         self.ids.forget(deleted_identities(described, deletions.ids))
-        if deletions.ids.keys() & self.spec.train.metrics.group_by:
-            from trilith.engine.checkpoint_store import without_deleted_groups
-
-            encoded = without_deleted_groups(self.ledger.state().encode(), deletions.ids)
-            self.ledger.restore(WorkerState.decode(encoded))
+        self.ledger.metrics.forget(deletions.ids)
         if "predictor" in vars(self):
             self.predictor.replica.forget(features, deletions)
 

@@ -35,12 +35,13 @@ from trilith.ingest.stream.joiner_marks import COUNTER
 from trilith.model.assembly.assemble import select_rows
 from trilith.model.record_kinds import Kind
 from trilith.ps.stream import max_positions
-from trilith.worker.accounting.outcomes import count_outcomes
+from trilith.worker.accounting.outcomes import count_outcomes, record_quarantined
 from trilith.worker.accounting.state import PassProgress, WorkerState
 from trilith.worker.accounting.usability import UsabilityMonitor
 from trilith.worker.counters import TrainingCounters
 from trilith.worker.errors import MetricsError
 from trilith.worker.learning.step import BatchResult
+from trilith.worker.metrics.groups import concatenate_groups, encode_group_keys
 from trilith.worker.metrics.heads import metrics_of_each_label
 from trilith.worker.stream.known_records import KnownRecords
 from trilith.worker.stream.trained_files import TrainedFiles
@@ -57,9 +58,9 @@ if TYPE_CHECKING:
     from trilith.worker.accounting.recent_batches import RecentBatches
     from trilith.worker.guard.observer import StreamObserver
     from trilith.worker.learning.frozen_model import FrozenModel
-    from trilith.worker.metrics.groups import GroupKeys
+    from trilith.worker.metrics.groups import EncodedKeys, GroupKeys
     from trilith.worker.metrics.progressive import ProgressiveMetrics
-    from trilith.worker.metrics.recent_records import RecentRecords
+    from trilith.worker.metrics.recent_records import RecentQuarantine
     from trilith.worker.stream.micro_batch import MicroBatch
     from trilith.worker.stream.preparation import PreparedBatch
 
@@ -118,6 +119,7 @@ class _Unscored(NamedTuple):
     slates: I64
     weights: F32 | None
     shown: U64 | None
+    users: U64 | None
 
 
 class _UnscoredServed(NamedTuple):
@@ -129,6 +131,8 @@ class _UnscoredServed(NamedTuple):
     event_ts_us: I64
     weights: F32 | None
     slates: I64
+    groups: Mapping[str, EncodedKeys]
+    users: U64 | None
 
 
 class Ledger:
@@ -175,7 +179,7 @@ class Ledger:
         self._warned: set[str] = set()
         self.validating = True
         self.recent_batches: RecentBatches | None = None
-        self.recent_records: RecentRecords | None = None
+        self.recent_records: RecentQuarantine | None = None
         self.examples = self.event_ts_us = 0
         self._first_event_ts_us: int | None = None
         self.counters = TrainingCounters()
@@ -535,26 +539,40 @@ class Ledger:
         """Add predictions to the metrics. Small batches are buffered, which gives the same sums."""
         weights = batch.example_counts(labels)
         times_us = batch.event_ts_us
+        spec = self._metrics.spec
+        users = None if spec.user is None else batch.columns[spec.user].fids
+        # All labels share one encoding of the columns.
+        encoded = {name: encode_group_keys(keys) for name, keys in (groups or {}).items()}
         if batch.served is not None:
+            sliced = {name: encoded[name] for name in spec.group_by}
             self._unscored_served.append(
                 _UnscoredServed(
-                    batch.served, predictions.at_training, labels, times_us, weights, slates
+                    batch.served,
+                    predictions.at_training,
+                    labels,
+                    times_us,
+                    weights,
+                    slates,
+                    sliced,
+                    users,
                 )
             )
 
         scored = predictions.scored
-        item_feature = self._metrics.spec.shown
-        shown = None if item_feature is None else batch.columns[item_feature].fids
+        shown = None if spec.shown is None else batch.columns[spec.shown].fids
         if groups is not None:
-            # The buffer does not hold group keys, so such a batch is scored at once.
-            self._metrics.update(scored, labels, times_us, groups, slates, weights, shown)
+            # The choice of the frequent values must not depend on when the buffer is flushed, so score this at once.
+            self._metrics.update(scored, labels, times_us, encoded, slates, weights, shown, users)
         else:
-            self._unscored.append(_Unscored(scored, labels, times_us, slates, weights, shown))
+            self._unscored.append(
+                _Unscored(scored, labels, times_us, slates, weights, shown, users)
+            )
 
         if batch.hashes is not None:
             self._hashes.append((batch.hashes, labels if labels.ndim == 1 else labels[:, 0]))
         # Estimate the buffered examples as if all batches had this size.
-        if max(len(self._unscored), len(self._hashes)) * batch.size >= _SCORED_TOGETHER:
+        buffered = max(len(self._unscored), len(self._unscored_served), len(self._hashes))
+        if buffered * batch.size >= _SCORED_TOGETHER:
             self._flush_predictions()
 
     def _flush_predictions(self) -> None:
@@ -566,7 +584,9 @@ class Ledger:
         pending = self._unscored_served
         self._unscored_served = []
         if pending:
-            served, at_training, labels, event_ts_us, weights, slates = zip(*pending, strict=True)
+            served, at_training, labels, event_ts_us, weights, slates, groups, users = zip(
+                *pending, strict=True
+            )
             self._metrics.record_served(
                 np.concatenate(served),
                 np.concatenate(at_training),
@@ -574,12 +594,16 @@ class Ledger:
                 np.concatenate(event_ts_us),
                 None if weights[0] is None else np.concatenate(weights),
                 np.concatenate(slates),
+                concatenate_groups(groups),
+                None if users[0] is None else np.concatenate(users),
             )
 
         unscored = self._unscored
         self._unscored = []
         if unscored:
-            probabilities, labels, event_ts_us, slates, weights, shown = zip(*unscored, strict=True)
+            probabilities, labels, event_ts_us, slates, weights, shown, users = zip(
+                *unscored, strict=True
+            )
             self._metrics.update(
                 np.concatenate(probabilities),
                 np.concatenate(labels),
@@ -588,6 +612,7 @@ class Ledger:
                 # Either all batches of a job have weights or none does.
                 weights=None if weights[0] is None else np.concatenate(weights),
                 shown=None if shown[0] is None else np.concatenate(shown),
+                users=None if users[0] is None else np.concatenate(users),
             )
 
     def _score_frozen_model(self, batch: Batch, labels: F32, live: F32) -> None:
@@ -651,9 +676,7 @@ class Ledger:
         self._usability.record(count, rejected, learned.dropped)
 
         if self.recent_records is not None:
-            quarantined = len(rejected) if learned.dropped is None else count
-            reason = learned.dropped or (rejected[-1].reason if rejected else "")
-            self.recent_records.add(count, quarantined, reason)
+            record_quarantined(self.recent_records, prepared, count, learned.dropped)
 
     def _record_event_times(self, event_ts_us: I64) -> None:
         """Advance the event clock, and count the examples that are late relative to the clock at their arrival."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import re
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +21,7 @@ from trilith.model.columns.values import as_strings
 from trilith.model.fids import text_identities
 from trilith.worker.errors import MetricsError
 from trilith.worker.metrics.number_sums import NumberSums
-from trilith.worker.metrics.sums import ScoreSums
+from trilith.worker.metrics.sums import ScoreSums, pack_counts, unpack_counts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -30,54 +31,66 @@ if TYPE_CHECKING:
     from trilith.worker.metrics.summary import MetricSummary
 
     # One value per example: an Arrow column, or numbers, or strings.
-    GroupKeys = ArrowArray | npt.NDArray[Any] | Sequence[str | int]
+    type GroupKeys = ArrowArray | npt.NDArray[Any] | Sequence[str | int] | EncodedKeys
 
 OTHER = "(other)"
 NONE = "(none)"
+# A longer value is shortened to its start and its identity, which keeps it distinct and lets a deletion find it.
+_LONGEST_NAME = 100
+_KEPT_CHARACTERS = 80
+_SHORTENED = re.compile(rf".{{{_KEPT_CHARACTERS}}}\.\.\.#([0-9a-f]{{12}})", re.DOTALL)
+
+
+class EncodedKeys(NamedTuple):
+    """A column in which example i has the value names[codes[i]]."""
+
+    names: list[str]
+    codes: I64
+
+    def select(self, is_selected: Bool) -> EncodedKeys:
+        return EncodedKeys(self.names, self.codes[is_selected])
 
 
 class GroupedSums:
     """Sums for the `capacity` most frequent values of a column. Other values go to OTHER, and null to NONE.
 
-    The groups always add up to all examples. Twice `capacity` values are tracked. On overflow, the rarer half
-    moves to OTHER and the most frequent new values replace it. A value that becomes frequent late is
-    therefore found, but its earlier examples stay in OTHER.
+    The groups always add up to all examples. Up to twice `capacity` values are tracked, so a column with no more
+    values than that is exact. Beyond that, each value has a *credit* (Misra and Gries 1982), which is its number of
+    examples minus a deduction at each overflow. The values with the most examples and those with the most credit keep
+    their rows. Of n examples, at most n / (capacity + 1) of any one value therefore count in OTHER, whatever their
+    order, and also after a merge (Agarwal et al. 2012).
     """
 
     def __init__(self, capacity: int, n_bins: int | None) -> None:
         """Create empty groups. `n_bins` is the size of the score histograms, or None for numeric labels."""
         self.capacity = capacity
-        # Each tracked value's row in `_sums`. The rows are 1, 2, 3, ... in the order of the keys, and row 0 is OTHER.
-        self._rows: dict[str, int] = {}
         self._n_bins = n_bins
-        self._sums = self._new_sums(2 * capacity + 1)
+        # The value and the credit of each row of `_sums`, which may have spare rows. Row 0 is OTHER.
+        self._names = [OTHER]
+        self._credits: I64 = np.zeros(1, np.int64)
+        self._sums = self._new_sums(1)
+        self._rows = {OTHER: 0}
 
     def _new_sums(self, n_rows: int) -> Any:
         return NumberSums(n_rows) if self._n_bins is None else ScoreSums(n_rows, self._n_bins)
 
     def update(
-        self,
-        names: list[str],
-        codes: I64,
-        logits: F64,
-        labels: Bool | F64,
-        weights: I64 | None = None,
+        self, keys: EncodedKeys, logits: F64, labels: Bool | F64, weights: I64 | None = None
     ) -> None:
-        """Add examples, where example i has the value names[codes[i]]. See ScoreSums.add."""
-        counts = np.bincount(codes, minlength=len(names))
-        present = np.flatnonzero(counts)
-        rows = np.zeros(len(names), np.int64)
-        rows[present] = self._assign_group_rows([names[i] for i in present], counts[present])
-        self._sums.add(logits, labels, rows[codes], weights)
+        """Add examples. See ScoreSums.add for the arrays."""
+        rows = self._assign_rows(keys.names, np.bincount(keys.codes, minlength=len(keys.names)))
+        self._sums.add(logits, labels, rows[keys.codes], weights)
 
     def summaries(self) -> dict[str, MetricSummary]:
         """Return the metrics by value, most frequent first and OTHER last."""
-        names = self._groups_by_count()
-        summaries = {name: self._sums.summary(self._rows[name]) for name in names[: self.capacity]}
+        examples = self._sums.examples
+        rows = sorted(
+            range(1, len(self._names)), key=lambda row: (-examples[row], self._names[row])
+        )
+        summaries = {self._names[row]: self._sums.summary(row) for row in rows[: self.capacity]}
 
         # Report the tracked values beyond `capacity` as part of OTHER.
-        rare_rows = [self._rows[name] for name in names[self.capacity :]]
-        other_rows = np.array([*rare_rows, 0], np.int64)
+        other_rows = np.array([*rows[self.capacity :], 0], np.int64)
         other = self._new_sums(1)
         other.add_rows(self._sums, other_rows, np.zeros_like(other_rows))
         if other.examples[0]:
@@ -85,67 +98,173 @@ class GroupedSums:
         return summaries
 
     def merge(self, other: GroupedSums) -> None:
-        names = other._groups_by_count()
-        counts = np.array([other._sums.examples[other._rows[name]] for name in names], np.int64)
-        into = self._assign_group_rows(names, counts)
-        rows = np.array([other._rows[name] for name in names], np.int64)
-        # The appended zeros add OTHER to OTHER.
-        self._sums.add_rows(other._sums, np.append(rows, 0), np.append(into, 0))
+        into = self._assign_rows(other._names, other._credits, admits_all=True)
+        self._sums.add_rows(other._sums, np.arange(len(into)), into)
 
     def to_dict(self) -> dict[str, Any]:
-        # Rows are allocated in order, so the names are in row order.
-        return {"values": [*self._rows], "sums": self._sums.to_dict(len(self._rows) + 1)}
+        state = {"values": self._names[1:], "sums": self._sums.to_dict(len(self._names))}
+        if (self._credits != self._examples())[1:].any():
+            state["credits"] = pack_counts(self._credits[1:])
+        return state
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Restore the result of to_dict into this empty object. Raises MetricsError."""
-        values = [str(name) for name in state["values"]]
+        values = _shorten_names([str(name) for name in state["values"]])
         if len(values) > 2 * self.capacity:
             raise MetricsError(
                 "the saved metrics have more groups than group_capacity allows; use the original settings"
             )
+        self._set_names([OTHER, *values])
+        self._sums = self._new_sums(len(self._names))
         self._sums.load(state["sums"])
-        self._rows = {name: row for row, name in enumerate(values, start=1)}
+        self._credits = self._examples().copy()
+        if "credits" in state:
+            self._credits[1:] = unpack_counts(state["credits"])
 
-    def _assign_group_rows(self, names: list[str], counts: I64) -> I64:
-        """Return each group's row in the metric sums. New groups get a new row, or row 0 if none is free."""
-        new = [i for i, name in enumerate(names) if name not in self._rows]
-        if len(self._rows) + len(new) > 2 * self.capacity:
-            self._keep_groups(self._groups_by_count()[: self.capacity])
-            # Some of `names` may just have lost their rows.
-            new = [i for i, name in enumerate(names) if name not in self._rows]
+    def forget(self, identities: U64) -> bool:
+        """Move the groups of deleted IDs to OTHER, and return whether there were any."""
+        is_kept = ~np.isin(_name_identities(self._names), identities)
+        is_kept[0] = True
+        if is_kept.all():
+            return False
 
-        # The most frequent new values get the free rows.
-        new.sort(key=lambda i: (-int(counts[i]), names[i]))
-        free_rows = 2 * self.capacity - len(self._rows)
-        for i in new[:free_rows]:
-            self._rows[names[i]] = len(self._rows) + 1
-        return np.array([self._rows.get(name, 0) for name in names], np.int64)
+        self._pool_rows(np.flatnonzero(~is_kept))
+        self._keep_rows(np.flatnonzero(is_kept))
+        return True
 
-    def forget(self, identities: U64) -> None:
-        """Move the groups of deleted IDs to OTHER."""
-        is_deleted = np.isin(text_identities([*self._rows]).view(np.uint64), identities)
-        self._keep_groups([name for name, row in self._rows.items() if not is_deleted[row - 1]])
+    def sort_rows(self) -> None:
+        """Order the rows by value, so that to_dict() does not show in which batches the values arrived."""
+        rows = [0, *sorted(range(1, len(self._names)), key=self._names.__getitem__)]
+        if rows != sorted(rows):
+            self._keep_rows(np.array(rows, np.int64))
 
-    def _keep_groups(self, kept: list[str]) -> None:
-        """Move all other groups to OTHER, and give the kept ones the rows from 1 on."""
-        names = {*kept}
-        gone = [name for name in self._groups_by_count() if name not in names]
-        rows = np.array([self._rows[name] for name in gone], np.int64)
+    def _assign_rows(self, names: list[str], counts: I64, *, admits_all: bool = False) -> I64:
+        """Credit each value with its count, and return its row. A value that gets no row of its own has row 0.
+
+        admits_all: Whether a value with a count of 0 may take a free row.
+        """
+        rows = np.array([self._rows.get(name, -1) for name in names], np.int64)
+        is_new = rows < 0
+        rows[is_new] = 0
+        np.add.at(self._credits, rows, counts)
+
+        # The new values by descending count.
+        new = np.flatnonzero(is_new if admits_all else is_new & (counts > 0))
+        if not len(new):
+            return rows
+        new = new[np.argsort(-counts[new], kind="stable")]
+
+        free = 2 * self.capacity + 1 - len(self._names)
+        for index in new[:free].tolist():
+            rows[index] = self._rows.setdefault(names[index], len(self._names))
+            if rows[index] == len(self._names):  # null and the text "(none)" have the same name
+                self._names.append(names[index])
+        self._grow()
+        np.add.at(self._credits, rows[new[:free]], counts[new[:free]])
+
+        # At most `capacity` of the values without a row can win one, and the next one sets the deduction.
+        waiting = new[free : free + self.capacity + 1]
+        if len(waiting):
+            evicted = self._replace_rare_values(
+                [names[index] for index in waiting], counts[waiting]
+            )
+            rows[np.isin(rows, evicted)] = 0
+            rows[waiting[: len(evicted)]] = evicted
+        return rows
+
+    def _replace_rare_values(self, names: list[str], counts: I64) -> I64:
+        """Deduct from all credits, and give rows to the first of these new values, which have descending counts.
+
+        Return the rows of the new values that have credit left. The earlier sums of these rows are now in OTHER.
+        """
+        all_credits = np.concatenate([self._credits[1:], counts])
+        # After this deduction, at most `capacity` values have credit.
+        deduction = np.sort(all_credits)[-self.capacity - 1]
+        self._credits = np.maximum(self._credits - deduction, 0)
+        admitted = int(np.count_nonzero(counts > deduction))
+
+        # Evict the smallest groups without credit. There are enough of them outside the `capacity` largest groups.
+        order = np.lexsort((self._examples()[1:], self._credits[1:] > 0))
+        evicted: I64 = order[:admitted] + 1
+        if admitted:
+            self._pool_rows(evicted)
+            self._credits[evicted] = counts[:admitted] - deduction
+            for row, name in zip(evicted.tolist(), names, strict=False):
+                self._names[row] = name
+            self._set_names(self._names)
+        return evicted
+
+    def _grow(self) -> None:
+        """Give every name a credit and a row of sums."""
+        used = len(self._credits)
+        needed = len(self._names)
+        if needed > len(self._sums.examples):
+            sums = self._new_sums(min(max(needed, 2 * used), 2 * self.capacity + 1))
+            sums.add_rows(self._sums, np.arange(used), np.arange(used))
+            self._sums = sums
+        if needed > used:
+            self._credits = np.append(self._credits, np.zeros(needed - used, np.int64))
+
+    def _pool_rows(self, rows: I64) -> None:
+        """Move the sums of these rows to OTHER."""
         self._sums.add_rows(self._sums, rows, np.zeros_like(rows))
+        self._sums.clear_rows(rows)
 
-        self._sums.compact_rows(np.array([0, *(self._rows[name] for name in kept)], np.int64))
-        self._rows = {name: row for row, name in enumerate(kept, start=1)}
+    def _keep_rows(self, rows: I64) -> None:
+        """Keep only these rows, in this order."""
+        self._sums.compact_rows(rows)
+        self._credits = self._credits[rows]
+        self._set_names([self._names[row] for row in rows])
 
-    def _groups_by_count(self) -> list[str]:
-        return sorted(self._rows, key=lambda name: (-self._sums.examples[self._rows[name]], name))
+    def _set_names(self, names: list[str]) -> None:
+        self._names = names
+        self._rows = {name: row for row, name in enumerate(names)}
+
+    def _examples(self) -> I64:
+        examples: I64 = self._sums.examples[: len(self._names)]
+        return examples
 
 
-def encode_group_keys(keys: GroupKeys) -> tuple[list[str], I64]:
-    """Return the distinct values as strings, and each example's index into them as int64[n].
+def _shorten_names(names: list[str]) -> list[str]:
+    if max(map(len, names), default=0) <= _LONGEST_NAME:
+        return names
+    identities = text_identities(names).tolist()
+    return [
+        name if len(name) <= _LONGEST_NAME else f"{name[:_KEPT_CHARACTERS]}...#{identity:012x}"
+        for name, identity in zip(names, identities, strict=True)
+    ]
+
+
+def _name_identities(names: list[str]) -> U64:
+    """Return the identity of the value that each name stands for."""
+    identities = text_identities(names).astype(np.uint64)
+    for index, name in enumerate(names):
+        if shortened := _SHORTENED.fullmatch(name):
+            identities[index] = int(shortened[1], 16)
+    return identities
+
+
+def concatenate_groups(batches: Sequence[Mapping[str, EncodedKeys]]) -> dict[str, EncodedKeys]:
+    """Join the columns of one or more batches."""
+    joined = {}
+    for column in batches[0]:
+        indices: dict[str, int] = {}
+        parts = []
+        for names, codes in (batch[column] for batch in batches):
+            recoded = [indices.setdefault(name, len(indices)) for name in names]
+            parts.append(np.array(recoded, np.int64)[codes])
+        joined[column] = EncodedKeys([*indices], np.concatenate(parts))
+    return joined
+
+
+def encode_group_keys(keys: GroupKeys) -> EncodedKeys:
+    """Return the distinct values as strings of bounded length, and each example's index into them.
 
     Strings are canonical (model.columns.canonical), so a value has one name in all file formats. A list becomes one
     joined value, so that an odd record cannot stop the stream.
     """
+    if isinstance(keys, EncodedKeys):
+        return keys
     if isinstance(keys, pa.Array):
         column = to_simplest_type(keys)
         if is_list(column.type):
@@ -163,7 +282,7 @@ def encode_group_keys(keys: GroupKeys) -> tuple[list[str], I64]:
         ]
         # A null gets the index of the NONE that is appended to the names.
         codes = encoded.indices.fill_null(len(names)).to_numpy(zero_copy_only=False)
-        return [*names, NONE], codes.astype(np.int64)
+        return EncodedKeys([*_shorten_names(names), NONE], codes.astype(np.int64))
 
     values, inverse = np.unique(np.asarray(keys), return_inverse=True)
-    return [str(value) for value in values], inverse.astype(np.int64)
+    return EncodedKeys(_shorten_names([str(value) for value in values]), inverse.astype(np.int64))

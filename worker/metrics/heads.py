@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from trilith.worker.metrics.progressive import ProgressiveMetrics
+from trilith.worker.metrics.spec import MetricsSpec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F32, I64, U64
-    from trilith.worker.metrics.groups import GroupKeys
-    from trilith.worker.metrics.spec import MetricsSpec
+    from trilith.worker.metrics.groups import EncodedKeys, GroupKeys
     from trilith.worker.metrics.summary import WindowSummary
 
 
@@ -31,7 +31,12 @@ class HeadMetrics(ProgressiveMetrics):
         single = replace(spec, heads=(), top_k=None, loop=None)
         self.others = {
             name: ProgressiveMetrics(
-                replace(single, of_numbers=of_numbers, ranked=(0,) if head in spec.ranked else ())
+                replace(
+                    single,
+                    label=name,
+                    of_numbers=of_numbers,
+                    ranked=(0,) if head in spec.ranked else (),
+                )
             )
             for head, (name, of_numbers) in enumerate(spec.heads[1:], start=1)
         }
@@ -51,6 +56,7 @@ class HeadMetrics(ProgressiveMetrics):
         records: I64 | None = None,
         weights: F32 | None = None,
         shown: U64 | None = None,
+        users: U64 | None = None,
     ) -> list[WindowSummary]:
         """Add predictions for all labels, and return the first label's newly closed windows."""
         for head, other in enumerate(self.others.values(), start=1):
@@ -63,10 +69,18 @@ class HeadMetrics(ProgressiveMetrics):
                 records,
                 head_weights,
                 shown,
+                users,
             )
         head_labels, head_weights = _mask_missing_labels(labels[:, 0], weights)
         return super().update(
-            probabilities[:, 0], head_labels, event_ts_us, groups, records, head_weights, shown
+            probabilities[:, 0],
+            head_labels,
+            event_ts_us,
+            groups,
+            records,
+            head_weights,
+            shown,
+            users,
         )
 
     def record_served(
@@ -77,14 +91,29 @@ class HeadMetrics(ProgressiveMetrics):
         event_ts_us: I64,
         weights: F32 | None,
         slates: I64 | None = None,
+        groups: Mapping[str, EncodedKeys] | None = None,
+        users: U64 | None = None,
     ) -> None:
         for head, other in enumerate(self.others.values(), start=1):
             if not np.isnan(served[:, head]).all():
                 other.record_served(
-                    served[:, head], at_training[:, head], labels[:, head], event_ts_us, weights
+                    served[:, head],
+                    at_training[:, head],
+                    labels[:, head],
+                    event_ts_us,
+                    weights,
+                    groups=groups,
+                    users=users,
                 )
         super().record_served(
-            served[:, 0], at_training[:, 0], labels[:, 0], event_ts_us, weights, slates
+            served[:, 0],
+            at_training[:, 0],
+            labels[:, 0],
+            event_ts_us,
+            weights,
+            slates,
+            groups,
+            users,
         )
 
     def add_frozen_predictions(
@@ -104,6 +133,10 @@ class HeadMetrics(ProgressiveMetrics):
         super().reset_after(state)
         for name, other in self.others.items():
             other.reset_after(state.get("others", {}).get(name, {}))
+
+    def forget(self, ids: Mapping[str, U64]) -> bool:
+        changes = [other.forget(ids) for other in self.others.values()]
+        return super().forget(ids) or any(changes)
 
     def merge(self, other: ProgressiveMetrics) -> None:
         super().merge(other)
@@ -142,6 +175,13 @@ def metrics_of_each_label(metrics: ProgressiveMetrics) -> list[ProgressiveMetric
 def new_metrics(spec: MetricsSpec) -> ProgressiveMetrics:
     """Return empty metrics for the spec's labels."""
     return HeadMetrics(spec) if spec.heads else ProgressiveMetrics(spec)
+
+
+def read_metrics(state: Mapping[str, Any]) -> ProgressiveMetrics:
+    """Restore saved metrics with the settings that they were saved with. Raises MetricsError, KeyError or TypeError."""
+    metrics = new_metrics(MetricsSpec.from_dict(state["spec"]))
+    metrics.restore(state)
+    return metrics
 
 
 def _mask_missing_labels(labels: F32, weights: F32 | None) -> tuple[F32, F32 | None]:

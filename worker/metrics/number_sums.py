@@ -122,6 +122,9 @@ class NumberSums:
         self._sums[:] = 0
         self._sums[: len(rows)] = kept
 
+    def clear_rows(self, rows: I64) -> None:
+        self._sums[rows] = 0
+
     def to_dict(self, n_rows: int | None = None) -> dict[str, Any]:
         """Serialize the sums of the first `n_rows` groups (default: all), for load()."""
         return {"numbers": self._sums[:n_rows].astype("<f8").tobytes()}

@@ -20,23 +20,27 @@ from trilith.worker.metrics.groups import GroupedSums, encode_group_keys
 from trilith.worker.metrics.number_sums import NumberSums
 from trilith.worker.metrics.popularity import RULES, Popularity
 from trilith.worker.metrics.ranking import NO_IMPRESSION, NO_WINDOW, RankingMetrics, impression_keys
+from trilith.worker.metrics.recent import MOST_USER_CELLS, RecentWindows
 from trilith.worker.metrics.repeats import DuplicateRowSketch
 from trilith.worker.metrics.running_rate import RunningRate
+from trilith.worker.metrics.scored_examples import ScoredExamples
 from trilith.worker.metrics.slate_ranks import is_relevant, slate_ranks
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import PopularityBaseline
 from trilith.worker.metrics.sums import ScoreSums, clipped_logits, to_fixed_point_weights
+from trilith.worker.metrics.user_auc import UserSample
 from trilith.worker.metrics.windows import EventTimeWindows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F32, F64, I64, U64
+    from trilith.base.arrays import F32, I64, U64, Bool
     from trilith.worker.metrics.earnings import Earnings
     from trilith.worker.metrics.freshness import Freshness
-    from trilith.worker.metrics.groups import GroupKeys
+    from trilith.worker.metrics.groups import EncodedKeys, GroupKeys
     from trilith.worker.metrics.retrieval import RetrievalMetrics
     from trilith.worker.metrics.summary import MetricSummary, RankingSummary, WindowSummary
+    from trilith.worker.metrics.user_auc import UserAuc
 
 # The index of the only row in the sums of all examples.
 _FIRST = np.zeros(1, np.int64)
@@ -44,6 +48,8 @@ _FIRST = np.zeros(1, np.int64)
 _VERSION = 2
 # New examples measure the model after its extra passes. Each one makes up for this many unchecked examples.
 _CHECKED_PER_EXAMPLE = 10
+# The sums of the recent windows depend on these settings.
+_OF_RECENT_WINDOWS = ("window_s", "window_bins", "group_by", "group_capacity", "group_bins", "user")
 
 
 class ProgressiveMetrics:
@@ -53,6 +59,7 @@ class ProgressiveMetrics:
     outside [0, 1], or whose label is not 0 or 1, is counted only in `invalid`. Numeric labels get squared,
     absolute and Poisson errors instead.
 
+    recent: The newest windows with their slices.
     retrieval: The top-k metrics of a job that recommends.
     earnings: The clicks and shown items of a closed loop.
     running, repeats, frozen_sums: The checks that detect inflated metrics.
@@ -63,7 +70,7 @@ class ProgressiveMetrics:
 
     def __init__(self, spec: MetricsSpec | None = None) -> None:
         self.spec = spec = spec or MetricsSpec()
-        self._window_us = None if spec.window_s is None else round(spec.window_s * 1e6)
+        self._window_us = None if spec.window_s is None else spec.window_us
         self._lateness_us = round(spec.lateness_s * 1e6)
         self.clear()
 
@@ -80,6 +87,9 @@ class ProgressiveMetrics:
         )
         self._windows = self._new_windows()
         self._groups = {name: self._new_group() for name in self.spec.group_by}
+        self._users = UserSample(MOST_USER_CELLS) if self.spec.measures_users else None
+        self.recent = RecentWindows(self.spec)
+        self._recent_at_training = RecentWindows(self.spec)
 
         self._ranking = self._new_ranking()
         self._training_ranking = RankingMetrics(k=1, reach=0, windows=self.spec.keep_windows)
@@ -147,6 +157,7 @@ class ProgressiveMetrics:
         records: I64 | None = None,
         weights: F32 | None = None,
         shown: U64 | None = None,
+        users: U64 | None = None,
     ) -> list[WindowSummary]:
         """Add predictions in stream order, and return the windows that closed. All arrays have shape [n].
 
@@ -155,43 +166,15 @@ class ProgressiveMetrics:
             update.
         weights: Example weights, which ranking metrics ignore. An example of weight 0 is skipped everywhere.
         shown: The IDs of the feature spec.shown, if known.
+        users: The IDs of the feature spec.user, if the spec has one.
         """
-        # Drop the invalid examples, and those of weight 0. `logits`, `targets`, `units` and `event_ts_us` then have
-        # only the valid ones. The other arguments keep all examples, and are indexed with `is_valid`.
-        logits: F64  # for numeric labels, these are the predictions themselves
-        targets: Any  # Bool for binary labels, and F64 for numeric ones
-        if self.spec.of_numbers:
-            logits = probabilities.astype(np.float64)
-            targets = labels.astype(np.float64)
-            is_valid = np.isfinite(logits) & np.isfinite(targets)
-        else:
-            logits = clipped_logits(probabilities)
-            is_valid = ~np.isnan(logits) & ((labels == 0.0) | (labels == 1.0))
-            targets = labels == 1.0
-        are_all_valid = bool(is_valid.all())
-        if not are_all_valid:
-            self.invalid += int((~is_valid).sum())
-
-        units = None  # the weights in fixed point
-        if weights is not None:
-            units = to_fixed_point_weights(weights)
-            is_valid &= units > 0
-            are_all_valid = bool(is_valid.all())
-            units = units[is_valid]
-        if not are_all_valid:
-            logits = logits[is_valid]
-            targets = targets[is_valid]
-            event_ts_us = event_ts_us[is_valid]
-
-        # For each column, its distinct values and the index of each valid example's value among them.
-        encoded = {}
-        for name in self.spec.columns:
-            if groups is None or name not in groups:
-                raise MetricsError(
-                    f"cannot group metrics by {name!r}: the batch has no such column"
-                )
-            names, codes = encode_group_keys(groups[name])
-            encoded[name] = names, codes if are_all_valid else codes[is_valid]
+        # `examples` has only the valid examples. The other arguments keep all, and are indexed with `is_valid`.
+        encoded = self._encode_columns(groups)
+        examples, is_valid, invalid = self._select_valid(
+            probabilities, labels, event_ts_us, weights, encoded, users
+        )
+        logits, targets, event_ts_us, units, encoded, _ = examples
+        self.invalid += invalid
 
         # Update the totals and the groups.
         self._total.add(logits, targets, weights=units)
@@ -202,7 +185,10 @@ class ProgressiveMetrics:
             probabilities[is_valid], targets, counts, slates, binary=not self.spec.of_numbers
         )
         for name, group in self._groups.items():
-            group.update(*encoded[name], logits, targets, units)
+            group.update(encoded[name], logits, targets, units)
+        if self._users is not None:
+            examples.add_to(self._users)
+        self.recent.update(examples._replace(groups={name: encoded[name] for name in self._groups}))
 
         # Update the ranking metrics and their popularity baseline. `keys` identifies each example's slate.
         if self._ranking is not None:
@@ -234,6 +220,43 @@ class ProgressiveMetrics:
             return []
         return self._windows.update(logits, targets, event_ts_us, units)
 
+    def _encode_columns(self, groups: Mapping[str, GroupKeys] | None) -> dict[str, EncodedKeys]:
+        encoded = {}
+        for name in self.spec.columns:
+            if groups is None or name not in groups:
+                raise MetricsError(
+                    f"cannot group metrics by {name!r}: the batch has no such column"
+                )
+            encoded[name] = encode_group_keys(groups[name])
+        return encoded
+
+    def _select_valid(
+        self,
+        probabilities: F32,
+        labels: F32,
+        event_ts_us: I64,
+        weights: F32 | None,
+        groups: Mapping[str, EncodedKeys],
+        users: U64 | None = None,
+    ) -> tuple[ScoredExamples, Bool, int]:
+        """Return the valid examples whose weight is not 0, their mask, and the number of invalid examples."""
+        targets: Any
+        if self.spec.of_numbers:
+            logits = probabilities.astype(np.float64)
+            targets = labels.astype(np.float64)
+            is_valid = np.isfinite(logits) & np.isfinite(targets)
+        else:
+            logits = clipped_logits(probabilities)
+            is_valid = ~np.isnan(logits) & ((labels == 0.0) | (labels == 1.0))
+            targets = labels == 1.0
+        invalid = len(is_valid) - int(np.count_nonzero(is_valid))
+
+        units = None if weights is None else to_fixed_point_weights(weights)
+        if units is not None:
+            is_valid &= units > 0
+        examples = ScoredExamples(logits, targets, event_ts_us, units, groups, users)
+        return examples.select(is_valid), is_valid, invalid
+
     def record_served(
         self,
         served: F32,
@@ -242,28 +265,30 @@ class ProgressiveMetrics:
         event_ts_us: I64,
         weights: F32 | None,
         slates: I64 | None = None,
+        groups: Mapping[str, EncodedKeys] | None = None,
+        users: U64 | None = None,
     ) -> None:
         """Count the examples whose `served` prediction is not NaN. They were already passed to update().
 
-        `at_training` holds the predictions made just before training, for windows_at_training().
+        `at_training` holds the predictions made just before training, for windows_at_training() and
+        recent_at_training(). `groups` has the `group_by` columns.
         """
-        is_valid = np.isfinite(labels)
-        units = None if weights is None else to_fixed_point_weights(weights)
-        if units is not None:
-            is_valid &= units > 0
+        examples, is_valid, _ = self._select_valid(
+            at_training, labels, event_ts_us, weights, groups or {}, users
+        )
         self.served += int(np.count_nonzero(is_valid & ~np.isnan(served)))
+        self._recent_at_training.update(examples)
 
         windows = self._ensure_training_windows()
         if windows is not None:
-            logits = clipped_logits(at_training)
-            is_valid &= ~np.isnan(logits)
-            units = None if units is None else units[is_valid]
-            windows.update(logits[is_valid], labels[is_valid] == 1.0, event_ts_us[is_valid], units)
+            windows.update(
+                examples.logits, examples.targets, examples.event_ts_us, examples.weights
+            )
             if self._ranking is not None and slates is not None:
                 keys = slates[is_valid].astype(np.uint64)
-                numbers = event_ts_us[is_valid] // windows.window_us
+                numbers = examples.event_ts_us // windows.window_us
                 self._training_ranking.update(
-                    keys, at_training[is_valid], labels[is_valid] == 1.0, numbers
+                    keys, at_training[is_valid], examples.targets, numbers
                 )
 
     def _ensure_training_windows(self) -> EventTimeWindows | None:
@@ -284,6 +309,10 @@ class ProgressiveMetrics:
                 ranking = self._training_ranking.window(number)
                 by_start[window.begin_us] = replace(window, ranking=ranking)
         return list(by_start.values())
+
+    def recent_at_training(self) -> RecentWindows:
+        """Return `recent` as scored just before training. See windows_at_training()."""
+        return self.recent.overlaid_with(self._recent_at_training)
 
     @property
     def served_share(self) -> float:
@@ -311,6 +340,10 @@ class ProgressiveMetrics:
     def totals(self) -> MetricSummary:
         total: MetricSummary = self._total.summary()
         return total
+
+    def user_auc(self) -> UserAuc | None:
+        """Return the AUC within each user over the whole run, or None if it is not measured or is undefined."""
+        return None if self._users is None else self._users.summary()
 
     def ranking(self) -> RankingSummary | None:
         """Return the metrics of how well the items of each slate are ranked, or None if not measured."""
@@ -388,6 +421,16 @@ class ProgressiveMetrics:
             raise MetricsError(f"metrics are not grouped by {column!r}; add it to group_by")
         return self._groups[column].summaries()
 
+    def forget(self, ids: Mapping[str, U64]) -> bool:
+        """Remove deleted IDs, given by column, from the groups and the samples of users. Return whether there were any."""
+        if ids.keys().isdisjoint(self.spec.columns_with_ids):
+            return False
+        changes = [self._groups[column].forget(ids[column]) for column in ids.keys() & self._groups]
+        changes += self.recent.forget(ids), self._recent_at_training.forget(ids)
+        if self._users is not None and self.spec.user_column in ids:
+            changes.append(self._users.forget(ids[self.spec.user_column]))
+        return any(changes)
+
     def merge(self, other: ProgressiveMetrics) -> None:
         """Add another ProgressiveMetrics to this one. Raises MetricsError if their settings differ."""
         if other.spec != self.spec:
@@ -414,6 +457,10 @@ class ProgressiveMetrics:
             self._windows.merge(other._windows)
         for name, group in self._groups.items():
             group.merge(other._groups[name])
+        if self._users is not None and other._users is not None:
+            self._users.merge(other._users)
+        self.recent.merge(other.recent)
+        self._recent_at_training.merge(other._recent_at_training)
 
         if self._ranking is not None and other._ranking is not None:
             self._ranking.merge(other._ranking)
@@ -439,6 +486,9 @@ class ProgressiveMetrics:
             "windows": self._windows.to_dict() if self._windows is not None else None,
             "groups": {name: group.to_dict() for name, group in self._groups.items()},
             "ranking": None if self._ranking is None else self._ranking.to_dict(),
+            "users": None if self._users is None else self._users.to_dict(),
+            "recent": self.recent.to_dict(),
+            "recent_at_training": self._recent_at_training.to_dict(),
         }
 
         if self._popularity is not None:
@@ -488,11 +538,13 @@ class ProgressiveMetrics:
         if bool(state["spec"].get("of_numbers")) != self.spec.of_numbers:
             return ["all metrics (the loss function changed)"]
 
+        self._restore_recent(state)
         # Each of these methods restores one part, or describes why that part is reset.
         return [
             *self._restore_totals(state),
             *self._restore_windows(state),
             *self._restore_groups(state),
+            *self._restore_users(state),
             *self._restore_ranking(state),
             *self._restore_freshness(state),
             *self._restore_retrieval(state),
@@ -552,6 +604,24 @@ class ProgressiveMetrics:
             else:
                 group.load(state["groups"][name])
         return resets
+
+    def _restore_recent(self, state: Mapping[str, Any]) -> None:
+        """Restore the recent windows, unless their settings have changed or an older release saved none."""
+        if "recent" not in state:
+            return
+        settings = self.spec.to_dict()
+        if all(state["spec"][name] == settings[name] for name in _OF_RECENT_WINDOWS):
+            self.recent.load(state["recent"])
+            self._recent_at_training.load(state["recent_at_training"])
+
+    def _restore_users(self, state: Mapping[str, Any]) -> list[str]:
+        if self._users is None:
+            return []
+        if state["spec"].get("user") != self.spec.user:
+            return [f"the AUC within each user (user is now {self.spec.user})"]
+
+        self._users.load(state["users"])
+        return []
 
     def _restore_ranking(self, state: Mapping[str, Any]) -> list[str]:
         if self._ranking is None:

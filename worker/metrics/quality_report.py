@@ -70,8 +70,27 @@ def per_label_quality(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
             "verdict_good": verdict.good,
             "frozen_check": frozen_check_results(label_metrics),
             **label_metrics.totals().to_dict(),
+            **user_auc_results(label_metrics),
         }
+        if metrics.spec.group_by:
+            quality[name]["groups"] = group_results(label_metrics)
     return quality
+
+
+def user_auc_results(metrics: ProgressiveMetrics) -> dict[str, float | None]:
+    """Return a label's AUC within each user as JSON-compatible values, or nothing if it is not measured."""
+    if not metrics.spec.measures_users:
+        return {}
+    auc, error, users = metrics.user_auc() or (None, None, 0)
+    return {"user_auc": auc, "user_auc_error": error, "user_auc_users": users}
+
+
+def group_results(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
+    """Return a label's metrics by column and value, as JSON-compatible values."""
+    return {
+        column: {value: summary.to_dict() for value, summary in metrics.groups(column).items()}
+        for column in metrics.spec.group_by
+    }
 
 
 def format_label_row(quality: Mapping[str, Any]) -> tuple[str, ...]:

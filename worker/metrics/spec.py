@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
 # These settings do not change the saved sums, so they are not saved. Code that needs them reads the job's own spec.
 _UNSAVED = ("expects_repeats", "ranks_by_value", "takes_initial_bias", "checks_frozen", "unordered")
+_ENDLESS_US = (1 << 63) - 1
 
 
 class LoopLabel(NamedTuple):
@@ -136,6 +137,11 @@ class MetricsSection:
         name="frozen",
         default=3_600.0,
     )
+    user: Text | None = key(
+        "Categorical feature that identifies the user. Enables `user_auc`, the AUC within each user.",
+        "user",
+        default=None,
+    )
 
     def __post_init__(self) -> None:
         if self.window_s is not None and not self.window_s >= 1e-6:
@@ -184,6 +190,10 @@ class MetricsSpec(MetricsSection):
     checks_frozen: bool = False
     # Which examples are not in time order: None if all are in order, "ties" for those with equal times, or "all".
     unordered: Literal["ties", "all"] | None = None
+    # The name of the first label.
+    label: str = "label"
+    # The column of the feature `user`, under which its IDs are deleted.
+    user_column: str | None = None
 
     def __post_init__(self) -> None:
         MetricsSection.__post_init__(self)
@@ -222,6 +232,16 @@ class MetricsSpec(MetricsSection):
         )
 
     @property
+    def window_us(self) -> int:
+        """The length of a window. Without windows, it is so long that all event times are in the window 0."""
+        return _ENDLESS_US if self.window_s is None else round(self.window_s * 1e6)
+
+    @property
+    def measures_users(self) -> bool:
+        """Whether the first label has an AUC within each user."""
+        return self.user is not None and not self.of_numbers
+
+    @property
     def is_ranked(self) -> bool:
         """Whether the first label is judged by the order of its scores, and not by their values."""
         return 0 in self.ranked
@@ -240,6 +260,11 @@ class MetricsSpec(MetricsSection):
         """The source columns that the metrics need."""
         column = self.impression_column if self.impressions else None
         return self.group_by if column is None else (*self.group_by, column)
+
+    @property
+    def columns_with_ids(self) -> tuple[str, ...]:
+        """The source columns whose values the metrics keep, and from which a deletion must remove them."""
+        return self.group_by if self.user_column is None else (*self.group_by, self.user_column)
 
 
 def _with_lists(value: Any) -> Any:

@@ -228,21 +228,25 @@ class ScoreSums:
         np.add.at(self._losses, into, other._losses[rows])
         np.add.at(self._predictions, into, other._predictions[rows])
 
-        if len(into) == 1:
-            self._histogram[into[0]] += other._histogram[rows[0]]
-        elif len(np.unique(into)) == len(into):
-            self._histogram[into] += other._histogram[rows]  # ten times faster than add.at
-        else:
-            np.add.at(self._histogram, into, other._histogram[rows])
+        # One addition per row is ten times faster than add.at.
+        for row, target in zip(rows.tolist(), into.tolist(), strict=True):
+            self._histogram[target] += other._histogram[row]
         self._carry_integer_parts()
 
     def compact_rows(self, rows: I64) -> None:
         """Move the sums of group rows[i] to group i, and zero all other groups. `rows` must be unique."""
-        weighted = () if self._weighted is None else (self._weighted.T,)
-        for values in (self.examples, self._losses, self._predictions, self._histogram, *weighted):
+        for values in self._arrays_by_row():
             kept = values[rows]
             values[:] = 0
             values[: len(rows)] = kept
+
+    def clear_rows(self, rows: I64) -> None:
+        for values in self._arrays_by_row():
+            values[rows] = 0
+
+    def _arrays_by_row(self) -> tuple[I64, ...]:
+        weighted = () if self._weighted is None else (self._weighted.T,)
+        return self.examples, self._losses, self._predictions, self._histogram, *weighted
 
     def to_dict(self, n_rows: int | None = None) -> dict[str, Any]:
         """Serialize the sums of the first `n_rows` groups (default: all), with sparse histograms.

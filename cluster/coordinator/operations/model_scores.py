@@ -15,9 +15,10 @@ from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.opening import open_location
 from trilith.worker.accounting.state import read_worker_state
 from trilith.worker.errors import MetricsError
+from trilith.worker.metrics.heads import read_metrics
 from trilith.worker.metrics.jackknife import jackknife_margin, leave_one_out_sums
+from trilith.worker.metrics.label_report import compare_labels
 from trilith.worker.metrics.progressive import ProgressiveMetrics
-from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.summary import combine_summaries
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
     from trilith.base.arrays import F64
     from trilith.cluster.coordinator.coordinator import Coordinator
     from trilith.serving.server.served_models import FollowedModel
+    from trilith.worker.metrics.label_metrics import LabelMetrics
+    from trilith.worker.metrics.spec import MetricsSpec
     from trilith.worker.metrics.summary import WindowSummary
 
     # The (begin_us, end_us) of a window's range of event time.
@@ -73,8 +76,8 @@ class _Comparison(NamedTuple):
         return cls(frozenset(_common_spans(windows, live_windows)), score)
 
 
-def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
-    """Compare each served model with the live model over their common time windows. Reads other jobs' stores."""
+def _served_metrics(coordinator: Coordinator) -> dict[str, ProgressiveMetrics]:
+    """Return the metrics of the job's own model and of each served one, without deleted IDs. Reads other jobs' stores."""
     served = coordinator.models
     job = coordinator.job
     job_metrics = restore_metrics(job.members.merged_state(), job.plan.train.metrics)
@@ -85,7 +88,19 @@ def model_scores(coordinator: Coordinator) -> dict[str, ModelScore]:
             models[name] = (
                 job_metrics if followed.shares_replica else _read_stored_metrics(followed)
             )
-    return score_models(models, models.get(served.live_model) or ProgressiveMetrics())
+
+    for metrics in models.values():
+        metrics.forget(job.deletions.current.ids)
+    return models
+
+
+def model_scores(
+    coordinator: Coordinator,
+) -> tuple[dict[str, ModelScore], dict[str, list[LabelMetrics]]]:
+    """Compare each served model with the live model. Return the scores, and the metrics of all labels and slices."""
+    models = _served_metrics(coordinator)
+    live = models.get(coordinator.models.live_model) or ProgressiveMetrics()
+    return score_models(models, live), compare_labels(models, live)
 
 
 def score_models(
@@ -108,7 +123,11 @@ def score_models(
         for name, comparison in comparisons.items()
         if spans and spans <= comparison.spans
     }
-    return {name: score for name, score in scores.items() if score is not None}
+    return {
+        name: replace(score, begin_us=min(spans)[0], end_us=max(spans)[1])
+        for name, score in scores.items()
+        if score is not None
+    }
 
 
 def model_values(coordinator: Coordinator) -> tuple[dict[str, ModelValue], dict[str, int]]:
@@ -271,9 +290,6 @@ def _read_stored_metrics(model: FollowedModel) -> ProgressiveMetrics:
     try:
         manifest = CheckpointCatalog(open_location(model.store)).newest_intact()
         state = None if manifest is None else read_worker_state(manifest)
-        if state is None:
-            return ProgressiveMetrics()
-        spec = MetricsSpec.from_dict(state.metrics["spec"])
-        return ProgressiveMetrics.from_dict(state.metrics, spec)
+        return ProgressiveMetrics() if state is None else read_metrics(state.metrics)
     except PsError, MetricsError, KeyError, TypeError:
         return ProgressiveMetrics()

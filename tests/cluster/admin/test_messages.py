@@ -12,6 +12,7 @@ from trilith.cluster.coordinator.reports import Problem
 
 # Protobuf cannot declare that a nested message is required.
 ALWAYS_SET = {
+    "SliceMetrics": {"recent"},
     "TableInfo": {"optimizer"},
     "LoopState": {"routing", "access"},
     "WriterStart": {"position"},

@@ -18,11 +18,13 @@ from rich.text import Text
 
 from trilith.base import formatting
 from trilith.cli.admin import screen
+from trilith.cli.admin.label_tables import labels_table, slice_tables
 from trilith.cli.admin.verdict import render_verdict
 from trilith.cli.reporter import render_reward_lines
 from trilith.cli.terminal.console import make_console
 from trilith.cluster.admin.errors import AdminTimeoutError, AdminUnreachableError
 from trilith.cluster.status_page.trainers import is_own_model_live
+from trilith.worker.metrics.label_metrics import format_period
 from trilith.worker.metrics.loop_figures import SOURCE_HEADINGS, candidate_source_rows
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
@@ -42,6 +44,12 @@ if TYPE_CHECKING:
     from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus
 
 _METRICS_COLUMNS = 80
+# The table of the labels replaces these metrics of the first label.
+_IN_LABELS_TABLE = frozenset(
+    f"{period}{name}"
+    for period in ("", "window_")
+    for name in ("auc", "log_loss", "calibration", "rmse")
+)
 _KEYS = "q to quit"
 
 
@@ -79,6 +87,8 @@ def status_panel(status: JobStatus) -> RenderableType:
             Text.assemble(("active workers ", "dim"), (f"{status.active_workers}", "bold"), reason)
         )
 
+    if status.labels:
+        parts.append(labels_table(status.labels))
     if sources := candidate_source_rows(status.metrics):
         table = screen.make_table(*SOURCE_HEADINGS, text=("source",))
         for row in sources:
@@ -95,6 +105,9 @@ def status_panel(status: JobStatus) -> RenderableType:
         parts.append(_models_table(status.models))
 
     parts += _render_notes(status)
+    # These tables can be long, and `top` shows only as much as fits on the screen.
+    if slices := slice_tables(status.labels):
+        parts += Text(), *slices
     return Group(*parts)
 
 
@@ -163,14 +176,22 @@ def _render_metrics(status: JobStatus) -> RenderableType:
         ("generation", formatting.format_number(status.generation)),
     ]
     cells += WorkerSkew.from_shards(status.shards).display_rows()
+    elsewhere = _IN_LABELS_TABLE if status.labels else ()
     # render_reward_lines() shows the metrics of a closed loop.
     cells += [
         (name.replace("_", " "), formatting.format_number(value, 4))
         for name, value in status.metrics.items()
-        if value is not None and not name.startswith("loop_")
+        if value is not None and not name.startswith("loop_") and name not in elsewhere
     ]
     texts = [Text.assemble((f"{label} ", "dim"), (value, "bold")) for label, value in cells]
-    return Constrain(Columns(texts, padding=(0, 2)), _METRICS_COLUMNS)
+    columns = Constrain(Columns(texts, padding=(0, 2)), _METRICS_COLUMNS)
+
+    window = status.labels[0].window if status.labels else None
+    if window is None or status.metrics.get("window_gauc") is None:
+        return columns
+    return Group(
+        columns, Text(f"the window of the slate metrics is {format_period(window)}", "dim")
+    )
 
 
 def _shards_table(shards: Sequence[ShardStatus]) -> Table:

@@ -109,6 +109,9 @@ def _resolve_metrics(job: LoadedJob, *, is_timed: bool) -> MetricsSpec:
 
     # The comparison with a frozen copy of the model needs real timestamps and at least one binary label.
     can_compare_frozen = is_timed and not all(is_numeric for _, is_numeric in heads)
+    labels = job.settings.label_sections
+    label = heads[0][0] or (labels[0].column if labels else None)
+    user_column = _resolve_user_column(job)
     with job.located_at("train", "metrics"):
         return replace(
             extend_section(train.metrics, MetricsSpec),
@@ -123,7 +126,29 @@ def _resolve_metrics(job: LoadedJob, *, is_timed: bool) -> MetricsSpec:
                 task.presets.initial_bias or job.settings.base or loss.heads or loss.of_numbers
             ),
             heads=heads if loss.heads else (),
+            label=label or "label",
+            user_column=user_column,
         )
+
+
+def _resolve_user_column(job: LoadedJob) -> str | None:
+    """Return the column of the feature that train.metrics.user names. Raises JobFileError unless it is categorical."""
+    user = job.settings.train.metrics.user
+    if user is None:
+        return None
+    features = (section.to_feature() for section in job.settings.features)
+    columns = {
+        feature.name: feature.columns[0]
+        for feature in features
+        if feature.kind == "categorical" and not feature.attribute_of
+    }
+    if user not in columns:
+        job.reject(
+            ("train", "metrics", "user"),
+            f"{user} is not a categorical feature of the records{did_you_mean(user, [*columns])}; "
+            "give the name of the feature that holds the user's ID",
+        )
+    return columns[user]
 
 
 def _check_train_limits(job: LoadedJob) -> None:

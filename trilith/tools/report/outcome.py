@@ -10,8 +10,10 @@ from trilith.worker.metrics.loop_diagnosis import diagnose_closed_loop
 from trilith.worker.metrics.quality_report import (
     describe_freshness,
     frozen_check_results,
+    group_results,
     per_label_quality,
     served_predictions_note,
+    user_auc_results,
 )
 from trilith.worker.metrics.verdict import Verdict, recent_metrics
 
@@ -66,10 +68,7 @@ def run_results(
     results |= _overall_metrics(metrics)
     results |= _progress_counts(progress)
     results |= _metrics_over_time(metrics)
-    results["groups"] = {
-        column: {value: summary.to_dict() for value, summary in metrics.groups(column).items()}
-        for column in metrics.spec.group_by
-    }
+    results["groups"] = group_results(metrics)
 
     if metrics.served:
         results["examples_served"] = metrics.served
@@ -119,6 +118,7 @@ def _overall_metrics(metrics: ProgressiveMetrics) -> dict[str, Any]:
         results |= {name: getattr(totals, name) for name in _OF_LABELS}
     if totals.errors is not None:  # the label is numeric
         results |= totals.to_dict()
+    results |= user_auc_results(metrics)
 
     ranking = metrics.ranking()
     if ranking is not None:
