@@ -10,8 +10,10 @@ import numpy as np
 from trilith.worker.guard.observation import (
     BUCKETS,
     MISSING,
+    LabelTotals,
     Observation,
     ObservedColumns,
+    ScoreTotals,
     WindowTotals,
 )
 
@@ -195,9 +197,8 @@ class Stream:
         predictions = moment.predicted * moment.click
         deviation = abs(moment.ranking) * spread**0.5 + 1e-3
         batches = max(1, n // 256)
-        own = WindowTotals(
-            examples=examples,
-            rejected=int(draw.binomial(examples, moment.rejected)),
+        seen.labels[0] = LabelTotals(sample=n, positives=clicks)
+        seen.scores[0] = ScoreTotals(
             sample=n,
             labels=clicks,
             labels_squared=clicks,
@@ -206,11 +207,15 @@ class Stream:
             products=n * (predictions * rate + ranking * deviation * spread**0.5),
             losses=n * loss,
             losses_squared=n * (loss**2 + spread * 4),
+        )
+        seen.sums[:] = WindowTotals(
+            examples=examples,
+            rejected=int(draw.binomial(examples, moment.rejected)),
+            sample=n,
             gradients=batches,
             norms=batches * (moment.gradient + draw.normal(0, 0.3) / batches**0.5),
             norms_squared=batches * (moment.gradient**2 + 0.09),
         )
-        seen.sums[:] = own
         return seen
 
 

@@ -20,6 +20,7 @@ After a backfill, the baseline *settles* during the first live windows. _settled
 
 from __future__ import annotations
 
+import math
 import zlib
 from dataclasses import asdict, dataclass
 from itertools import compress
@@ -36,15 +37,15 @@ from trilith.worker.guard.rates import RateGuard, UsualRate, usual_rate
 from trilith.worker.guard.season import pack_floats, unpack_floats
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.window_metrics import (
-    LABEL,
     OF_MODEL,
     OF_SERVED,
     MetricSet,
     describe_anomaly,
+    kind_of,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Collection, Mapping
 
     from trilith.base.arrays import F64
     from trilith.worker.guard.observation import ObservedColumns
@@ -86,10 +87,14 @@ class Alarm:
     usual: float
 
     @property
+    def kind(self) -> str:
+        return kind_of(self.figure)
+
+    @property
     def taints_model(self) -> bool:
-        """Whether the model has trained on the anomaly. It cannot train on missing traffic or served predictions."""
+        """Whether the model has trained on the anomaly. It cannot train on missing data or served predictions."""
         is_traffic_drop = self.figure == RATE and self.value < self.usual
-        return not is_traffic_drop and self.figure not in OF_SERVED
+        return not is_traffic_drop and self.kind not in ("labeled", *OF_SERVED)
 
     def __str__(self) -> str:
         return describe_anomaly(self.figure, self.value, self.usual)
@@ -102,7 +107,7 @@ class Guard:
         first normal window that began after the last alarm.
     incident: The effect of the alarms on the model. It outlasts them, until the caller publishes the model again and
         sets it to None. It is saved with the baseline.
-    ignored: The names of the metrics that the caller does not want to be checked.
+    ignored: The kinds of the metrics that the caller does not want to be checked.
     accepted: The names of the metrics whose anomalies raise no alarm. See accept_as_normal().
     served_from: The first window whose served predictions the caller should pass in. It is saved with the baseline.
     overruled_us: The start of the other job's alarm that the caller should ignore, or 0. It is saved likewise.
@@ -124,6 +129,8 @@ class Guard:
         self.overruled_us = 0
 
         self._metric_set = MetricSet(columns)
+        # This Bonferroni correction divides the normal tail beyond the limit by the number of labels.
+        self._by_chance = math.sqrt(_BY_CHANCE**2 + 2 * math.log(len(columns.labels)))
         # A model matures with examples, not with time, so its warm-up also takes enough evaluated windows.
         fit_step_s = max(self.settings.warm_up_s / _LEAST_WINDOWS, self.settings.window_s)
         self._baseline = GuardBaseline(self._metric_set, fit_step_s)
@@ -151,7 +158,7 @@ class Guard:
     @property
     def is_rollback_due(self) -> bool:
         """Whether the model is tainted and the records are normal again. Its predictions may still be anomalous."""
-        return self.is_tainted and all(alarm.figure in OF_MODEL for alarm in self.alarms)
+        return self.is_tainted and all(alarm.kind in OF_MODEL for alarm in self.alarms)
 
     @property
     def has_unchecked_records(self) -> bool:
@@ -276,6 +283,10 @@ class Guard:
         self.forget_anomalies()
         self.accepted = frozenset((RATE, *self._metric_set.names))
 
+    def accept_kinds(self, kinds: Collection[str]) -> None:
+        """Accept the metrics of these kinds for all labels, as accept_as_normal() does."""
+        self.accepted |= self._metric_set.names_of(kinds)
+
     def forget_anomalies(self) -> None:
         """Clear the alarms and the taint, because their data was removed from the model or accepted."""
         self.alarms = ()
@@ -283,7 +294,7 @@ class Guard:
         self._waiting = self._empty_observation
 
     def _without_accepted(self, anomalies: tuple[Alarm, ...]) -> tuple[Alarm, ...]:
-        silenced = self.accepted | self.ignored
+        silenced = self.accepted | self._metric_set.names_of(self.ignored)
         return tuple(alarm for alarm in anomalies if alarm.figure not in silenced)
 
     def _settled_windows(self, number: int) -> int:
@@ -322,7 +333,7 @@ class Guard:
         self._last_alarm_window = number
 
         self.incident = self.incident or Incident()
-        tainting = {alarm.figure for alarm in anomalies if alarm.taints_model}
+        tainting = {alarm.kind for alarm in anomalies if alarm.taints_model}
         if tainting:
             self.incident = self.incident.tainted(has_bad_records=not tainting <= OF_MODEL)
 
@@ -356,7 +367,7 @@ class Guard:
         nearest, deviations = self._nearest_baselines(current.values, usual)
 
         visitors = max(self._effective_sample_size(seen), 1.0)
-        limit = self._deviation_limits(number, current.values, nearest, visitors)
+        limit = self._deviation_limits(number, current, nearest, visitors)
 
         # `current.noise` assumes independent examples. A visitor's examples multiply the variance by up to
         # `design_effect`, but only in some metrics, so the factor that the baseline has measured (`scatter`) applies if
@@ -370,7 +381,7 @@ class Guard:
 
         is_anomalous = (
             (deviations > limit)
-            & (standard_errors > _BY_CHANCE)
+            & (standard_errors > self._by_chance)
             & metrics.metrics_to_check_mask(usual[0])
         )
         if not settled:
@@ -406,7 +417,9 @@ class Guard:
         deviations[np.isinf(deviations)] = 0.0
         return nearest, deviations
 
-    def _deviation_limits(self, number: int, values: F64, nearest: F64, visitors: float) -> F64:
+    def _deviation_limits(
+        self, number: int, current: WindowMetrics, nearest: F64, visitors: float
+    ) -> F64:
         """Return the deviation that each metric must exceed for an alarm."""
         metrics = self._metric_set
         leeway = self._leeway(number)
@@ -414,11 +427,13 @@ class Guard:
         # A sign of damage gets leeway only in the first window after a backfill. A positive rate that crosses one half
         # gets none, because it suggests swapped labels.
         is_strict = metrics.shows_damage & (self._settled_windows(number) > 0)
-        crosses_half = (values[LABEL] - _HALF) * (nearest[LABEL] - _HALF) < 0
-        is_strict[LABEL] |= crosses_half
+        crosses_half = (current.values - _HALF) * (nearest - _HALF) < 0
+        is_strict |= crosses_half & metrics.is_rate & metrics.shows_damage
         least = metrics.least * np.where(is_strict, 1.0, leeway)
         # With few visitors, one of them may have sent most examples.
-        least += leeway * metrics.overdispersion / np.sqrt(visitors)
+        least += (
+            leeway * metrics.overdispersion / np.sqrt(np.maximum(visitors * current.coverage, 1.0))
+        )
 
         limit = np.maximum(least, _BY_SPREAD * self._baseline.spread)
         return np.maximum(limit, _BY_LARGEST * self._baseline.largest.values)
@@ -450,7 +465,7 @@ class Guard:
             first = int(state["first"])
             learned = int(state["learned"])
             live = int(state.get("live", _SETTLING_WINDOWS))
-            accepted = frozenset(state.get("accepted", ()))
+            accepted = frozenset(map(self._metric_set.current_name, state.get("accepted", ())))
             served_from = int(state.get("served_from", 0))
             overruled_us = int(state.get("overruled_us", 0))
             incident = _saved_incident(state)

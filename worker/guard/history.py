@@ -19,7 +19,7 @@ from trilith.worker.guard.season import (
     pack_floats,
     unpack_floats,
 )
-from trilith.worker.guard.window_metrics import OF_SERVED, numeric_moments
+from trilith.worker.guard.window_metrics import numeric_moments
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -173,13 +173,12 @@ class GuardBaseline:
         }
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible."""
-        names = list(self._metric_set.names)
-        saved = None  # a mask of the metrics that the state has, or None if it has all
-        if state.get("names") == [name for name in names if name not in OF_SERVED]:
-            # Earlier releases did not check served predictions.
-            saved = ~np.isin(names, OF_SERVED)
-        elif state.get("names") != names:
+        """Restore the baseline from to_dict() output. Raises GuardError if invalid or incompatible.
+
+        The metrics that the state lacks, such as those of a new label, begin their warm-up.
+        """
+        saved = self._metric_set.saved_positions([str(name) for name in state["names"]])
+        if saved is None:
             raise GuardError("the anomaly guard's saved baseline is for different columns")
 
         try:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 import numpy as np
@@ -19,41 +19,53 @@ BUCKETS = 65
 MISSING = BUCKETS - 1
 
 
+class ObservedLabel(NamedTuple):
+    """A label that the anomaly guard monitors.
+
+    name: Empty if the model has a single label.
+    order_metric: The metric that replaces the loss and calibration if the model optimizes only an order.
+    """
+
+    name: str = ""
+    of_numbers: bool = False
+    order_metric: str | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class ObservedColumns:
-    """The ID and numeric columns that the anomaly guard monitors. `of_numbers` is True for numeric labels.
+    """The ID columns, numeric columns and labels that the anomaly guard monitors.
 
     inputs: Each numeric column's first index among the dense inputs, or None without vector features.
     counted: How many of the last numeric columns are statistics or pair counts.
     unchecked: The columns that raise no alarm, because their presence depends on which model serves.
-    order_metric: The metric that replaces the loss and calibration if the model optimizes only an order.
     """
 
     ids: tuple[str, ...]
     numbers: tuple[str, ...] = ()
-    of_numbers: bool = False
+    labels: tuple[ObservedLabel, ...] = (ObservedLabel(),)
     inputs: tuple[int, ...] | None = None
     counted: int = 0
     unchecked: tuple[str, ...] = ()
-    order_metric: str | None = None
 
     @classmethod
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
-        """Return the columns to monitor for a model's features. Only the model's first label is monitored."""
-        # With several labels, `heads` has each label's name and whether it is numeric.
-        of_numbers = metrics.heads[0][1] if metrics.heads else metrics.of_numbers
+        """Return the columns to monitor for a model's features and labels."""
+        order_metric = "rank correlation" if metrics.has_labels else "hit rate"
+        heads = metrics.heads or (("", metrics.of_numbers),)
+        labels = tuple(
+            ObservedLabel(name, of_numbers, order_metric if head in metrics.ranked else None)
+            for head, (name, of_numbers) in enumerate(heads)
+        )
         inputs = (
             tuple(span.start for span in layout.dense_slices.values()) if layout.vectors else None
         )
-        order_metric = "rank correlation" if metrics.has_labels else "hit rate"
         return cls(
             ids=tuple(field.name for field in layout.fields),
             numbers=tuple(layout.dense_slices),
-            of_numbers=of_numbers,
+            labels=labels,
             inputs=inputs,
             counted=layout.counted + layout.paired,
             unchecked=() if metrics.loop is None else metrics.loop.unlogged,
-            order_metric=order_metric if metrics.is_ranked else None,
         )
 
     @property
@@ -64,15 +76,39 @@ class ObservedColumns:
 class WindowTotals(NamedTuple):
     """The totals of one time window.
 
-    All fields except `examples` and `rejected` (invalid records) cover only a sample of the examples.
-    sample: The number of sampled examples. The fields from `labels` to `losses_squared` are sums over them.
-    products: The sum of label × prediction.
+    rejected: The number of invalid records.
+    sample: The number of sampled examples, from which all other statistics of the window come.
     gradients: The number of sampled batches that had a dense gradient.
     norms: The sum of their log gradient norms.
     """
 
     examples: float = 0.0
     rejected: float = 0.0
+    sample: float = 0.0
+    gradients: float = 0.0
+    norms: float = 0.0
+    norms_squared: float = 0.0
+
+
+class LabelTotals(NamedTuple):
+    """Sums over the sampled examples that have a label. A numeric label counts as positive unless it is 0.
+
+    log_sizes: The sum of log(abs(label)) over the positives of a numeric label.
+    weights: The sum of the example weights, or 0 if the job has none.
+    """
+
+    sample: float = 0.0
+    positives: float = 0.0
+    log_sizes: float = 0.0
+    log_sizes_squared: float = 0.0
+    weights: float = 0.0
+    weights_squared: float = 0.0
+    weighted_positives: float = 0.0
+
+
+class ScoreTotals(NamedTuple):
+    """Sums over the sampled examples that have a label and a prediction. `products` sums label × prediction."""
+
     sample: float = 0.0
     labels: float = 0.0
     labels_squared: float = 0.0
@@ -81,18 +117,13 @@ class WindowTotals(NamedTuple):
     products: float = 0.0
     losses: float = 0.0
     losses_squared: float = 0.0
-    gradients: float = 0.0
-    norms: float = 0.0
-    norms_squared: float = 0.0
 
 
-# The positions of the fields of WindowTotals in Observation.sums. The slices depend on the order of those fields.
+# The positions of the fields of WindowTotals in Observation.sums. The slice depends on the order of those fields.
 _position = WindowTotals._fields.index
 EXAMPLE_COUNT = _position("examples")
 REJECTED_COUNT = _position("rejected")
-_SAMPLE_COUNT = _position("sample")
-LABEL_SUMS = slice(_SAMPLE_COUNT, _position("labels_squared") + 1)
-SCORE_SUMS = slice(_SAMPLE_COUNT, _position("losses_squared") + 1)
+SAMPLE_COUNT = _position("sample")
 GRADIENT_SUMS = slice(_position("gradients"), _position("norms_squared") + 1)
 
 
@@ -101,11 +132,11 @@ class Observation:
     """The data statistics of one time window. The float64 arrays must not be modified once they are shared.
 
     sums: The fields of WindowTotals.
-    values: [columns, BUCKETS, 2], example counts by value bucket and label.
+    values: [columns, BUCKETS, 2], example counts by value bucket and first label.
     unseen: [ID columns, 2], the number of IDs looked up and the number that were new.
     moments: [numeric columns, 3], the count, and the sums of asinh(value) and of its square.
-    served: The fields of WindowTotals from `sample` to `losses_squared`, for the predictions that were served.
-    unscored: The part of `sample`, `labels` and `labels_squared` that comes from examples without a prediction.
+    labels: [labels, fields of LabelTotals].
+    scores, served: [labels, fields of ScoreTotals], for the predictions at training time and those that were served.
     hits: The number of sampled recommendations that had the event's item, and the number of all.
     """
 
@@ -113,19 +144,25 @@ class Observation:
     values: F64
     unseen: F64
     moments: F64
-    served: F64 = field(default_factory=lambda: np.zeros(8))
-    unscored: F64 = field(default_factory=lambda: np.zeros(3))
-    hits: F64 = field(default_factory=lambda: np.zeros(2))
+    labels: F64
+    scores: F64
+    served: F64
+    hits: F64
 
     @classmethod
     def empty(cls, columns: ObservedColumns) -> Self:
         ids = len(columns.ids)
         numbers = len(columns.numbers)
+        labels = len(columns.labels)
         return cls(
-            np.zeros(len(WindowTotals._fields)),
-            np.zeros((ids + numbers, BUCKETS, 2)),
-            np.zeros((ids, 2)),
-            np.zeros((numbers, 3)),
+            sums=np.zeros(len(WindowTotals._fields)),
+            values=np.zeros((ids + numbers, BUCKETS, 2)),
+            unseen=np.zeros((ids, 2)),
+            moments=np.zeros((numbers, 3)),
+            labels=np.zeros((labels, len(LabelTotals._fields))),
+            scores=np.zeros((labels, len(ScoreTotals._fields))),
+            served=np.zeros((labels, len(ScoreTotals._fields))),
+            hits=np.zeros(2),
         )
 
     @property
@@ -146,29 +183,16 @@ class Observation:
     @property
     def sampled_count(self) -> float:
         """The number of sampled examples."""
-        return float(self.sums[_SAMPLE_COUNT])
+        return float(self.sums[SAMPLE_COUNT])
 
     def copy(self) -> Observation:
-        return Observation(
-            self.sums.copy(),
-            self.values.copy(),
-            self.unseen.copy(),
-            self.moments.copy(),
-            self.served.copy(),
-            self.unscored.copy(),
-            self.hits.copy(),
-        )
+        return Observation(*map(np.copy, self._arrays()))
 
     def merged_with(self, other: Observation) -> Observation:
-        return Observation(
-            self.sums + other.sums,
-            self.values + other.values,
-            self.unseen + other.unseen,
-            self.moments + other.moments,
-            self.served + other.served,
-            self.unscored + other.unscored,
-            self.hits + other.hits,
-        )
+        return Observation(*map(np.add, self._arrays(), other._arrays(), strict=True))
+
+    def _arrays(self) -> list[F64]:
+        return [getattr(self, part.name) for part in fields(self)]
 
     def without_served_stats(self) -> Observation:
         return replace(self, served=np.zeros_like(self.served))

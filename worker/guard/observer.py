@@ -18,14 +18,14 @@ from trilith.ps.dense.spec import WARM_UP
 from trilith.ps.device_array import sum_of_squares
 from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
 from trilith.ps.optimizers import BASE_RATE
+from trilith.worker.guard.label_sums import sum_labels, sum_scores
 from trilith.worker.guard.observation import (
     BUCKETS,
     EXAMPLE_COUNT,
     GRADIENT_SUMS,
-    LABEL_SUMS,
     MISSING,
     REJECTED_COUNT,
-    SCORE_SUMS,
+    SAMPLE_COUNT,
     Observation,
     ObservedColumns,
     ObservedWindows,
@@ -66,7 +66,6 @@ _ENTRY_SHIFT = np.uint64(64 - 20)
 _IDENTITY = np.uint64(IDENTITY_MASK)
 _NO_IDENTITY = np.uint64(MISSING_IDENTITY)
 
-_LEAST_PROBABILITY = 1e-7
 _GOLDEN_RATIO = (1 + 5**0.5) / 2
 # These pushed values are stream statistics rather than gradients. Label statistics are named by their loss.
 _STATISTICS = (BASE_RATE, *(stage.name for stage in STAGES))
@@ -74,7 +73,11 @@ _OF_LABELS = "labels."
 
 
 class _Sample(NamedTuple):
-    """Sampled examples that await summing. `fids` is [ID features, n], and `dense` is [n, numeric features]."""
+    """Sampled examples that await summing.
+
+    `fids` is [ID features, n], and `dense` is [n, numeric features]. The labels and predictions are [n, labels], and
+    NaN if they are missing. The weights are 0 if the job has none.
+    """
 
     windows: I64
     fids: U64
@@ -82,6 +85,7 @@ class _Sample(NamedTuple):
     labels: F32
     predictions: F32
     served: F32
+    weights: F32
 
 
 class StreamObserver:
@@ -258,6 +262,7 @@ class StreamObserver:
         labels = np.concatenate([batch.labels for batch in waiting]).astype(np.float64)
         predictions = np.concatenate([batch.predictions for batch in waiting]).astype(np.float64)
         served = np.concatenate([batch.served for batch in waiting]).astype(np.float64)
+        weights = np.concatenate([batch.weights for batch in waiting]).astype(np.float64)
 
         is_new = self._known_ids.record(fids)
         knows_usual_ids = self._clock_us - self._since_us >= self._memory_us
@@ -268,49 +273,24 @@ class StreamObserver:
                 continue
             rows = slice(None) if is_one_window else np.flatnonzero(windows == number)
             seen = self._get_or_create_window(number)
-            self._count_predictions(seen, labels[rows], predictions[rows], served[rows])
-            positive = (labels[rows] > 0.5) & (not self._columns.of_numbers)
+            self._count_labels(seen, labels[rows], predictions[rows], served[rows], weights[rows])
+            positive = (labels[rows, 0] > 0.5) & (not self._columns.labels[0].of_numbers)
             self._count_features(seen, fids[:, rows], dense[rows], positive)
             if knows_usual_ids:
                 # For each ID column, `unseen` counts the IDs that were looked up, and those that were new.
                 seen.unseen[:, 0] += fids[:, rows].shape[1]
                 seen.unseen[:, 1] += is_new[:, rows].sum(axis=1)
 
-    def _count_predictions(
-        self, seen: Observation, labels: F64, predictions: F64, served: F64
+    def _count_labels(
+        self, seen: Observation, labels: F64, predictions: F64, served: F64, weights: F64
     ) -> None:
-        """Add to a window's sums. NaN is a missing label, a missing prediction, or an example that was not served."""
-        has_label = np.isfinite(labels)
-        is_scored = has_label & np.isfinite(predictions)
-        seen.sums[SCORE_SUMS] += self._score_sums(labels[is_scored], predictions[is_scored])
-
-        unscored = labels[has_label & ~is_scored]
-        if len(unscored):
-            label_sums = np.array([len(unscored), unscored.sum(), unscored @ unscored])
-            seen.sums[LABEL_SUMS] += label_sums
-            seen.unscored[:] += label_sums
-
-        is_served = has_label & np.isfinite(served)
-        if is_served.any():
-            seen.served[:] += self._score_sums(labels[is_served], served[is_served])
-
-    def _score_sums(self, labels: F64, predictions: F64) -> tuple[float, ...]:
-        """Return the example count and the sums of labels, predictions and losses, in the order of WindowTotals."""
-        if self._columns.of_numbers:
-            losses = (predictions - labels) ** 2
-        else:
-            p = np.clip(predictions, _LEAST_PROBABILITY, 1 - _LEAST_PROBABILITY)
-            losses = -np.log(np.where(labels > 0.5, p, 1 - p))
-        return (
-            float(len(labels)),
-            float(labels.sum()),
-            float(labels @ labels),
-            float(predictions.sum()),
-            float(predictions @ predictions),
-            float(labels @ predictions),
-            float(losses.sum()),
-            float(losses @ losses),
-        )
+        """Add sampled examples to a window's sums of each label. _Sample describes the arguments."""
+        seen.sums[SAMPLE_COUNT] += len(labels)
+        for head, (_, of_numbers, _) in enumerate(self._columns.labels):
+            values = labels[:, head]
+            seen.labels[head] += sum_labels(values, weights, of_numbers=of_numbers)
+            seen.scores[head] += sum_scores(values, predictions[:, head], of_numbers=of_numbers)
+            seen.served[head] += sum_scores(values, served[:, head], of_numbers=of_numbers)
 
     def _count_features(self, seen: Observation, fids: U64, dense: F32, positive: Bool) -> None:
         """Count the examples by column, value bucket and label, and add to the moments of the numeric columns."""
@@ -380,28 +360,30 @@ def _sample_batch(
     jitter = np.arange(len(starts)) * _GOLDEN_RATIO % 1.0 * np.minimum(stride, batch.size - starts)
     rows = starts + jitter.astype(np.int64)
 
-    labels = batch.labels if batch.labels is not None else predictions
-    served = np.full(labels.shape, np.nan, np.float32) if batch.served is None else batch.served
-    if labels.ndim > 1:  # only the first label is observed
-        labels = labels[:, 0]
-        predictions = predictions[:, 0]
-        served = served[:, 0]
-    if (
-        columns.order_metric and slates is not None
-    ):  # only the order within each slate is meaningful
-        predictions = slate_ranks(predictions, slates)
-        served = slate_ranks(served, slates)
+    def sample_labels(values: F32 | None, *, are_predictions: bool = True) -> F32:
+        """Return the sampled rows of [size] or [size, labels] values, with a column for every label."""
+        sampled = np.full((len(rows), len(columns.labels)), np.nan, np.float32)
+        if values is None:
+            return sampled
+        # A feed's batches have only its first label.
+        for head, column in enumerate(values.reshape(batch.size, -1).T):
+            # For a ranked label, only the order within each slate is meaningful.
+            if are_predictions and columns.labels[head].order_metric and slates is not None:
+                sampled[:, head] = slate_ranks(column, slates)[rows]
+            else:
+                sampled[:, head] = column[rows]
+        return sampled
 
-    labels = labels[rows]
     fids = [_first_fids(column, rows) for column in batch.columns.values()]
-    n = len(labels)
+    n = len(rows)
     return _Sample(
         windows=np.full(n, window) if windows is None else windows[rows],
         fids=np.concatenate(fids).reshape(len(fids), n) if fids else np.empty((0, n), np.uint64),
         dense=batch.dense[rows] if columns.inputs is None else batch.dense[rows][:, columns.inputs],
-        labels=labels,
-        predictions=predictions[rows],
-        served=served[rows],
+        labels=sample_labels(batch.labels, are_predictions=False),
+        predictions=sample_labels(predictions),
+        served=sample_labels(batch.served),
+        weights=np.zeros(n, np.float32) if batch.weights is None else batch.weights[rows],
     )
 
 

@@ -9,7 +9,7 @@ import numpy as np
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F64, Bool
+    from trilith.base.arrays import F64, I64
 
 HOUR_US = 3_600_000_000
 HOURS = 24
@@ -76,7 +76,7 @@ class SeasonalBaseline:
         arrays = {"recent": self.recent, "hours": self._hours, "newest": self._newest}
         return {name: pack_floats(values) for name, values in arrays.items()}
 
-    def load(self, state: Mapping[str, Any], saved: Bool | None = None) -> None:
+    def load(self, state: Mapping[str, Any], saved: I64 | None = None) -> None:
         """Restore a result of to_dict(). See unpack_floats() for `saved`. Raises KeyError or ValueError if invalid."""
         self.recent = unpack_floats(state["recent"], self.recent, saved)
         self._hours = unpack_floats(state["hours"], self._hours, saved)
@@ -112,12 +112,14 @@ def pack_floats(values: F64) -> bytes:
     return values.astype("<f4").tobytes()
 
 
-def unpack_floats(data: bytes, like: F64, saved: Bool | None = None) -> F64:
+def unpack_floats(data: bytes, like: F64, saved: I64 | None = None) -> F64:
     """Deserialize float32 bytes into a float64 array shaped like `like`. Raises ValueError on a mismatch.
 
-    saved: A mask of the positions on the last axis that the data has. The others keep the values of `like`.
+    saved: The position on the last axis of each of the data's values, or -1 to drop it. The other positions keep the
+        values of `like`.
     """
+    positions = np.arange(like.shape[-1]) if saved is None else saved
+    stored = np.frombuffer(data, "<f4").reshape(*like.shape[:-1], len(positions))
     values = like.copy()
-    positions = slice(None) if saved is None else saved
-    values[..., positions] = np.frombuffer(data, "<f4").reshape(like[..., positions].shape)
+    values[..., positions[positions >= 0]] = stored[..., positions >= 0]
     return values

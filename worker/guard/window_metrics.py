@@ -1,6 +1,7 @@
 """The data and model quality metrics that anomaly detection monitors, with their standard errors.
 
-All metrics of a window form one vector, in the order of MetricSet.names. _REPORTED says what each kind measures. Value
+All metrics of a window form one vector, in the order of MetricSet.names. A name is "KIND of SUBJECT", where the
+subject is a column or one of several labels, or else just the kind. _REPORTED says what each kind measures. Value
 counts (Observation.values) are [column, value bucket, label], with the ID columns first. The last bucket counts missing
 values, and label 1 is positive. `references` stacks usual distributions of that shape, the long-term one first.
 Each column of a reference sums to 1. `seen` is the Observation of one window.
@@ -13,26 +14,25 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from trilith.worker.guard.observation import LABEL_SUMS, MISSING, ObservedColumns, WindowTotals
+from trilith.worker.guard.label_checks import (
+    Estimate,
+    arcsine_transform,
+    estimate_mean,
+    estimate_share,
+    label_kinds,
+    measure_label,
+)
+from trilith.worker.guard.observation import MISSING, LabelTotals, ObservedColumns, WindowTotals
 
 if TYPE_CHECKING:
-    from trilith.base.arrays import F64, I64, Bool
-    from trilith.worker.guard.observation import Observation
+    from collections.abc import Collection, Sequence
 
-# The metrics of the whole stream. The per-column metrics follow them.
-OF_SERVED = ("served entropy", "served calibration", "served ranking")
-STREAM = (
-    "label",
-    "entropy",
-    "calibration",
-    "ranking",
-    "association",
-    "gradient",
-    "rejected",
-    *OF_SERVED,
-)
-LABEL, ENTROPY, CALIBRATION, RANKING, ASSOCIATION, GRADIENT, REJECTED = range(7)
-# If the model optimizes only an order, one of these (ObservedColumns.order_metric) takes the place of "ranking".
+    from trilith.base.arrays import F64, I64, Bool
+    from trilith.worker.guard.observation import Observation, ObservedLabel
+
+# The kinds of metric of the served predictions.
+OF_SERVED = ("served entropy", "served calibration", "served scale", "served ranking")
+# If the model optimizes only an order, one of these (ObservedLabel.order_metric) takes the place of "ranking".
 _OF_ORDER = ("rank correlation", "hit rate")
 # The kinds of metric of each ID column and of each numeric column. "heaviest" is the share of the fullest bucket.
 OF_IDS = ("missing", "heaviest", "distribution", "unseen")
@@ -45,10 +45,9 @@ _VARIED = 0.9
 _TINY = 1e-12
 # The positive rate is kept this far from 0 and 1, so that its log odds are finite.
 _LEAST_RATE = 1e-6
-# With fewer labels of either class, a window's loss is too noisy.
-_LEAST_LABELS = 5.0
-# Few of a window's examples may have a served prediction, or any prediction. Such a subset is judged from this size on.
-_LEAST_SERVED = 100.0
+# The share of examples with a label is multiplied by this before its log odds are taken. Otherwise the log odds would be
+# infinite if all examples have the label, and a few without it would be a large change.
+_LABELED_SCALE = 0.8
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +55,12 @@ class WindowMetrics:
     """A window's metric values (NaN if unknown) and their standard errors, float64[n] each.
 
     Fractions are stored as 2 asin(sqrt(fraction)), which makes their noise constant.
+    coverage: The share of the sampled examples from which each value comes, as only some may have a label.
     """
 
     values: F64
     noise: F64
+    coverage: F64
 
 
 class MetricSet:
@@ -71,23 +72,27 @@ class MetricSet:
     of_counts: bool[n], whether the metric is of a statistic or pair count, which depends on earlier records.
     shows_damage: bool[n], whether a large change indicates damaged data, whoever the visitors are.
     of_fit: bool[n], whether the metric measures the model's error, which is unsteady while the model is young.
+    is_rate: bool[n], whether the metric is a label's positive rate.
     may_recur: bool[n], whether real conditions that many examples share, such as the weather, can change the metric.
     """
 
     def __init__(self, columns: ObservedColumns) -> None:
         self.columns = columns
 
-        # Each metric has a kind, which determines its thresholds.
-        stream_names = [*STREAM]
-        kinds = [name.removeprefix("served ") for name in STREAM]
-        if columns.order_metric:
-            stream_names[RANKING] = columns.order_metric
-            kinds[RANKING] = kinds[STREAM.index("served ranking")] = columns.order_metric
+        # The metrics of each label come first, then those of the whole stream, and then those of the columns.
+        per_label = [(kind, label) for label in columns.labels for kind in label_kinds(label)]
+        of_stream = [("association", columns.labels[0].name), ("gradient", ""), ("rejected", "")]
         per_column = [(kind, column) for kind in OF_IDS for column in columns.ids]
         per_column += [(kind, column) for kind in OF_NUMBERS for column in columns.numbers]
-        kinds += [kind for kind, _ in per_column]
-        column_of = [None] * len(STREAM) + [column for _, column in per_column]
-        self.names = (*stream_names, *(f"{kind} of {column}" for kind, column in per_column))
+        self.names = (
+            *(_metric_name(kind, label.name) for kind, label in per_label),
+            *(_metric_name(kind, subject) for kind, subject in of_stream + per_column),
+        )
+
+        # A metric's kind determines its thresholds.
+        kinds = [_kind_at_training(kind, label) for kind, label in per_label]
+        kinds += [kind for kind, _ in of_stream + per_column]
+        column_of = [None] * (len(kinds) - len(per_column)) + [column for _, column in per_column]
 
         self.least: F64 = np.array([_LEAST[kind] for kind in kinds])
         self.overdispersion: F64 = np.array([_OVERDISPERSION.get(kind, 0.0) for kind in kinds])
@@ -97,12 +102,14 @@ class MetricSet:
         count_columns = columns.numbers[len(columns.numbers) - columns.counted :]
         self.of_counts: Bool = np.array([column in count_columns for column in column_of])
         self.shows_damage: Bool = np.isin(kinds, _SHOWS_DAMAGE) & ~self.of_counts
-        self.of_fit: Bool = np.isin(kinds, ("entropy", "calibration", "gradient"))
+        self.of_fit: Bool = np.isin(kinds, ("entropy", "calibration", "scale", "gradient"))
+        self.is_rate: Bool = np.isin(kinds, ("label", "nonzero", "weighted"))
+        self._is_labeled: Bool = np.array(kinds) == "labeled"
         self._is_missing: Bool = np.array(kinds) == "missing"
         # A shifted mean or a constant value is left out, because it is the usual sign of a wrong unit or a default.
         is_numeric = np.array([column in columns.numbers for column in column_of])
         self.may_recur: Bool = self._is_missing | (is_numeric & (np.array(kinds) == "distribution"))
-        self._is_calibration: Bool = np.array(kinds) == "calibration"
+        self._is_calibration: Bool = np.isin(kinds, ("calibration", "scale"))
         self._is_checked: Bool = np.array([column not in columns.unchecked for column in column_of])
 
         # The positions of the mean metrics, which come last.
@@ -116,19 +123,46 @@ class MetricSet:
             np.int64,
         )
 
+    def names_of(self, kinds: Collection[str]) -> frozenset[str]:
+        """Return the names of the metrics of these kinds, for all labels and columns."""
+        return frozenset(name for name in self.names if kind_of(name) in kinds)
+
+    def current_name(self, saved: str) -> str:
+        """Return the name of a saved metric. One that was saved without a label belongs to the first label."""
+        of_first_label = _metric_name(saved, self.columns.labels[0].name)
+        return of_first_label if of_first_label in self.names else saved
+
+    def saved_positions(self, saved: Sequence[str]) -> I64 | None:
+        """Return the position of each saved metric, or -1 if it is gone. Return None if the columns have changed."""
+
+        def of_columns(names: Sequence[str]) -> list[str]:
+            return [name for name in names if kind_of(name) in (*OF_IDS, *OF_NUMBERS)]
+
+        if of_columns(saved) != of_columns(self.names):
+            return None
+        places = {name: place for place, name in enumerate(self.names)}
+        return np.array([places.get(self.current_name(name), -1) for name in saved], np.int64)
+
     def compute(self, seen: Observation, references: F64) -> WindowMetrics:
         """Compute the monitored metrics from the summary (`seen`) of one window of training data.
 
         references: float64[k, columns, BUCKETS, 2], baseline distributions. Drift is measured to the nearest.
         """
-        sums = WindowTotals(*seen.sums.tolist())
         sample = max(seen.sampled_count, _TINY)
         standard_error = 1 / np.sqrt(sample)
         counts = seen.values.sum(axis=2)  # [column, bucket]
         totals = np.maximum(counts.sum(axis=1), _TINY)
         present = counts[:, :MISSING]
         largest = present.max(axis=1, initial=0.0)
-        stream, stream_noise = self._stream_metrics(seen, sums, references)
+
+        estimates: list[Estimate] = []
+        label_coverage: list[float] = []
+        for head, label in enumerate(self.columns.labels):
+            measured = measure_label(seen, head, label)
+            estimates += measured
+            label_coverage += [LabelTotals(*seen.labels[head]).sample / sample] * len(measured)
+        estimates += self._stream_metrics(seen, references)
+        stream, stream_noise = np.array(estimates).T
 
         # These three metrics have one entry per column.
         missing = arcsine_transform(counts[:, MISSING], totals)
@@ -143,7 +177,7 @@ class MetricSet:
         unseen[looked_up_ids == 0] = np.nan
         mean, deviation = numeric_moments(seen)
 
-        # The order is that of `names`: the stream, OF_IDS for the ID columns, and OF_NUMBERS for the others.
+        # The order is that of `names`: the labels and the stream, OF_IDS for the ID columns, and OF_NUMBERS for the others.
         ids = len(self.columns.ids)
         of_ids = [missing[:ids], heaviest[:ids], distribution[:ids], unseen]
         of_numbers = [missing[ids:], heaviest[ids:], distribution[ids:], mean]
@@ -154,7 +188,11 @@ class MetricSet:
         noise = np.concatenate(
             [stream_noise, np.full(n_before_means, standard_error), deviation * standard_error]
         )
-        return WindowMetrics(values, noise)
+
+        coverage = np.ones(len(values))
+        coverage[: len(label_coverage)] = label_coverage
+        coverage[self._is_labeled] = 1.0
+        return WindowMetrics(values, noise, coverage)
 
     def metrics_to_check_mask(self, usual: F64) -> Bool:
         """Return a mask of the metrics to check. Some metrics are skipped for nearly constant columns."""
@@ -173,104 +211,40 @@ class MetricSet:
         return np.where(self._is_calibration, improved, usual)
 
     def to_test_scale(self, values: F64) -> F64:
-        """Return monitored metrics on the scale for anomaly tests, where the positive rate is in log odds."""
+        """Return monitored metrics on the scale for anomaly tests, where the rates of labels are in log odds."""
         scaled = values.copy()
-        share = np.clip(invert_arcsine_transform(values[..., LABEL]), _LEAST_RATE, 1 - _LEAST_RATE)
-        scaled[..., LABEL] = np.log(share / (1 - share))
+        for places, factor in ((self.is_rate, 1.0), (self._is_labeled, _LABELED_SCALE)):
+            share = factor * invert_arcsine_transform(values[..., places])
+            share = np.clip(share, _LEAST_RATE, 1 - _LEAST_RATE)
+            scaled[..., places] = np.log(share / (1 - share))
         return scaled
 
-    def _stream_metrics(
-        self, seen: Observation, sums: WindowTotals, references: F64
-    ) -> tuple[F64, F64]:
-        """Return the values of the metrics in STREAM, which are NaN if unknown, and their standard errors."""
-        n = max(sums.sample, _TINY)
-        values = np.full(len(STREAM), np.nan)
-        noise = np.full(len(STREAM), 1 / np.sqrt(n))
-
-        records = sums.examples + sums.rejected
-        values[REJECTED] = arcsine_transform(np.array(sums.rejected), np.array(max(records, _TINY)))
-        noise[REJECTED] = 1 / np.sqrt(max(records, 1.0))
-        if sums.gradients:
-            values[GRADIENT] = sums.norms / sums.gradients
-            deviation = _standard_deviation(sums.gradients, sums.norms, sums.norms_squared)
-            noise[GRADIENT] = deviation / np.sqrt(sums.gradients)
-
-        if not self.columns.of_numbers:
-            values[LABEL] = arcsine_transform(np.array(sums.labels), np.array(n))
+    def _stream_metrics(self, seen: Observation, references: F64) -> list[Estimate]:
+        """Return the first label's association with the features, the gradient norm and the share of invalid records."""
+        sums = WindowTotals(*seen.sums.tolist())
+        association = Estimate()
+        if sums.sample and not self.columns.labels[0].of_numbers:
+            rate = LabelTotals(*seen.labels[0]).positives / sums.sample
             # Only a negative correlation is anomalous, so all positive ones count as 0. The same holds for the ranking.
-            values[ASSOCIATION] = min(_label_correlation(seen, sums.labels / n, references), 0.0)
+            correlation = min(_label_correlation(seen, rate, references), 0.0)
+            association = Estimate(correlation, sums.sample**-0.5)
 
-        # Judge the predictions by the examples that have one, if these are all examples or enough of them.
-        of_predictions = slice(ENTROPY, RANKING + 1)
-        sample, labels, squares = (seen.sums[LABEL_SUMS] - seen.unscored).tolist()
-        scored = sums._replace(sample=sample, labels=labels, labels_squared=squares)
-        if scored.sample >= min(sums.sample, _LEAST_SERVED):
-            values[of_predictions], noise[of_predictions] = self._prediction_metrics(scored)
+        gradient = estimate_mean(sums.gradients, sums.norms, sums.norms_squared)
+        return [association, gradient, estimate_share(sums.rejected, seen.record_count)]
 
-        # `seen.served` lacks the first two fields, `examples` and `rejected`.
-        served = WindowTotals(0.0, 0.0, *seen.served.tolist())
-        if served.sample >= _LEAST_SERVED:
-            of_served = slice(-len(OF_SERVED), None)
-            values[of_served], noise[of_served] = self._prediction_metrics(served)
 
-        hits, requests = seen.hits
-        if self.columns.order_metric == "hit rate" and requests:
-            values[RANKING] = arcsine_transform(hits, requests)
-            noise[RANKING] = requests**-0.5
-        return values, noise
+def kind_of(name: str) -> str:
+    return name.partition(" of ")[0]
 
-    def _prediction_metrics(self, sums: WindowTotals) -> tuple[F64, F64]:
-        """Return the entropy, calibration and ranking metrics, and their standard errors. Unknown metrics are NaN.
 
-        The entropy is the mean loss divided by that of the best constant. The calibration is log(predicted positives /
-        positives). The ranking is the correlation of predictions and labels if that is negative, and 0 otherwise.
-        """
-        n = max(sums.sample, _TINY)
-        standard_error = 1 / np.sqrt(n)
-        rate = sums.labels / n
-        predicted = sums.predictions / n
-        label_variance = max(sums.labels_squared / n - rate * rate, 0.0)
-        covariance = sums.products / n - rate * predicted
-        rarer_labels = n if self.columns.of_numbers else min(sums.labels, n - sums.labels)
+def _kind_at_training(kind: str, label: ObservedLabel) -> str:
+    """Return the kind that measures the same at training time, if `kind` measures served predictions."""
+    kind = kind.removeprefix("served ")
+    return (label.order_metric or kind) if kind == "ranking" else kind
 
-        if self.columns.order_metric:
-            # The scores are not calibrated, so only the ranking is measured.
-            ranking = np.nan
-            if rarer_labels >= _LEAST_LABELS and label_variance > 0:
-                # The predictions are ranks, with a variance of at most 1/12. For a binary label, the result is about
-                # 2 * GAUC - 1 (Somers' D), which does not depend on the positive rate.
-                deviation_product = np.sqrt(label_variance / 12)
-                unit = deviation_product if self.columns.of_numbers else label_variance / 2
-                ranking = covariance / unit
-                standard_error *= deviation_product / unit
-            return np.array([np.nan, np.nan, ranking]), np.full(3, standard_error)
 
-        entropy = calibration = ranking = np.nan
-        entropy_noise = calibration_noise = standard_error
-
-        if self.columns.of_numbers:
-            baseline_loss = label_variance
-        else:
-            # Smooth the rate, because a rate that is small by chance would shrink the entropy too.
-            smoothed = (sums.labels + 1) / (n + 2)
-            baseline_loss = -(smoothed * np.log(smoothed) + (1 - smoothed) * np.log1p(-smoothed))
-            calibration = np.log((sums.predictions + 1) / (sums.labels + 1))
-            calibration_noise = 1 / np.sqrt(min(sums.labels, sums.predictions) + 1)
-
-        if rarer_labels >= _LEAST_LABELS and baseline_loss > 0:
-            entropy = sums.losses / n / baseline_loss
-            loss_noise = (
-                _standard_deviation(n, sums.losses, sums.losses_squared)
-                * standard_error
-                / baseline_loss
-            )
-            # The rate in the denominator is noisy too.
-            entropy_noise = loss_noise + entropy / np.sqrt(rarer_labels)
-            prediction_variance = max(sums.predictions_squared / n - predicted * predicted, 0.0)
-            if prediction_variance > 0 and label_variance > 0:
-                ranking = min(covariance / np.sqrt(prediction_variance * label_variance), 0.0)
-        values = np.array([entropy, calibration, ranking])
-        return values, np.array([entropy_noise, calibration_noise, standard_error])
+def _metric_name(kind: str, subject: str) -> str:
+    return f"{kind} of {subject}" if subject else kind
 
 
 def numeric_moments(seen: Observation) -> tuple[F64, F64]:
@@ -283,20 +257,9 @@ def numeric_moments(seen: Observation) -> tuple[F64, F64]:
     return mean, np.sqrt(np.maximum(squares / n - mean * mean, 0.0))
 
 
-def arcsine_transform(part: F64, whole: F64) -> F64:
-    """Apply the variance-stabilizing arcsine transform to the fractions part / whole (Anscombe 1948)."""
-    share = (part + 0.375) / (whole + 0.75)
-    angle: F64 = 2 * np.arcsin(np.sqrt(np.clip(share, 0.0, 1.0)))
-    return angle
-
-
 def invert_arcsine_transform(angle: F64) -> F64:
     share: F64 = np.sin(angle / 2) ** 2
     return share
-
-
-def _standard_deviation(n: float, total: float, squares: float) -> float:
-    return float(np.sqrt(max(squares / n - (total / n) ** 2, 0.0)))
 
 
 def _js_divergence(shares: F64, references: F64) -> F64:
@@ -343,9 +306,14 @@ def _label_correlation(seen: Observation, rate: float, references: F64) -> float
     return float(covariance / np.sqrt(max(variance_product * seen.sampled_count, _TINY)))
 
 
+def label_prefix(label: str) -> str:
+    """Return the start of the description of any anomaly of one of several labels."""
+    return f"label {label}: "
+
+
 def describe_anomaly(name: str, value: float, usual: float) -> str:
     """Describe an anomalous metric and its usual value."""
-    kind, _, column = name.partition(" of ")
+    kind, _, subject = name.partition(" of ")
     # Undo the transform under which the metric is monitored.
     if kind in _SHARES:
         value, usual = (
@@ -354,19 +322,40 @@ def describe_anomaly(name: str, value: float, usual: float) -> str:
     elif kind == "mean":
         value = float(np.sinh(value))
         usual = float(np.sinh(usual))
-    elif kind in ("calibration", "served calibration", "gradient"):
+    elif kind.removeprefix("served ") in ("calibration", "scale", "size", "gradient"):
         value = float(np.exp(value))
         usual = float(np.exp(usual))
 
     form = ".1%" if kind in _SHARES else ".3g"
-    what = _REPORTED[kind].format(column)
+    what = _REPORTED[kind]
+    if subject:
+        is_column = kind in (*OF_IDS, *OF_NUMBERS)
+        what = f"{subject}: {what}" if is_column else label_prefix(subject) + what
     return f"{what} {value:{form}}, usually {usual:{form}}"
 
 
 # These kinds are fractions, which are stored as angles (arcsine_transform).
-_SHARES = frozenset({"label", "rejected", "missing", "heaviest", "unseen", "hit rate"})
+_SHARES = frozenset(
+    {
+        "label",
+        "nonzero",
+        "labeled",
+        "weighted",
+        "rejected",
+        "missing",
+        "heaviest",
+        "unseen",
+        "hit rate",
+    }
+)
 _REPORTED = {
     "label": "positive labels:",
+    "nonzero": "labels other than 0:",
+    "labeled": "examples with the label:",
+    "weighted": "weighted share of positive labels:",
+    "size": "typical size of the labels other than 0:",
+    "scale": "ratio of mean prediction to mean label:",
+    "served scale": "ratio of mean served prediction to mean label:",
     "entropy": "normalized entropy of the predictions:",
     "calibration": "ratio of predicted to observed positives:",
     "ranking": "correlation of predictions and labels:",
@@ -378,20 +367,27 @@ _REPORTED = {
     "association": "correlation of labels with their usual feature values:",
     "gradient": "norm of the gradient:",
     "rejected": "invalid records:",
-    "missing": "{}: missing values:",
-    "heaviest": "{}: examples with the most frequent value:",
-    "distribution": "{}: divergence from its usual distribution, in bits:",
-    "unseen": "{}: IDs never seen before:",
-    "mean": "{}: typical value:",
+    "missing": "missing values:",
+    "heaviest": "examples with the most frequent value:",
+    "distribution": "divergence from its usual distribution, in bits:",
+    "unseen": "IDs never seen before:",
+    "mean": "typical value:",
     "examples": "examples in a window:",
 }
-# These metrics also depend on the model, so they may stay anomalous after the data has recovered.
-OF_MODEL = frozenset({"entropy", "calibration", "ranking", "gradient", *OF_SERVED, *_OF_ORDER})
+# These kinds also depend on the model, so they may stay anomalous after the data has recovered.
+OF_MODEL = frozenset(
+    {"entropy", "calibration", "scale", "ranking", "gradient", *OF_SERVED, *_OF_ORDER}
+)
 
 # The smallest change that can raise an alarm: in angles for fractions, bits for distributions, standard
 # deviations for means, and logarithms for ratios.
 _LEAST = {
     "label": 1.0,
+    "nonzero": 1.0,
+    "labeled": 1.0,
+    "weighted": 1.0,
+    "size": 1.0,
+    "scale": 0.7,
     "entropy": 0.15,
     "calibration": 0.7,
     "ranking": 0.05,
@@ -409,6 +405,10 @@ _LEAST = {
 # MetricSet describes this table, and the masks that it builds from the sets below.
 _OVERDISPERSION = {
     "label": 2.0,
+    "nonzero": 2.0,
+    "labeled": 2.0,
+    "weighted": 2.0,
+    "size": 2.0,
     "missing": 2.0,
     "heaviest": 3.0,
     "distribution": 1.5,
@@ -416,6 +416,20 @@ _OVERDISPERSION = {
     "mean": 2.0,
 }
 _VARYING = frozenset({"heaviest", "distribution", "unseen", "mean"})
-_FALLS = frozenset({"label", "calibration", "ranking", "association", "mean", *_OF_ORDER})
+_FALLS = frozenset(
+    {
+        "label",
+        "nonzero",
+        "labeled",
+        "weighted",
+        "size",
+        "calibration",
+        "scale",
+        "ranking",
+        "association",
+        "mean",
+        *_OF_ORDER,
+    }
+)
 _SHOWS_DAMAGE = ("label", "ranking", "association", "rejected", "missing")
-_NEVER_RISES = frozenset({"ranking", "association", *_OF_ORDER})
+_NEVER_RISES = frozenset({"labeled", "ranking", "association", *_OF_ORDER})

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from trilith.worker.guard.observation import Observation
     from trilith.worker.guard.settings import GuardSection
 
-# These metrics describe only the model that this job trains.
+# These kinds of metric describe only the model that this job trains.
 _OF_OWN_MODEL = OF_MODEL.difference(OF_SERVED)
 
 
@@ -258,9 +258,9 @@ class PublishingGuard(StreamWatch):
             self._roll_back(good)
         elif self._awaited_decision is None:
             text = f"the model has trained on the anomalous data, and is not rolled back, because {obstacle}"
-            advice = "accept the data with ps-admin resume publishing"
+            advice = "accept the data with `ps-admin resume publishing`"
             if self._job.plan.store is not None:
-                advice = f"remove the data with ps-admin rollback and --skip, or {advice}"
+                advice = f"remove the data with a rollback and --skip (see `ps-admin rollback --help`), or {advice}"
             elif self._skip_in_next_run():
                 advice = f"restart the job, which then trains without the data, or {advice}"
             self._awaited_decision = Problem("bad", f"Publishing stays held: {text}", advice)

@@ -125,7 +125,7 @@ class IncidentRecords:
 
         # An operator has chosen this model. If it predicts poorly at first, each rollback would return to it again.
         if not self._guard.is_tainted:
-            self._guard.accepted |= OF_MODEL
+            self._guard.accept_kinds(OF_MODEL)
 
         self._last_rollback = rolled_back
         return Removal("a rollback has removed the bad data", removed) if removed else None

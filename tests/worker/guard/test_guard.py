@@ -188,7 +188,7 @@ def test_fault_right_after_warm_up_is_detected_even_with_small_windows():
 
 def served(seen, *, times=1.0):
     """Return a window whose served predictions are those at training time, with `times` the loss."""
-    return replace(seen, served=seen.sums[2:10] * [1, 1, 1, 1, 1, 1, times, times**2])
+    return replace(seen, served=seen.scores * [1, 1, 1, 1, 1, 1, times, times**2])
 
 
 def test_bad_served_predictions_raise_an_alarm_that_discards_no_data():

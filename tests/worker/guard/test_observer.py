@@ -18,7 +18,13 @@ from trilith.model.stages.platt import SCALING
 from trilith.model.stages.tiers import BASE
 from trilith.ps.dense.spec import WARM_UP
 from trilith.ps.messages import BATCH_SHARE, STEP_SCALES
-from trilith.worker.guard.observation import MISSING, Observation, ObservedColumns, WindowTotals
+from trilith.worker.guard.observation import (
+    MISSING,
+    Observation,
+    ObservedColumns,
+    ScoreTotals,
+    WindowTotals,
+)
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.window_metrics import MetricSet
@@ -72,9 +78,10 @@ def test_every_example_is_counted_in_its_window() -> None:
     first, later = found.windows[10], found.windows[11]
     assert (first.example_count, later.example_count) == (50, 30)
     sums = WindowTotals(*first.sums.tolist())
-    assert (sums.sample, sums.rejected, sums.labels) == (50, 7, 17)
-    assert sums.predictions == 12.5
-    assert np.isclose(sums.losses, -(17 * np.log(0.25) + 33 * np.log(0.75)))
+    scores = ScoreTotals(*first.scores[0].tolist())
+    assert (sums.sample, sums.rejected, scores.labels) == (50, 7, 17)
+    assert scores.predictions == 12.5
+    assert np.isclose(scores.losses, -(17 * np.log(0.25) + 33 * np.log(0.75)))
     assert (sums.gradients, sums.norms) == (1, 0.0)
     users, tags, prices = first.values.sum(axis=2)
     assert (users[MISSING], tags[MISSING], prices[MISSING]) == (2, 25, 13)

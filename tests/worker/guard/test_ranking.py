@@ -7,7 +7,7 @@ import pytest
 
 from trilith.model.batch import Batch, FidColumn
 from trilith.worker.guard.guard import Guard
-from trilith.worker.guard.observation import ObservedColumns
+from trilith.worker.guard.observation import ObservedColumns, ObservedLabel
 from trilith.worker.guard.observer import StreamObserver
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.metrics.auc import exact_auc
@@ -23,7 +23,7 @@ SLATES = np.arange(SIZE) // 8
 def alarms_after(order_metric, change, hit_rate=0.4):
     """Return the metrics that raise an alarm if the logits and the hit rate change after 30 windows."""
     random, settings = np.random.default_rng(3), GuardSection(window_s=10.0, warm_up_s=200.0)
-    columns = ObservedColumns(("item",), order_metric=order_metric)
+    columns = ObservedColumns(("item",), labels=(ObservedLabel(order_metric=order_metric),))
     observer = StreamObserver(columns, settings, count(0, 100).__next__)
     guard, alarms = Guard(columns, settings), set()
     for window in range(1, 34):
