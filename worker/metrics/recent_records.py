@@ -71,3 +71,14 @@ class RecentRecords:
         if 2 * quarantined <= max(records, _FEWEST_RECORDS):
             return None
         return QuarantinedShare(quarantined / records, reason)
+
+
+class RecentQuarantine:
+    """Counts examples apart from other records, such as views and catalog updates, so that neither hides the other."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.examples = RecentRecords(clock)
+        self.others = RecentRecords(clock)
+
+    def quarantined_majority(self) -> QuarantinedShare | None:
+        return self.examples.quarantined_majority() or self.others.quarantined_majority()

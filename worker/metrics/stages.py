@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal, get_args
 
 from trilith.base.jit.compilation import after_compile, is_compiling
 from trilith.worker.metrics.backlog import Backlog
-from trilith.worker.metrics.recent_records import RecentRecords
+from trilith.worker.metrics.recent_records import RecentQuarantine
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -25,7 +25,7 @@ class StageTimer:
     def __init__(self, clock: Clock) -> None:
         self.clock = clock
         self.backlog = Backlog()
-        self.recent_records = RecentRecords(clock)
+        self.recent_records = RecentQuarantine(clock)
         self.at: WorkerStage = "wait"
         self._seconds: dict[str, float] = dict.fromkeys(get_args(WorkerStage), 0.0)
         # The last time at which the worker was known not to be stalled.

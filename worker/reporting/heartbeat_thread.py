@@ -324,6 +324,8 @@ def build_heartbeat(
 ) -> WorkerHeartbeat:
     """Build a heartbeat from the worker's status and the training thread's stage timings."""
     is_learning = state.phase == "learning" or bool(state.suspects)
+    # A pause or a failure does not repair the stream, so quarantined records are still reported then.
+    has_more_records = state.state is not None and state.phase != "finished"
     return replace(
         state,
         examples_per_s=examples_per_s,
@@ -333,5 +335,5 @@ def build_heartbeat(
         backlog_s=stages.backlog.seconds if is_learning else 0.0,
         behind_s=stages.backlog.behind_s(stages.clock.monotonic_s()),
         unread=unread,
-        quarantined=stages.recent_records.quarantined_majority() if is_learning else None,
+        quarantined=stages.recent_records.quarantined_majority() if has_more_records else None,
     )
