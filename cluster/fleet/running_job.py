@@ -27,7 +27,7 @@ from trilith.cluster.coordinator.status import (
 )
 from trilith.cluster.coordinator.stream_state import restore_metrics, summarize_metrics
 from trilith.cluster.fleet.catalog_watch import CatalogWatch
-from trilith.cluster.status_page.health import MISCALIBRATED, find_problems
+from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.learning_health import stall_problems
 from trilith.cluster.status_page.snapshot import DesiredProcesses, JobSnapshot
 from trilith.engine.checkpoint_store import without_deleted_groups
@@ -249,8 +249,6 @@ class RunningJob:
         absent = unusable_processes(job)
         joining = self._joining()
 
-        window_positives = self._window_positives(status, worker_state)
-
         return JobSnapshot(
             status=status,
             is_resumed=self._examples_before > 0,
@@ -260,7 +258,7 @@ class RunningJob:
                 workers=job.fleet.workers,
                 replicas=job.fleet.replicas,
             ),
-            window_positives=window_positives,
+            ranked_labels=plan.train.metrics.ranked,
             tables=self._embedding_tables(),
             workers=live_worker_heartbeats(job),
             replicas=replica_heartbeats(job),
@@ -296,19 +294,6 @@ class RunningJob:
         departures = () if fleet.mover is None else fleet.mover.departures()
         replacements = {move.replacement.name for move in departures if move.replacement}
         return sum(instance.name not in replacements for instance in fleet.instances(0)) - 1
-
-    def _window_positives(self, status: JobStatus, state: WorkerState | None) -> float:
-        """Return the number of positives in the latest window, which shows how noisy its calibration is.
-
-        Decoding the window takes milliseconds, so this returns 0 unless the window looks miscalibrated.
-        """
-        spec = self.coordinator.plan.train.metrics
-        calibration = status.metrics.get("window_calibration") or 1.0
-        looks_miscalibrated = abs(calibration - 1.0) > MISCALIBRATED and not spec.is_ranked
-        window = restore_metrics(state, spec).latest_window() if looks_miscalibrated else None
-        if window is None:
-            return 0.0
-        return window.metrics.examples * (window.metrics.click_rate or 0.0)
 
     def _diagnose_closed_loop(self, final: ProgressiveMetrics | None = None) -> LoopProblem | None:
         """Diagnose a closed loop, and log a new problem. Until the metrics are final, a recent result is reused."""

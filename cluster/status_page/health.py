@@ -9,6 +9,7 @@ from trilith.base.metrics import sum_records
 from trilith.cluster.coordinator.reports import LIKELY_CAUSE, Problem
 from trilith.cluster.coordinator.shards.memory import memory_problem
 from trilith.cluster.status_page.causes import sort_problems
+from trilith.cluster.status_page.label_health import label_problems
 from trilith.cluster.status_page.learning_health import learning_problems
 from trilith.cluster.status_page.process_health import (
     describe_pinned_versions,
@@ -39,10 +40,6 @@ _FEW_CALLS = 100
 _REJECTED_SHARE = 0.05
 # Fewer rejections than this are stray requests, such as those of a person who tries the API, whatever their share.
 _FEW_REJECTIONS = 20
-# The tolerated relative difference between the predicted and the observed number of positives.
-MISCALIBRATED = 0.1
-# Report miscalibration only beyond this many standard errors.
-_STANDARD_ERRORS = 4.0
 # These statuses are not the server's fault.
 _NOT_SERVER_FAULTS = ("OK", "INVALID_ARGUMENT", "NOT_FOUND", "UNAUTHENTICATED", "CANCELLED")
 # Among several problems of one kind, the first counts as the cause of others.
@@ -64,7 +61,7 @@ def find_problems(job: JobSnapshot) -> list[Problem]:
             *_memory_problems(job),
             *_expiry_problems(job),
             *_diagnosis_as_problems(job.loop_problem, "loop"),
-            *_prediction_problems(job),
+            *label_problems(job),
             *_diagnosis_as_problems(job.underperformance, "quality"),
         ]
     )
@@ -155,20 +152,4 @@ def _rejection_problems(job: JobSnapshot) -> Iterator[Problem]:
             f"{share:.0%} of requests are rejected, most often for {commonest}",
             "correct the clients or the job file; the response to each request has the details",
             "requests",
-        )
-
-
-def _prediction_problems(job: JobSnapshot) -> Iterator[Problem]:
-    calibration = job.status.metrics.get("window_calibration")  # predicted / observed
-    positives = job.window_positives
-    if calibration is None or not positives:
-        return
-    # The relative standard error of a count of n positives is about 1 / sqrt(n).
-    if abs(calibration - 1) > max(MISCALIBRATED, _STANDARD_ERRORS / positives**0.5):
-        way = "more" if calibration > 1 else "less"
-        yield Problem(
-            "warning",
-            f"The model predicted {abs(calibration - 1):.0%} {way} than was observed in the latest window",
-            "the data has changed, or the model is new",
-            "predictions",
         )

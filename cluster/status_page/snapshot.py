@@ -38,7 +38,7 @@ class DesiredProcesses:
 class JobSnapshot:
     """The latest reports of all of a job's processes.
 
-    window_positives: The last closed window's number of positive labels if it looks miscalibrated, and otherwise 0.
+    ranked_labels: The indices of the labels whose scores are only ordered, and therefore have no calibration.
     tables, leaders, standby_faults: By shard, its tables, its leader's name, and why its standby cannot follow.
     absent: Why each failed process is down, by its name.
     blocked_moves: The processes that must leave their machines, but cannot.
@@ -54,7 +54,7 @@ class JobSnapshot:
 
     status: JobStatus
     wanted: DesiredProcesses
-    window_positives: float = 0.0
+    ranked_labels: Sequence[int] = ()
     tables: Mapping[int, Sequence[TableStatus]] = field(default_factory=dict)
     workers: Sequence[WorkerHeartbeat] = ()
     replicas: Sequence[ReplicaHeartbeat] = ()
@@ -75,6 +75,7 @@ class JobSnapshot:
     blocked_moves: Sequence[BlockedMove] = ()
     guard_problems: Sequence[Problem] = ()
     outcomes: Mapping[str, int] = field(default_factory=dict)
+    admin_address: str | None = None
 
     @property
     def balances(self) -> tuple[Balance, ...]:

@@ -117,7 +117,7 @@ class SkipWatch:
         else:
             self._report(
                 f"The model's {describe_trained(present, trained)}",
-                f"{obstacle}. If those records are good after all, run ps-admin restore {present.at.epoch} --lift-skips",
+                f"{obstacle}. If those records are good after all, run `ps-admin restore {present.at.epoch} --lift-skips`",
             )
 
     def _go_back(
@@ -133,7 +133,7 @@ class SkipWatch:
 
         readable = job.plan.source.partitions()
         if lost := unreplayable_partitions(location, present, clean, history, readable):
-            return describe_unreplayable(lost, f"run ps-admin restore {clean.at.epoch}")
+            return describe_unreplayable(lost, f"run `ps-admin restore {clean.at.epoch}`")
         try:
             roll_back(self._coordinator, clean.at.epoch, {}, operation)
         except IncompatibleModelError:

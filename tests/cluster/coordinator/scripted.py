@@ -22,6 +22,7 @@ from trilith.cluster.coordinator.fanout import Fanout
 from trilith.cluster.coordinator.partitions.ownership import PartitionOwnership, Partitions
 from trilith.cluster.coordinator.partitions.parallelism import Parallelism
 from trilith.cluster.coordinator.partitions.sharing import Sharing
+from trilith.cluster.coordinator.staleness import VersionClock
 from trilith.cluster.coordinator.state.compatibility import CodeVersionCheck
 from trilith.cluster.coordinator.state.deletions import DeletionList
 from trilith.cluster.coordinator.state.leaders import LeaderRegistry, ShardLeader
@@ -73,6 +74,7 @@ class Job:
 
     term, record = 1, CoordinatorContext.record
     prepare_leader = CoordinatorContext.prepare_leader
+    next_version_time_us = CoordinatorContext.next_version_time_us
 
     def __init__(
         self, clock, *, workers=0, shards=1, standbys=0, names="pq", is_live=False, **train
@@ -112,6 +114,7 @@ class Job:
         self.store, self.source = NoStore(), ListedSource(names, is_live=is_live)
         self.plan.source = self.source
         self.loop = None
+        self.version_clock = VersionClock(clock)
         self.leaders, self.epochs = LeaderRegistry(1, shards), EpochSequence()
         self.members, self.barrier, self.publishing = Members(clock), PauseBarrier(), Publishing()
         self.lifecycle, self.compatibility = (

@@ -18,6 +18,7 @@ from trilith.ingest.joiner.records import JoinCounts
 from trilith.ps.status import ReplicaStatus, ShardStatus, StoreStatus, TableStatus
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
+from trilith.worker.metrics.label_metrics import LabelMetrics, PeriodMetrics
 from trilith.worker.reporting.heartbeat import WorkerHeartbeat
 
 if TYPE_CHECKING:
@@ -25,6 +26,9 @@ if TYPE_CHECKING:
 
 BEGAN_US = 1_798_106_400_000_000
 SAMPLES = 900
+WINDOW_US = 300_000_000
+# The staleness of one sample in the middle of the history.
+SPIKE_S = 2.0
 SHARDS, REPLICAS, WORKERS = 2, 3, 2
 
 
@@ -60,6 +64,7 @@ def job_at(second: float, dice: Generator) -> JobSnapshot:
         examples_per_s=per_s,
         event_ts_us=now_us - 800_000,
         metrics=metrics,
+        labels=[_label(now_us, metrics)],
         quarantined={"label is neither 0 nor 1": 112, "cannot be read": 9},
         skips={},
         shards=[_shard(shard, epoch, examples) for shard in range(SHARDS)],
@@ -71,7 +76,6 @@ def job_at(second: float, dice: Generator) -> JobSnapshot:
     )
     return JobSnapshot(
         status=status,
-        window_positives=9_000.0,
         wanted=DesiredProcesses(SHARDS, 1, WORKERS, REPLICAS),
         tables={shard: [_table(examples)] for shard in range(SHARDS)},
         workers=[_worker(number, per_s, second) for number in range(WORKERS)],
@@ -79,6 +83,11 @@ def job_at(second: float, dice: Generator) -> JobSnapshot:
         leaders={shard: f"shard-{shard}.0" for shard in range(SHARDS)},
         joined=JoinCounts(impressions=examples + 31_000, examples=examples, actions=examples // 9),
     )
+
+
+def with_staleness(job: JobSnapshot, age_s: float) -> JobSnapshot:
+    replicas = [replace(one, status=replace(one.status, age_s=age_s)) for one in job.replicas]
+    return replace(job, replicas=replicas)
 
 
 @cache
@@ -92,7 +101,7 @@ def _build_healthy_job() -> tuple[JobSnapshot, StatusHistory, IncidentLog]:
     job = job_at(0.0, dice)
     for number in range(1, SAMPLES + 1):
         job = job_at(number * EVERY_S, dice)
-        history.record(job)
+        history.record(with_staleness(job, SPIKE_S) if number == SAMPLES // 2 else job)
     incidents = IncidentLog(clock)
     for seconds, text in (
         (0, "resumed at epoch 8,112, 1,914,880 examples, from s3://models/recipes"),
@@ -110,12 +119,7 @@ def unhealthy_job() -> tuple[JobSnapshot, StatusHistory, IncidentLog]:
     job, history, incidents = _build_healthy_job()
     dice = default_rng(8)
     for number in range(1, 49):
-        later = job_at((SAMPLES + number) * EVERY_S, dice)
-        held = [
-            replace(replica, status=replace(replica.status, age_s=number * EVERY_S))
-            for replica in later.replicas
-        ]
-        job = replace(later, replicas=held)
+        job = with_staleness(job_at((SAMPLES + number) * EVERY_S, dice), number * EVERY_S)
         history.record(job)
     reasons = ("category is missing in 41 % of records, as a rule in 2 %",)
     since_us = job.status.now_us - 95_000_000
@@ -131,6 +135,20 @@ def unhealthy_job() -> tuple[JobSnapshot, StatusHistory, IncidentLog]:
     job = replace(job, status=status, replicas=[*job.replicas[:2], silent])
     incidents.record(f"guard: publishing is held: {reasons[0]}")
     return job, history, incidents
+
+
+def _label(now_us: int, metrics: dict[str, float]) -> LabelMetrics:
+    end_us = (now_us // WINDOW_US + 1) * WINDOW_US
+    recent = PeriodMetrics(
+        begin_us=end_us - 2 * WINDOW_US,
+        end_us=end_us,
+        examples=90_000,
+        positives=9_000,
+        auc=metrics["window_auc"],
+        calibration=metrics["window_calibration"],
+    )
+    total = PeriodMetrics(examples=900_000, auc=metrics["auc"], calibration=metrics["calibration"])
+    return LabelMetrics("cooked", recent, total=total)
 
 
 def _shard(shard: int, epoch: int, examples: int) -> ShardStatus:

@@ -133,14 +133,6 @@ def with_workers(job: JobSnapshot, **changes: Any) -> JobSnapshot:
             "Training has stalled for 7 s, although the stream has more records",
         ),
         (with_stale_replicas, "42 s old"),
-        (
-            lambda job: replace(
-                job,
-                status=replace(job.status, metrics={"window_calibration": 1.31}),
-                window_positives=400.0,
-            ),
-            "31% more than was observed",
-        ),
     ],
 )
 def test_each_problem_has_a_message(
@@ -169,11 +161,6 @@ def test_unready_replica_reports_the_reason() -> None:
     assert problem.advice == fault
     [problem] = find_problems(replace(WELL, replicas=[*WELL.replicas[:2], idle[2]]))
     assert problem.advice == f"the other replicas are serving; {fault}"
-
-
-def test_miscalibration_within_sampling_noise_is_not_reported() -> None:
-    status = replace(WELL.status, metrics={"window_calibration": 1.31})
-    assert find_problems(replace(WELL, status=status, window_positives=100.0)) == []
 
 
 def test_failed_requests_are_reported_without_counting_invalid_requests() -> None:

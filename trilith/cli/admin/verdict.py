@@ -40,6 +40,7 @@ NEXT_STEPS: Mapping[Kind, str | None] = {
     "weights": "check the job's log, and the CPU load of the replicas",
     "requests": None,
     "predictions": "if the problem lasts, check whether the labels or features have changed",
+    "slice": None,
     "quality": None,
     "loop": None,
     "memory": None,
