@@ -13,7 +13,6 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from importlib import import_module
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -22,6 +21,7 @@ from trilith.base.clock import SystemClock
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.tracing import flush_traces, start_tracing
 from trilith.base.watched_files import force_reload_all
+from trilith.model.errors import MissingExtraError
 from trilith.ps.deletions import Deletions
 from trilith.ps.withdrawals import Withdrawals
 from trilith.serving.background_task import BackgroundTask
@@ -105,9 +105,11 @@ def warm_up_model(spec: ServingProcessSpec) -> None:
     No server is started, because gRPC does not survive a fork.
     """
     if spec.config.modules:
-        # Otherwise every process would import PyTorch while it serves, once a challenger needs it.
-        with suppress(ImportError):  # a text encoder may need no PyTorch
-            import_module("trilith.model.models.pytorch.module")
+        # Otherwise a challenger would make every process import PyTorch, which stalls its requests for a second.
+        from trilith.model.models.pytorch.module import import_torch
+
+        with suppress(MissingExtraError):  # a text encoder may need no PyTorch
+            import_torch()
 
     stores = {name: replace(factory, shared=False) for name, factory in spec.tables.items()}
     shapes = spec.make_model().dense_shapes()

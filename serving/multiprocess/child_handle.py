@@ -42,6 +42,11 @@ class ServingProcess:
         """Whether the child may get requests. Otherwise it receives every change before it is told to listen."""
         return self.is_serving or self.listens_early
 
+    @property
+    def is_warming_up(self) -> bool:
+        """Whether the child has been sent a model that it has neither warmed up nor given up on."""
+        return not self.sent.models <= self.report.prepared | self.report.faults.keys()
+
     def try_send(self, message: object) -> None:
         """Send a message, unless that would block or the process has exited."""
         with suppress(OSError):

@@ -27,7 +27,7 @@ from trilith.base.errors import SpecError
 from trilith.base.process_channel import ProcessChannel
 from trilith.base.rpc.addresses import join_host_port
 from trilith.base.rpc.grpc_tls import server_credentials
-from trilith.base.rpc.listening import PortUnavailableError, stop_startup_server
+from trilith.base.rpc.listening import PortUnavailableError
 from trilith.base.stopwatch import Stopwatch
 from trilith.base.watched_files import reload_listeners
 from trilith.serving.errors import ServerStartError, ServingError
@@ -36,6 +36,7 @@ from trilith.serving.multiprocess.child_handle import ServingProcess
 from trilith.serving.multiprocess.fork_client import ForkClient
 from trilith.serving.multiprocess.impression_channel import write_impressions
 from trilith.serving.multiprocess.merged_metrics import MergedMetrics
+from trilith.serving.multiprocess.pool_ports import PoolPorts
 from trilith.serving.multiprocess.process_messages import (
     Orders,
     ProcessReport,
@@ -46,10 +47,8 @@ from trilith.serving.multiprocess.process_messages import (
     Stopped,
 )
 from trilith.serving.multiprocess.published_models import PublishedModels
-from trilith.serving.multiprocess.shared_port import SharedPort
 from trilith.serving.multiprocess.state_sender import StateSender
 from trilith.serving.replica.row_store import shared_store_factories
-from trilith.serving.server.bound_port import BoundPort
 from trilith.serving.server.metrics import ServingMetrics, serve_metrics
 
 if TYPE_CHECKING:
@@ -83,8 +82,9 @@ _POLL_S = 0.5
 _PULSE_S = 1.0
 # A process that has missed its reports for this long counts as hung in the job's status.
 _SILENT_S = 3.0
-# A sole process is killed no sooner than this. No other process can take its requests, so a slow one is better than none.
-_SOLE_HUNG_S = 30.0
+# Some processes are killed no sooner than this. A slow sole process is better than none, and the libraries that a new
+# model loads can hold the GIL of all processes at once.
+_SLOW_HANG_TIMEOUT_S = 30.0
 # The time allowed for shutdown beyond the requests' grace period.
 _END_S = 2.0
 # The time allowed for writing the last impressions.
@@ -137,15 +137,11 @@ class MultiprocessServer:
         self._clock = clock
         self._impressions = impressions
         self._orphaned_s = None if config.in_child else orphaned_s
-        self._hung_s = max(config.hang_timeout_s, _SOLE_HUNG_S if config.in_child else 0.0)
         self.on_change: Callable[[], None] = lambda: None
         self.on_model_fault: Callable[[PublishedModel, str], None] = lambda _model, _error: None
         self._merged.refresh = self.poll
 
-        self._port: BoundPort | None = None
-        self._http_port: BoundPort | None = None
-        # The reservations of several processes, of which the first is that of the gRPC port.
-        self._shared_ports: list[SharedPort] = []
+        self._ports = PoolPorts(config)
         self._fork_server: ForkClient | None = None
         self._page: WebServer | None = None  # the metrics endpoint
         self._instances = [ProcessSlot(number) for number in range(config.processes or 1)]
@@ -174,9 +170,10 @@ class MultiprocessServer:
     @property
     def port(self) -> int:
         """The gRPC port that the processes share. Raises ServerStartError before start()."""
-        if self._port is None:
+        port = self._ports.number("listen")
+        if port is None:
             raise ServerStartError("the server was not started; call start() first")
-        return self._port.port
+        return port
 
     @property
     def target(self) -> str:
@@ -186,7 +183,7 @@ class MultiprocessServer:
     @property
     def http_port(self) -> int | None:
         """The HTTP port, or None if HTTP is disabled or the server has not started."""
-        return None if self._http_port is None else self._http_port.port
+        return self._ports.number("http")
 
     @property
     def metrics_port(self) -> int | None:
@@ -252,7 +249,7 @@ class MultiprocessServer:
             if self.config.tls is not None:
                 # This call only validates the certificate. Each child loads it again.
                 server_credentials(self.config.tls)
-            self._choose_ports()
+            self._ports.choose()
         except (PortUnavailableError, SpecError) as error:
             raise ServerStartError(str(error)) from error
 
@@ -277,8 +274,8 @@ class MultiprocessServer:
     def start(self) -> None:
         """Launch the processes if necessary, and wait until those listen that can. Raises ServerStartError."""
         try:
-            self._choose_ports()
-            self._claim_ports()
+            self._ports.claim()
+            self._serve_metrics()
         except (PortUnavailableError, SpecError) as error:
             raise ServerStartError(str(error)) from error
         self.launch()
@@ -395,9 +392,7 @@ class MultiprocessServer:
         if self._page is not None:
             self._page.close()
             self._page = None
-        for port in (self._port, self._http_port, *self._shared_ports):
-            if port is not None:
-                port.release()
+        self._ports.release()
         atexit.unregister(self.stop)
         return all(slot.has_finished for slot in self._instances)
 
@@ -419,26 +414,8 @@ class MultiprocessServer:
                     self._fault or f"timed out waiting for the serving processes to {step}"
                 )
 
-    def _choose_ports(self) -> None:
-        """Choose the free ports, if any, so that all processes listen on the same ones. Raises PortUnavailableError."""
+    def _serve_metrics(self) -> None:
         config = self.config
-        if self._port is None:
-            self._port = BoundPort(config.host, config.port, only_if_free=True)
-        if self._http_port is None and config.http_port is not None:
-            self._http_port = BoundPort(config.http_host, config.http_port, only_if_free=True)
-
-    def _claim_ports(self) -> None:
-        """Take the ports for the processes, and serve the metrics. Raises PortUnavailableError or ServerStartError."""
-        config = self.config
-        chosen = {"listen": (config.host, self.port)}
-        if self.http_port is not None:
-            chosen["http"] = config.http_host, self.http_port
-        for name, (host, port) in chosen.items():
-            stop_startup_server(host, port)
-            if not config.in_child:
-                is_claimed = config.shares_port and name in config.client_ports
-                self._shared_ports.append(SharedPort(host, port, is_claimed=is_claimed))
-
         if config.metrics_port is not None:
             self._page = serve_metrics(
                 config.metrics_host,
@@ -574,8 +551,8 @@ class MultiprocessServer:
             self._changed.notify_all()
 
             began_listening = report.is_listening and not previous.is_listening
-            if began_listening and self._shared_ports and self._are_all_serving():
-                self._shared_ports[0].mark_ready()
+            if began_listening and self._are_all_serving():
+                self._ports.mark_ready()
             failed = [model for model in self._models.routed if model.key in report.faults]
 
         for model in failed:
@@ -600,12 +577,16 @@ class MultiprocessServer:
                 if is_silent != process.is_silent:
                     process.is_silent = is_silent
                     self.on_change()
-                if silent_s >= self._hung_s:
+                if silent_s >= self._hang_timeout_s(process):
                     logger.warning(
                         "a serving process of %s is not responding; killing it", self.target
                     )
                     process.kill()
                     process.is_serving = False
+
+    def _hang_timeout_s(self, process: ServingProcess) -> float:
+        may_be_slow = self.config.in_child or process.is_warming_up
+        return max(self.config.hang_timeout_s, _SLOW_HANG_TIMEOUT_S if may_be_slow else 0.0)
 
     def _record_fault(self, reason: str) -> None:
         with self._changed:

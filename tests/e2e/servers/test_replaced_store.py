@@ -28,7 +28,7 @@ __all__ = ["start"]
 pytestmark = pytest.mark.system
 
 
-def train(folder, name, clicks_in_ten, listen="127.0.0.1:0"):
+def train(folder, name, clicks_in_ten, listen="127.0.0.1:0", processes=None):
     """Train a job from scratch on a log with this click rate, and return its job file."""
     folder.mkdir(exist_ok=True)
     shutil.rmtree(folder / name, ignore_errors=True)
@@ -39,7 +39,7 @@ def train(folder, name, clicks_in_ten, listen="127.0.0.1:0"):
         source={"format": "csv", "path": f"{name}.csv"},
         label={"column": "click"},
         features=[{"name": "item", "kind": "categorical"}],
-        serve={"listen": listen},
+        serve={"listen": listen, "processes": processes},
         store={"url": name},
     )
     (folder / f"{name}.yaml").write_text(text)
@@ -61,9 +61,10 @@ def wait_for_new_model(target):
     until(is_new, "the new model is served")
 
 
-def test_a_promoted_challenger_is_replaced_whole_and_is_never_shown_as_current(tmp_path):
+@pytest.mark.parametrize("processes", [None, 2])
+def test_a_promoted_challenger_is_replaced_whole_and_is_never_shown_as_current(tmp_path, processes):
     nightly = train(tmp_path, "nightly", 1)
-    with serving(plan_of(train(tmp_path, "live", 5), tmp_path)) as job:
+    with serving(plan_of(train(tmp_path, "live", 5, processes=processes), tmp_path)) as job:
         [replica] = job.fleet.replica_processes
         job.target.add_model(nightly, 0.0, new_columns=False)
         until(lambda: is_ready(job.target, "nightly"))

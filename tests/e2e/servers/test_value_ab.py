@@ -31,9 +31,14 @@ JOB = {
 START_US = 1_700_000_000_000_000
 
 
-def test_a_challenger_with_other_weights_is_compared_by_value_and_promoted(tmp_path, monkeypatch):
+@pytest.mark.parametrize("processes", [None, 2])
+def test_a_challenger_with_other_weights_is_compared_by_value_and_promoted(
+    tmp_path, monkeypatch, processes
+):
     def write(name, **keys):
-        (tmp_path / name).write_text(json.dumps(JOB | {"job": name} | keys))
+        job = JOB | {"job": name} | keys
+        job["serve"] = job["serve"] | {"processes": processes}
+        (tmp_path / name).write_text(json.dumps(job))
         return str(tmp_path / name)
 
     def run(*arguments):

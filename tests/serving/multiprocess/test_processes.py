@@ -49,18 +49,23 @@ def test_message_carries_arrays_and_file_descriptors() -> None:
         os.close(descriptor)
 
 
-@pytest.mark.parametrize("hang_timeout_s", [5.0, 120.0])
-def test_unresponsive_process_is_killed_after_the_configured_timeout(hang_timeout_s: float) -> None:
-    clock, process = ManualClock(), MagicMock(heard_s=0.0)
+@pytest.mark.parametrize(
+    ("hang_timeout_s", "is_warming_up", "killed_after_s"),
+    [(5.0, False, 5.0), (120.0, False, 120.0), (5.0, True, 30.0), (120.0, True, 120.0)],
+)
+def test_unresponsive_process_is_killed_after_the_configured_timeout(
+    hang_timeout_s: float, is_warming_up: bool, killed_after_s: float
+) -> None:
+    clock, process = ManualClock(), MagicMock(heard_s=0.0, is_warming_up=is_warming_up)
     began_s = clock.monotonic_s()
     replica = Replica(MODEL, {TABLE: TableStores(ServingTable(TABLE_SPEC, 7), shared=True)}, clock)
     config = ServingConfig(hang_timeout_s=hang_timeout_s)
     server = MultiprocessServer(MagicMock(replica=replica), clock, config)
     server._instances[0].process = process
-    server._port = MagicMock(port=1)
+    server._ports = MagicMock(number=lambda _: 1)
     server._changed.wait_for = lambda _, seconds: process.kill.called or clock.advance_s(seconds)
     server._kill_hung_processes()
-    assert clock.monotonic_s() - began_s == pytest.approx(hang_timeout_s, abs=0.5)
+    assert clock.monotonic_s() - began_s == pytest.approx(killed_after_s, abs=0.5)
 
 
 def test_slow_receiver_does_not_block_the_sender() -> None:
