@@ -29,7 +29,12 @@ from trilith.serving.requests import packed_request
 from trilith.serving.server.server import PredictServer
 from trilith.serving.sharded.part import Part
 from trilith.serving.sharded.rows_service import RowsServer
-from trilith.serving.sharded.version_rules import OneVersion, SpreadingVersions, oldest_version
+from trilith.serving.sharded.version_rules import (
+    FollowedVersions,
+    OneVersion,
+    SpreadingVersions,
+    oldest_version,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -262,6 +267,20 @@ def test_old_generation_is_accepted_only_during_the_grace_period() -> None:
     clock.advance_s(6)
     assert rule.rejection_reason(old) is not None
     assert "job files differ" in (rule.rejection_reason(_version((2, 10), name="other")) or "")
+
+
+def test_a_followed_model_may_revert_to_an_old_generation_only_while_it_is_held(
+    model: PartedModel,
+) -> None:
+    clock = ManualClock()
+    replica = model.replica()
+    rule = FollowedVersions(replica, clock)
+    old = _version((1, 9), name=replica.model)
+    assert rule.rejection_reason(_version((2, 10), name=replica.model)) is None
+    clock.advance_s(60)
+    assert rule.rejection_reason(old) is not None
+    replica.is_held = True
+    assert rule.rejection_reason(old) is None
 
 
 def test_serving_shard_at_a_different_checkpoint_is_rejected() -> None:
