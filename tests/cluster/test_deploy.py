@@ -183,8 +183,13 @@ def test_standby_server_with_a_new_feature_serves_and_resumes_the_model(start, t
     assert found == pytest.approx(wanted.probabilities.tolist(), abs=1e-6)
 
 
-def test_standby_server_uses_the_promoted_model_from_its_first_request(start, tmp_path) -> None:
-    candidate, champion = train_model(tmp_path, "candidate"), source_of(tmp_path, "champion")
+@pytest.mark.parametrize("processes", [None, 2])
+def test_standby_server_uses_the_promoted_model_from_its_first_request(
+    start, tmp_path, processes
+) -> None:
+    serve = {"listen": "127.0.0.1:0", "sync_interval": "50ms", "processes": processes}
+    candidate = train_model(tmp_path, "candidate")
+    champion = source_of(tmp_path, "champion", serve=serve)
     job = tmp_path / champion.file
     job.write_text(champion.text)
     with serving(plan_of(champion, tmp_path)) as run:

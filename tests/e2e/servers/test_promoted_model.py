@@ -12,7 +12,7 @@ import trilith
 from tests.conditions import until
 from tests.e2e.jobs import job_text
 from tests.e2e.processes import start
-from tests.e2e.served_models import is_ready, plan_of
+from tests.e2e.served_models import DEADLINE_S, is_ready, plan_of
 from tests.e2e.serving import serving
 from tests.ports import free_port
 from trilith.base.clock import SystemClock
@@ -24,6 +24,7 @@ from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.serving_record import ModelSource
 from trilith.ps.store.records.verdict import read_verdict
 from trilith.ps.store.records.withdrawals import read_withdrawals
+from trilith.serving.client import PredictClient
 from trilith.worker.guard import observer
 
 __all__ = ["start"]
@@ -46,7 +47,7 @@ def append(folder, windows, *, has_device=True):
     return (START_S + seconds[-1]) * 1_000_000
 
 
-def job(folder, name, features, port=0):
+def job(folder, name, features, port=0, processes=None):
     text = job_text(
         job=name,
         source={"format": "jsonl", "path": "log.jsonl", "follow": True},
@@ -59,6 +60,7 @@ def job(folder, name, features, port=0):
             "listen": f"127.0.0.1:{port}",
             "sync_interval": "50ms",
             "recommend": {"item": "item"},
+            "processes": processes,
         },
     )
     (folder / f"{name}.yaml").write_text(text)
@@ -143,11 +145,12 @@ def test_a_broken_column_that_only_the_promoted_model_reads_rolls_it_back(tmp_pa
         assert begin <= 20 * WINDOW_S < 24 * WINDOW_S <= end
 
 
-def test_a_challengers_own_alarm_reverts_only_that_challenger(tmp_path, monkeypatch):
+@pytest.mark.parametrize("processes", [None, 2])
+def test_a_challengers_own_alarm_reverts_only_that_challenger(tmp_path, monkeypatch, processes):
     for budget in ("_PER_S", "_MOST_SAVED", "_SAMPLED"):
         monkeypatch.setattr(observer, budget, 1_000_000)
     good_us = append(tmp_path, range(17))
-    old = job(tmp_path, "old", ["item"])
+    old = job(tmp_path, "old", ["item"], processes=processes)
     new = job(tmp_path, "new", ["item", "device"])
 
     with training(plan_of(new, tmp_path)) as trainer, serving(plan_of(old, tmp_path)) as run:
@@ -165,6 +168,8 @@ def test_a_challengers_own_alarm_reverts_only_that_challenger(tmp_path, monkeypa
 
         until(is_reverted, "the challenger is served at its last good checkpoint")
         assert run.coordinator.job.publishing.is_enabled
+        with PredictClient(run.addresses, timeout_s=DEADLINE_S) as client:
+            assert set(client.recommend({"device": 1}, 30, model="new").items) == ITEMS
 
 
 def recommended(port):
