@@ -56,7 +56,7 @@ def comparison_tables(models: Sequence[ServedModel]) -> list[RenderableType]:
             for model, label in by_model.items()
             if label.recent is not None
         ]
-        parts += Text(f"label {name}", "bold"), _metrics_table(("model", "period"), rows)
+        parts += Text(f"metrics of {name}", "bold"), _metrics_table(("model", "period"), rows)
         parts += _slice_tables(by_model)
     return parts
 

@@ -114,7 +114,7 @@ USES = (
     *("--cluster", "--parts", "several tables", "batch updates"),
     *("shards without Kalman", "cluster without Kalman"),
     *("optimizer other than Kalman", "optimizer without confidence"),
-    *("challenger", "host with Predict", "host with Recommend"),
+    *("challenger", "host with Predict", "host with Recommend", "host with parts"),
     *("Job.train", "trilith.load", "base model", "trilith items", "trilith join"),
     *("run without a store", "--workers", "--max-examples"),
     *("loss with items", "loss without items"),
@@ -206,6 +206,7 @@ REJECTED = {
     "recommender and no feed": {
         "join, serve.impressions, serve.random_share, serve.recommend.selection": "a recommender without a label "
         "does not know what it has shown; add label: {column: click}, or leave this key out",
+        "train.metrics.user": "the AUC within each user needs a label, and this recommender has none",
         "train.metrics.group_by": "top-k metrics cannot be grouped, and this recommender has no label",
         "argument y": "this recommender trains on positive events and has no label; omit y, or pass label to Model",
     },
@@ -401,6 +402,10 @@ REJECTED = {
         "computed.*": "running servers cannot load new code for computed columns; compute the values in the "
         "client, and read them as plain columns",
     },
+    "host with parts": {
+        "recommender, serve.recommend, base": "this model needs all its embeddings in each server; serve it as a "
+        "separate job",
+    },
     "--cluster and reserved GPUs": {
         "device index above 0": "each worker sees only its own GPU; leave the index out",
     },
@@ -439,6 +444,7 @@ IGNORED = {
     "no timestamps": {"source.lateness, train.max_jump": f"events have no timestamps; {_ADD_TIME}"},
     "no slates and no retrieval": {"train.metrics.ndcg_at": "the job ranks no slates"},
     "no train.metrics.group_by": {"train.metrics.group_capacity": "it needs group_by"},
+    "regression": {"train.metrics.user": "the AUC within each user needs a label that is 0 or 1"},
     "no statistics, statistics.of": {"slates.items": "only automatic statistics use it"},
     "regression, fake negatives, only non-logistic labels, bandit, candidates": {
         "statistics.stacking": "stacking needs the logistic loss, and no bandit or feed",
@@ -465,7 +471,7 @@ IGNORED = {
     "compare or tune, backtest": {
         "stages.since, stages.until, stages.passes > 1": "models are compared on one pass over the whole history",
         "init_from": "all models train from scratch",
-        "train.metrics.group_by, train.quarantine": "it applies to `trilith train` and `trilith serve`",
+        "train.metrics.group_by, train.metrics.user, train.quarantine": "it applies to `trilith train` and `trilith serve`",
         "train.workers > 1, quantization": "each model is trained and scored by one worker, in float32",
     },
     "Model": {
