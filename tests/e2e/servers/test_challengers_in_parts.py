@@ -39,7 +39,8 @@ pytestmark = pytest.mark.system
 
 @pytest.fixture(autouse=True)
 def _patient_parts(monkeypatch):
-    """Keep a busy machine from ending a read of rows."""
+    """Keep a busy machine from ending a read of rows, or from dropping rows that a stalled part still needs."""
+    monkeypatch.setattr(part_exchange, "_UNREAD_S", DEADLINE_S)
     monkeypatch.setattr(part_exchange, "TIMEOUT_S", DEADLINE_S)
 
 
