@@ -14,7 +14,7 @@ import multiprocessing
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import grpc
 import numpy as np
@@ -55,7 +55,7 @@ def run_replicas(address: str, replicas: int, start: Cursor, received: Semaphore
 
     async def follow() -> None:
         channel = grpc.aio.insecure_channel(address, connection.CLIENT_OPTIONS)
-        read = channel.unary_stream(connection.grpc_method_path(connection.READ))
+        read: Any = channel.unary_stream(connection.grpc_method_path(connection.READ))
         epoch = start.epoch
         while True:
             after = Cursor(epoch, start.generation)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 
@@ -113,12 +115,14 @@ def test_examples_that_a_crashed_leader_lost_are_trained_again_first(keys, stand
     np.testing.assert_allclose(served, stored_scores(), atol=1e-5)
 
 
+RECOMMEND = {"recommend": {"item": "item"}}
 RECOMMENDERS = {
     "recommender": {
         "label": None,
         "model": {"kind": "recommender", "user": "user", "item": "item"},
     },
     "embeddings": {},
+    "serving processes": {"serve": {**RECOMMEND, "processes": 2}},
 }
 
 
@@ -126,7 +130,7 @@ RECOMMENDERS = {
 def test_recommendations_include_new_items(keys, monkeypatch):
     # A slow catalog thread would otherwise win the race on most machines.
     monkeypatch.setattr(keeper_thread, "_PAUSE_S", 0.5)
-    with make_job({"recommend": {"item": "item"}}, **keys).serve() as loop:
+    with make_job(**{"serve": RECOMMEND} | keys).serve() as loop:
         for count, item in enumerate(["lamp", "sofa", "desk"], start=1):
             loop.update_items({"item": f"new {item}"})
             loop.append("clicks", {"user": count, "item": item, "click": 1})
@@ -174,6 +178,14 @@ def test_suspended_publishing_is_an_error_until_it_resumes():
         served = scores(loop)
 
     np.testing.assert_allclose(served, stored_scores(), atol=1e-5)
+
+
+def test_a_promoted_model_of_another_job_is_an_error():
+    with make_job().serve() as loop:
+        models = loop._run.coordinator.models
+        models.record = replace(models.record, live="other")
+        with pytest.raises(trilith.SpecError, match=r"live model other.*trilith promote shop"):
+            loop.wait_for(0, timeout_s=3_600)
 
 
 def test_a_timeout_reports_the_count_and_a_pause_of_training():

@@ -246,3 +246,15 @@ def test_train_command_runs_until_it_is_stopped_and_reports_the_steps(start, tmp
     assert (reported["steps"], reported["examples"], reported["rows"]) == (2, 4, 3)
     with pytest.raises(JobFileError, match="tables alone"):
         trilith.load(tmp_path / "store")
+
+
+def test_a_loop_can_wait_until_its_own_steps_are_served(tmp_path):
+    serve = {**LOOKUP, "sync_interval": "1h"}
+    with tables_job(tmp_path, serve=serve) as job, TableSession(job.store) as session:
+        for examples in (3, 6):
+            train(session, [1, 2, 3])
+            expected = weights(session, [1, 2, 3])
+
+            assert job.loop.wait_for(examples).examples == examples
+            served = job.loop.lookup("user", [1, 2, 3], timeout_s=60).embeddings
+            np.testing.assert_array_equal(served, expected)

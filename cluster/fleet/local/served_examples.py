@@ -62,14 +62,13 @@ class ServedExamplesWait:
     def _has_trained(self) -> bool:
         """Return whether the shards have applied the examples. The workers would report them only later."""
         job = self._job
-        leaders = poll_leaders(job)
-        if leaders is None or len(leaders) < job.shard_count:
+        if (loop := self._coordinator.supervisor.loop_progress) is not None:
+            self._trained = loop.examples
+        elif (leaders := poll_leaders(job)) and len(leaders) == job.shard_count:
+            # The pause in _publish() lets the other shards catch up.
+            self._trained = job.members.prior_examples + max(leader.examples for leader in leaders)
+        else:
             return False
-
-        # A pause aligns the shards, but a user's own loop is not paused.
-        counts = [leader.examples for leader in leaders]
-        applied = max(counts) if job.loop is None else min(counts)
-        self._trained = job.members.prior_examples + applied
         return self._trained >= self._examples
 
     def _publish_and_wait(self) -> bool:
