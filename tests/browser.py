@@ -45,8 +45,13 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def open_page(browser: Browser, url: str, look: Look = "light") -> Iterator[Page]:
-    """A page at a URL. When the block ends, its console must be empty and nothing may have come from elsewhere."""
+def open_page(
+    browser: Browser, url: str, look: Look = "light", *, has_outage: bool = False
+) -> Iterator[Page]:
+    """A page at a URL. When the block ends, its console must be empty and nothing may have come from elsewhere.
+
+    With `has_outage`, the console may report failed requests.
+    """
     is_phone = look == "phone"
     context = browser.new_context(
         viewport={"width": 390, "height": 844} if is_phone else {"width": 1280, "height": 800},
@@ -67,9 +72,14 @@ def open_page(browser: Browser, url: str, look: Look = "light") -> Iterator[Page
     try:
         page.goto(url)
         yield page
+        if has_outage:
+            messages = [text for text in messages if "Failed to load resource" not in text]
         assert messages == []
         origin = url.rstrip("/") if url.startswith("http") else url
         assert [url for url in requested if not url.startswith((origin, "data:", "blob:"))] == []
+    except Exception:
+        print(page.evaluate("document.body.innerText"))
+        raise
     finally:
         context.close()
 

@@ -22,11 +22,12 @@ _CSS = "text/css; charset=utf-8"
 _SCRIPT = "text/javascript; charset=utf-8"
 _PAGE = "trilith.cluster.status_page"
 _CHARTS = "trilith.base"
+_MODULES = ("page", "banner", "cards", "course", "details", "elements", "quality")
 # By URL path: the package that ships the file, its name and its content type.
 _ASSETS: Mapping[str, tuple[str, str, str]] = {
     "/": (_PAGE, "page.html", "text/html; charset=utf-8"),
     "/page.css": (_PAGE, "page.css", _CSS),
-    "/page.js": (_PAGE, "page.js", _SCRIPT),
+    **{f"/{name}.js": (_PAGE, f"{name}.js", _SCRIPT) for name in _MODULES},
     "/icon.svg": (_PAGE, "icon.svg", "image/svg+xml"),
     "/grafana.json": (_PAGE, "grafana.json", _JSON),
     "/alerts.yml": (_PAGE, "alerts.yml", "application/yaml"),

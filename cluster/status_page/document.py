@@ -9,14 +9,17 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from trilith.base.metrics import metric_values, sum_records
+from trilith.cluster.status_page.advice import split_advice
 from trilith.cluster.status_page.health import find_problems
-from trilith.cluster.status_page.history import Sample
+from trilith.cluster.status_page.history import PEAKS, Sample
+from trilith.cluster.status_page.label_rows import labels_to_json
 from trilith.ps.status import TableStats
 from trilith.worker.metrics.worker_skew import WorkerSkew
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from trilith.cluster.coordinator.reports import Problem
     from trilith.cluster.status_page.history import SampleSeries, StatusHistory
     from trilith.cluster.status_page.incidents import IncidentLog
     from trilith.cluster.status_page.snapshot import JobSnapshot
@@ -49,13 +52,14 @@ def status_json(
         "now_us": status.now_us,
         "state": status.state,
         "operations": [asdict(operation) for operation in status.operations],
-        "problems": [asdict(problem) for problem in find_problems(job)],
+        "problems": [_problem_to_json(problem, job) for problem in find_problems(job)],
         "examples": status.examples,
         "steps": status.steps,
         "event_ts_us": status.event_ts_us,
         "epoch": status.epoch,
         "generation": status.generation,
         "metrics": status.metrics,
+        "labels": labels_to_json(job),
         "quarantined": status.quarantined,
         **job.counters.counts(),
         **WorkerSkew.from_shards(status.shards)._asdict(),
@@ -96,9 +100,15 @@ def status_json(
         "lately": {"by_code": recent.by_code},
         "incidents": [asdict(incident) for incident in incidents.latest()],
         "latest": history.latest._asdict(),
+        "peaks": PEAKS,
         "history": _history_to_json(history.series(after_s, coarse=coarse)),
     }
     return json.dumps(_json_safe(document), separators=(",", ":")).encode()
+
+
+def _problem_to_json(problem: Problem, job: JobSnapshot) -> dict[str, Any]:
+    parts = split_advice(problem.advice, job)
+    return {**asdict(problem), "advice_parts": [part._asdict() for part in parts]}
 
 
 def _replica_to_json(replica: ReplicaHeartbeat) -> dict[str, Any]:

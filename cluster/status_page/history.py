@@ -11,6 +11,7 @@ import numpy as np
 from trilith.base.metrics import none_to_nan, sum_records
 from trilith.cluster.coordinator.staleness import job_staleness_s
 from trilith.serving.server.request_counts import RequestCounts
+from trilith.worker.metrics.label_metrics import PeriodMetrics
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F32
@@ -20,24 +21,28 @@ EVERY_S = 2.0
 # The sample counts for half an hour and for a day.
 _FINE_SAMPLES = 900
 _COARSE_SAMPLES = 720
-# A coarse sample is the mean of this many fine ones.
+# A coarse sample summarizes this many fine ones.
 _FINE_PER_COARSE = 60
 # Request metrics cover this many samples, because a few seconds are too few for a percentile.
 _RECENT_SAMPLES = 15
+# A summary of several samples has the maximum of these metrics, because a mean would hide their spikes.
+PEAKS = ("staleness_s", "latency_p50_s", "latency_p99_s")
 
 
 class Sample(NamedTuple):
     """A job's key metrics at one moment. Unknown values are NaN. Latencies cover the last half minute.
 
     staleness_s: The staleness of the live model on the worst ready replica.
-    auc, log_loss, rmse, calibration: For the latest closed window, or for all examples until one closes.
-    hit_rate, popular_hit_rate: The same for HR@k, of the model and of recently popular items.
+    auc, user_auc, log_loss, rmse, calibration: For the first label's recent period.
+    hit_rate, popular_hit_rate: HR@k of the model and of recently popular items, for the latest closed windows, or for
+        all events until one closes.
     *_per_request, top_item_share: For the recent requests of a closed loop. lift*: For all its requests.
     """
 
     examples_per_s: float
     staleness_s: float
     auc: float
+    user_auc: float
     log_loss: float
     rmse: float
     calibration: float
@@ -110,16 +115,15 @@ class StatusHistory:
             if self._since_coarse == _FINE_PER_COARSE:
                 self._since_coarse = 0
                 latest = list(self._fine)[-_FINE_PER_COARSE:]
-                self._coarse.append((now_s, _mean_sample([sample for _, sample in latest])))
+                self._coarse.append((now_s, _summarize([sample for _, sample in latest])))
 
     def series(self, after_s: float = 0.0, *, coarse: bool = False) -> SampleSeries:
-        """Return the samples after a time."""
+        """Return the samples after a time. A coarse series ends with the fine samples that have no summary yet."""
         with self._lock:
-            kept = [
-                (at, sample)
-                for at, sample in (self._coarse if coarse else self._fine)
-                if at > after_s
-            ]
+            samples = list(self._fine)
+            if coarse:
+                samples = [*self._coarse, *samples[len(samples) - self._since_coarse :]]
+        kept = [(at, sample) for at, sample in samples if at > after_s]
         every_s = EVERY_S * _FINE_PER_COARSE if coarse else EVERY_S
         columns = np.array([sample for _, sample in kept], np.float32)
         return SampleSeries(
@@ -154,6 +158,7 @@ class StatusHistory:
 def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float) -> Sample:
     status = job.status
     metrics = status.metrics
+    recent = (status.labels[0].recent if status.labels else None) or PeriodMetrics(examples=0)
 
     def window_metric(name: str) -> float:
         value = metrics.get(f"window_{name}")
@@ -164,10 +169,11 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
     return Sample(
         examples_per_s=status.examples_per_s,
         staleness_s=none_to_nan(job_staleness_s(job.replicas)),
-        auc=window_metric("auc"),
-        log_loss=window_metric("log_loss"),
-        rmse=window_metric("rmse"),
-        calibration=window_metric("calibration"),
+        auc=none_to_nan(recent.auc),
+        user_auc=none_to_nan(recent.user_auc),
+        log_loss=none_to_nan(recent.log_loss),
+        rmse=none_to_nan(recent.rmse),
+        calibration=none_to_nan(recent.calibration),
         requests_per_s=requests_per_s if job.replicas else float("nan"),
         latency_p50_s=none_to_nan(lately.percentile_s(50)),
         latency_p99_s=none_to_nan(lately.percentile_s(99)),
@@ -183,11 +189,12 @@ def _take_sample(job: JobSnapshot, lately: RequestCounts, requests_per_s: float)
     )
 
 
-def _mean_sample(samples: list[Sample]) -> Sample:
-    """Return the mean of the samples, ignoring NaN."""
+def _summarize(samples: list[Sample]) -> Sample:
+    """Return the mean of each metric, or its maximum if it is one of PEAKS, ignoring NaN."""
     columns = np.array(samples, np.float64)
     known = ~np.isnan(columns)
     sums = np.where(known, columns, 0.0).sum(axis=0)
     counts = known.sum(axis=0)
     means = np.divide(sums, counts, out=np.full(len(sums), np.nan), where=counts > 0)
-    return Sample(*means.tolist())
+    peaks = np.fmax.reduce(columns, axis=0)
+    return Sample(*np.where(np.isin(Sample._fields, PEAKS), peaks, means).tolist())

@@ -66,7 +66,7 @@ def _trainer_problems(status: JobStatus, model: ServedModel, trainer: Trainer) -
     )
     remedy = f"start {trainer.job} again"
     if model.label == "live":
-        remedy += f", or switch back with: trilith promote {status.job}"
+        remedy += f", or switch back with `trilith promote {status.job}`"
 
     match trainer.state:
         case "vanished":

@@ -52,9 +52,7 @@ _LOST_GAIN = (
     "the features predicted the earlier labels, but not the latest ones; check whether a feature or the "
     "label has changed"
 )
-_LARGE_STEPS = (
-    "the learning rate is too high for this stream; search for better settings with `trilith tune`"
-)
+_LARGE_STEPS = "the learning rate is too high for this stream; search for better settings (see `trilith tune --help`)"
 
 
 class Underperformance(NamedTuple):

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import pytest
 from numpy.random import default_rng
 
-from tests.cluster.status_page.synthetic import healthy_job, job_at
+from tests.cluster.status_page.synthetic import healthy_job, job_at, with_staleness
 from trilith.base.metrics import sum_records
-from trilith.cluster.status_page.history import EVERY_S, StatusHistory
+from trilith.cluster.status_page.history import EVERY_S, Sample, StatusHistory
 from trilith.serving.server.request_counts import LATENCY_BUCKETS_S, RequestCounts
 
 if TYPE_CHECKING:
@@ -24,6 +24,17 @@ def test_last_half_hour_is_kept_in_full_and_the_last_day_as_averages() -> None:
     assert len(coarse.at_s) == 900 // 60
     assert coarse.columns[0, 0] == pytest.approx(fine.columns[:60, 0].mean(), rel=1e-5)
     assert history.series(fine.at_s[-3]).at_s == fine.at_s[-2:]
+
+
+@pytest.mark.parametrize("samples", [11, 60, 70])
+def test_spike_has_the_same_peak_in_both_spans(samples: int) -> None:
+    history, dice = StatusHistory(), default_rng(3)
+    for number in range(samples):
+        job = job_at(EVERY_S * (number + 1), dice)
+        history.record(with_staleness(job, 2.0) if number == 10 else job)
+    column = Sample._fields.index("staleness_s")
+    for is_coarse in (False, True):
+        assert history.series(coarse=is_coarse).columns[:, column].max() == 2.0
 
 
 def with_responses(job: JobSnapshot, process: str, calls: int) -> JobSnapshot:

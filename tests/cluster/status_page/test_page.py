@@ -14,20 +14,23 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.browser import LEAST_INK, Look, browser, chart_coverage, open_page, take_screenshot
-from tests.cluster.status_page.synthetic import healthy_job, unhealthy_job
+from tests.cluster.status_page.reading import chart_values, fits_window
+from tests.cluster.status_page.synthetic import SPIKE_S, healthy_job, unhealthy_job
 from tests.conditions import until
 from tests.site_job import JOB_TEXT
 from tests.worker.test_reach import small_metrics
 from trilith.api.loop import Loop
 from trilith.base.clock import SystemClock
 from trilith.base.rpc.web_server import WebServer
-from trilith.cluster.coordinator.reports import Operation
+from trilith.cluster.coordinator.reports import GuardStatus, Operation, Problem
 from trilith.cluster.status_page.app import StatusApp
 from trilith.cluster.status_page.document import status_json
 from trilith.demo.site import ClickModel, Site
 from trilith.job import parse_job
 from trilith.job.planner import resolve_plan
 from trilith.job.warmup import warm_up
+from trilith.worker.guard.guard import Alarm
+from trilith.worker.metrics.label_metrics import LabelMetrics, format_period
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,6 +48,17 @@ __all__ = ["browser"]
 TIMEOUT_S = 120.0
 # Seconds of the site's event time per second.
 SPEED = 120.0
+# The lowest contrast of a caption with its card, as WCAG 2 defines it.
+LEAST_CONTRAST = """() => {
+  const luminance = (color) => color.match(/\\d+/g)
+    .map((value) => (value <= 10 ? value / 3295 : ((value / 255 + 0.055) / 1.055) ** 2.4))
+    .reduce((sum, value, channel) => sum + value * [0.2126, 0.7152, 0.0722][channel], 0.05);
+  return Math.min(...[...document.querySelectorAll("#charts p, dd small, thead th, time")].map((caption) => {
+    const text = luminance(getComputedStyle(caption).color);
+    const card = luminance(getComputedStyle(caption.closest(".card, article")).backgroundColor);
+    return Math.max(text / card, card / text);
+  }));
+}"""
 
 
 @contextmanager
@@ -92,8 +106,10 @@ def test_page_shows_a_healthy_job_at_a_glance(browser: Browser, look: Look) -> N
         assert min(chart_coverage(page)) > LEAST_INK
         assert page.locator("#problems li").count() == 0
         assert page.locator("#feed").is_hidden()
-        # Nothing runs out of the window.
-        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        assert page.locator("#quality").is_hidden()
+        assert page.evaluate(LEAST_CONTRAST) >= 4.5
+        assert "label is neither 0 nor 1" in page.locator("#facts").inner_text().splitlines()
+        assert fits_window(page)
 
 
 @pytest.mark.parametrize("look", ["light", "phone"])
@@ -109,7 +125,7 @@ def test_recommender_page_shows_coverage_wait_times_and_candidate_sources(
         text = " ".join(page.locator("#feed").inner_text().split())
         for part in ("coverage 75 %", "median 30 s", "p90 2 min", "trial 5 1 20 % own items 3 2"):
             assert part in text
-        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        assert fits_window(page)
 
 
 def test_axis_of_a_low_chart_has_distinct_labels_near_its_curve(browser: Browser) -> None:
@@ -133,8 +149,38 @@ def test_page_lists_the_problems_of_an_unhealthy_job(browser: Browser) -> None:
         page.locator(".charts canvas").nth(5).wait_for()
         take_screenshot(page, "status-trouble")
         assert "The guard is holding back" in page.locator("#problems li").first.inner_text()
+
+        half_hour = chart_values(page, "Staleness")
         page.get_by_role("button", name="24 h").click()
         page.locator("button[aria-pressed=true]", has_text="24 h").wait_for()
+        until(lambda: chart_values(page, "Staleness") != half_hour, "the chart shows the day")
+        assert SPIKE_S in half_hour
+        assert SPIKE_S in chart_values(page, "Staleness")
+
+
+def test_label_of_an_alarm_stands_out_and_names_its_own_period(browser: Browser) -> None:
+    job, history, incidents = healthy_job()
+    [first] = job.status.labels
+    late = replace(first.recent, begin_us=first.recent.begin_us - 3_600_000_000)
+    guard = GuardStatus("holding", (str(Alarm("entropy of buy", 2.0, 0.9)),))
+    status = replace(job.status, labels=[first, LabelMetrics("buy", late)], guard=guard)
+    job = replace(job, status=status)
+    with served((job, history, incidents)) as url, open_page(browser, url) as page:
+        assert format_period(late) in page.locator("#labels tr.bad", has_text="buy").inner_text()
+        assert format_period(first.recent) in page.locator("#label-periods").inner_text()
+        assert page.locator("#labels tr.bad").count() == 1
+
+
+def test_long_text_of_users_wraps_and_stays_text(browser: Browser) -> None:
+    job, history, incidents = healthy_job()
+    name = "<img/src=x>" + "long_feature_name" * 3
+    problem = Problem("bad", f"Requests have the unknown feature {name}", f"remove {name}")
+    status = replace(job.status, quarantined={name: 1})
+    job = replace(job, status=status, guard_problems=[problem])
+    with served((job, history, incidents)) as url, open_page(browser, url, "phone") as page:
+        page.get_by_role("heading", name=problem.text).wait_for()
+        assert page.locator("img").count() == 0
+        assert fits_window(page)
 
 
 def exported(url: str) -> set[str]:
