@@ -122,7 +122,7 @@ def _staleness_plot(result: DemoResult) -> Plot:
     line = Series("staleness", sorted(points), [points[at_s] for at_s in sorted(points)], 0)
     return Plot.from_chart(
         "5. Updates reach the replicas quickly",
-        "The time from reading an example to serving its update. Updates pause from the kill until the "
+        "The staleness of the served model just before each update. Updates pause from the kill until the "
         "shard has recovered and the replicas have reloaded its rows.",
         LineChart(
             "Staleness",

@@ -1,4 +1,5 @@
 """The guard, which checks each window of event time and keeps weights trained on bad data out of serving.
 
-Interface: `guard.Guard`, `observer.StreamObserver`, `windows.GuardWindows` and `settings.GuardSection`.
+Interface: `guard.Guard`, `observer.StreamObserver`, `windows.GuardWindows`, `settings.GuardSection` and
+`window_metrics.label_prefix`.
 """

@@ -25,10 +25,10 @@ def sum_labels(labels: F64, weights: F64, *, of_numbers: bool) -> LabelTotals:
         sample=len(labels),
         positives=positives.sum(),
         log_sizes=log_sizes.sum(),
-        log_sizes_squared=log_sizes @ log_sizes,
+        log_sizes_squared=float(log_sizes @ log_sizes),
         weights=weights.sum(),
-        weights_squared=weights @ weights,
-        weighted_positives=weights @ positives,
+        weights_squared=float(weights @ weights),
+        weighted_positives=float(weights @ positives),
     )
 
 
@@ -47,10 +47,10 @@ def sum_scores(labels: F64, predictions: F64, *, of_numbers: bool) -> ScoreTotal
     return ScoreTotals(
         sample=len(labels),
         labels=labels.sum(),
-        labels_squared=labels @ labels,
+        labels_squared=float(labels @ labels),
         predictions=predictions.sum(),
-        predictions_squared=predictions @ predictions,
-        products=labels @ predictions,
+        predictions_squared=float(predictions @ predictions),
+        products=float(labels @ predictions),
         losses=losses.sum(),
-        losses_squared=losses @ losses,
+        losses_squared=float(losses @ losses),
     )
