@@ -1,0 +1,1 @@
+"""Time the same operations through the command line, Python, gRPC and HTTP."""
