@@ -603,7 +603,7 @@ def require_local(storage: BaseStorage, operation: str) -> Storage:
     if not isinstance(storage, Storage):
         raise SpecError(
             f"an embedding {storage.place} does not support {operation}, because the job holds the "
-            "table; look up IDs, or use `trilith ps-admin` for the whole table"
+            "table; look up IDs, or use ps-admin for the whole table"
         )
     return storage
 
