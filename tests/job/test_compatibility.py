@@ -95,6 +95,7 @@ train.keep_adapting: true
 train.max_unusable: 0.5
 train.metrics.group_by: [user]
 train.metrics.impression: user
+train.metrics.user: user
 train.quarantine: invalid.txt
 train.replay: 0.2
 weight: {column: z}

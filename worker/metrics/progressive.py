@@ -187,7 +187,7 @@ class ProgressiveMetrics:
         for name, group in self._groups.items():
             group.update(encoded[name], logits, targets, units)
         if self._users is not None:
-            examples.add_to(self._users)
+            self._users.add(examples)
         self.recent.update(examples._replace(groups={name: encoded[name] for name in self._groups}))
 
         # Update the ranking metrics and their popularity baseline. `keys` identifies each example's slate.

@@ -53,7 +53,7 @@ class PeriodSums:
                 examples.groups[column], examples.logits, examples.targets, examples.weights
             )
         if self.users is not None:
-            examples.add_to(self.users)
+            self.users.add(examples)
 
     def merge(self, other: PeriodSums) -> None:
         self.latest_us = max(self.latest_us, other.latest_us)

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from trilith.model.fids import is_anonymous
 from trilith.worker.metrics.groups import concatenate_groups
 from trilith.worker.metrics.sums import WEIGHT_ONE
 
@@ -15,7 +14,6 @@ if TYPE_CHECKING:
 
     from trilith.base.arrays import F64, I64, U64, Bool
     from trilith.worker.metrics.groups import EncodedKeys
-    from trilith.worker.metrics.user_auc import UserSample
 
 
 class ScoredExamples(NamedTuple):
@@ -63,13 +61,6 @@ class ScoredExamples(NamedTuple):
             groups={column: keys.select(is_selected) for column, keys in self.groups.items()},
             users=None if self.users is None else self.users[is_selected],
         )
-
-    def add_to(self, sample: UserSample) -> None:
-        """Add the examples that have a user to the sample."""
-        if self.users is not None:
-            known = self._replace(groups={}).select(~is_anonymous(self.users))
-            assert known.users is not None  # noqa: S101  # select() keeps them
-            sample.add(known.users, known.logits, known.targets, known.weights)
 
     def explicit_weights(self) -> I64:
         return np.full(len(self.logits), WEIGHT_ONE) if self.weights is None else self.weights

@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from trilith.model.fids import is_anonymous
 from trilith.worker.errors import MetricsError
-from trilith.worker.metrics.sums import LOGIT_LIMIT, WEIGHT_ONE, pack_counts, unpack_counts
+from trilith.worker.metrics.sums import LOGIT_LIMIT, pack_counts, unpack_counts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from trilith.base.arrays import F64, I64, U64, Bool
+    from trilith.base.arrays import F64, I64, U64
+    from trilith.worker.metrics.scored_examples import ScoredExamples
 
 # A cell's key holds the user's hash in its high 48 bits, then the bin of the logit, and the label in its lowest bit.
 _USER_SHIFT = np.uint64(16)
@@ -59,14 +61,18 @@ class UserSample:
         self._pending: list[tuple[U64, I64]] = []
         self._pending_cells = 0
 
-    def add(self, users: U64, logits: F64, labels: Bool, weights: I64 | None) -> None:
-        """Add examples, given the feature IDs of their users. See ScoreSums.add for the other arrays."""
-        hashes = _hash_users(users)
+    def add(self, examples: ScoredExamples) -> None:
+        """Add those examples of a binary label that have a user."""
+        if examples.users is None:
+            return
+        hashes = _hash_users(examples.users)
         rows = np.flatnonzero(hashes < self._cutoff)
-        positions = (logits[rows] + LOGIT_LIMIT) * (_BINS / (2 * LOGIT_LIMIT))
+        rows = rows[~is_anonymous(examples.users[rows])]
+
+        positions = (examples.logits[rows] + LOGIT_LIMIT) * (_BINS / (2 * LOGIT_LIMIT))
         bins = np.minimum(positions, _BINS - 1).astype(np.uint64)
-        keys = hashes[rows] << _USER_SHIFT | bins << np.uint64(1) | labels[rows]
-        self._add_cells(keys, np.full(len(rows), WEIGHT_ONE) if weights is None else weights[rows])
+        keys = hashes[rows] << _USER_SHIFT | bins << np.uint64(1) | examples.targets[rows]
+        self._add_cells(keys, examples.explicit_weights()[rows])
 
     def merge(self, other: UserSample) -> None:
         other._compact()

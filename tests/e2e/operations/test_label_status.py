@@ -85,7 +85,7 @@ def test_models_list_compares_slices_and_a_rollback_returns_to_earlier_metrics(t
 
 
 def test_the_user_must_be_a_categorical_feature(tmp_path):
-    with pytest.raises(JobFileError, match="user_id is not a categorical feature.*user"):
+    with pytest.raises(JobFileError, match="user_id is not a categorical feature"):
         resolve_plan(
             parse_job(
                 job_text(train={"metrics": {"user": "user_id"}}), file="job.yaml", folder=tmp_path

@@ -12,6 +12,7 @@ from trilith.worker.metrics.groups import OTHER, encode_group_keys
 from trilith.worker.metrics.heads import new_metrics, read_metrics
 from trilith.worker.metrics.label_metrics import format_period, printable_value
 from trilith.worker.metrics.label_report import compare_labels, report_labels
+from trilith.worker.metrics.scored_examples import ScoredExamples
 from trilith.worker.metrics.spec import MetricsSpec
 from trilith.worker.metrics.sums import clipped_logits
 from trilith.worker.metrics.user_auc import LEAST_CAPACITY, UserSample
@@ -213,19 +214,22 @@ def test_the_user_auc_is_weighted_and_leaves_out_examples_without_a_user():
 
 def test_a_full_sample_ignores_order_and_is_within_its_error():
     stream = examples(60_000, (0, 1), users=3_000)
-    columns = stream["users"], clipped_logits(stream["probabilities"]), stream["labels"] == 1
+    logits = clipped_logits(stream["probabilities"])
+    scored = ScoredExamples(
+        logits, stream["labels"] == 1, stream["event_ts_us"], None, {}, stream["users"]
+    )
     whole = UserSample(LEAST_CAPACITY)
-    whole.add(*columns, None)
+    whole.add(scored)
     merged = UserSample(LEAST_CAPACITY)
     for part in range(3):
         sample = UserSample(LEAST_CAPACITY)
         for rows in np.array_split(np.arange(part, 60_000, 3)[::-1], 7):
-            sample.add(*(column[rows] for column in columns), None)
+            sample.add(scored.select(np.isin(np.arange(60_000), rows)))
         merged.merge(sample)
     assert merged.to_dict() == whole.to_dict()
 
     result = whole.summary()
-    expected = plain_user_auc(columns[1], stream["labels"], stream["users"], np.ones(60_000))
+    expected = plain_user_auc(logits, stream["labels"], stream["users"], np.ones(60_000))
     assert 700 < result.users < 900
     assert abs(result.auc - expected) <= result.error < 0.01
 
