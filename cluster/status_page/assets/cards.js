@@ -87,7 +87,8 @@ const hasWindow = (job, metric) => (job.metrics[`window_${metric}`] ?? null) !==
 const labelNote = ({labels: [label]}, metric, kind) => {
   const {recent, total} = label ?? {};
   const period = recent ? `${recent.period}\n${plural(recent.examples, "example")}` : "no recent examples";
-  return (total?.[metric] ?? null) === null ? period : `${period}; ${shown(total[metric], kind)} overall`;
+  const overall = total?.period === recent?.period ? null : total?.[metric] ?? null;
+  return overall === null ? period : `${period}; ${shown(overall, kind)} overall`;
 };
 
 const narrow = matchMedia("(max-width: 560px)");

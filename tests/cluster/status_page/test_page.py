@@ -203,6 +203,7 @@ def dashboard_metric_names(url: str) -> set[str]:
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URL of the page of a job that runs in this process, with all parts that a job can have."""
     text = f"{JOB_TEXT}  standbys: 1\n".replace("\nserve:\n", "\nserve:\n  random_share: 0.5\n")
+    text = text.replace("metrics: {", "metrics: {group_by: [device], ")
     folder = tmp_path_factory.mktemp("job")
     plan = resolve_plan(parse_job(text, file="job.yaml", folder=folder), follow=True)
     warm_up(plan)
