@@ -23,6 +23,7 @@ from trilith.ps.store.removals.stored import StoredRemovals
 from trilith.serving.background_task import BackgroundTask
 from trilith.serving.errors import ServerStartError
 from trilith.serving.heartbeat import ReplicaCounts, ReplicaHeartbeat
+from trilith.serving.model_set import ModelSet, model_status
 from trilith.serving.multiprocess.confirmations import Confirmations
 from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.predict.predictor import Predictor
@@ -30,7 +31,6 @@ from trilith.serving.replica.follower import replica_status
 from trilith.serving.replica.replication import LeaderReplication
 from trilith.serving.replica.row_store import shared_store_factories
 from trilith.serving.replica.served_blocks import build_replica, replication_selection
-from trilith.serving.server.model_set import ModelSet, model_status
 from trilith.serving.server.port_claims import announce_owner, announce_ready, has_ready_replica
 from trilith.serving.server.rejections import RejectionWindow
 from trilith.serving.server.request_counts import RequestCounts

@@ -38,9 +38,8 @@ from trilith.ps.store.lifecycle.maintenance import MaintenancePolicy
 from trilith.ps.store.records.lease import LEASE_S
 from trilith.ps.store.settings import CompactSection, KeepSection, StoreSection
 from trilith.ps.table import memory
-from trilith.serving import replica_process
+from trilith.serving import model_set, replica_process
 from trilith.serving.config import ServingConfig
-from trilith.serving.server import model_set
 from trilith.serving.server.request_counts import RequestCounts
 
 if TYPE_CHECKING:

@@ -28,10 +28,10 @@ from trilith.ps.store.lifecycle.snapshots import create_snapshot
 from trilith.ps.store.names import LAST_GOOD
 from trilith.ps.store.opening import open_location
 from trilith.ps.store.records.verdict import GuardVerdict, write_verdict
+from trilith.serving import model_set
 from trilith.serving.client import PredictClient
 from trilith.serving.client.service_client import RetrySettings
-from trilith.serving.server import model_set
-from trilith.serving.server.model_set import ModelSet
+from trilith.serving.model_set import ModelSet
 from trilith.serving.sharded import part_exchange
 
 pytestmark = pytest.mark.system

@@ -9,8 +9,8 @@ import trilith
 from tests.conditions import until
 from tests.e2e.closed_loop.test_http_loop import records_of
 from trilith.cli.app import app
+from trilith.serving import model_set
 from trilith.serving.client import PredictClient
-from trilith.serving.server import model_set
 
 pytestmark = pytest.mark.system
 
