@@ -480,11 +480,12 @@ class WorkerLoop:
         if stream is None or stream.batches == self._reported_batches:
             return
 
-        self._state_at_s = self._clock.monotonic_s()
         self._reported_batches = stream.batches
         self._heartbeats.set_progress(stream.ledger.examples, stream.event_ts_us)
         observed = None if self._observer is None else self._observer.snapshot()
         self._heartbeats.set_reported_state(stream.state, stream.offsets_in_metrics, observed)
+        # The interval begins after the copy. Otherwise a slow copy would be due again after every batch.
+        self._state_at_s = self._clock.monotonic_s()
 
 
 def _generation(assignment: Assignment | None) -> int | None:

@@ -45,7 +45,7 @@ class Site:
                     {"name": name, "kind": "categorical"} for name in ("video", "country")
                 ],
                 "model": {"kind": "deepfm"},
-                "train": {"metrics": {"window": "1h", "group_by": ["country"]}},
+                "train": {"batch_size": 200, "metrics": {"window": "1h", "group_by": ["country"]}},
                 "serve": {"listen": "127.0.0.1:0"},
                 "admin": {"listen": "127.0.0.1:0"},
                 **sections,
