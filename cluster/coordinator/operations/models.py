@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Literal
 from trilith.base.errors import JobBusyError, SpecError
 from trilith.base.redaction import redact_url
 from trilith.cluster.coordinator.operation_tracker import NO_REPORTER
+from trilith.cluster.coordinator.operations.model_memory import check_model_fits
 from trilith.cluster.coordinator.operations.model_scores import model_scores, model_values
 from trilith.cluster.coordinator.publishing.model_choice import check_multi_model_support
 from trilith.cluster.coordinator.publishing.removal_checks import (
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from trilith.cluster.coordinator.operation_tracker import WaitReporter
     from trilith.cluster.coordinator.reports import TrainerState
     from trilith.ps.store.records.serving_record import ModelSource, ServingRecord
+    from trilith.serving.heartbeat import ReplicaHeartbeat
     from trilith.serving.server.served_models import FollowedModel, ModelsReport, ModelStatus
 
 # How long to wait for the replicas to switch, which they do on their next heartbeat.
@@ -37,7 +39,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
     """Return all served models, the live one first. `scored` adds metrics from the challengers' stores."""
     served = coordinator.models
     reports = _replica_reports(coordinator)
-    scores = model_scores(coordinator) if scored else {}
+    scores, labels = model_scores(coordinator) if scored else ({}, {})
     values, pending = model_values(coordinator) if scored else ({}, {})
 
     models = []
@@ -68,6 +70,7 @@ def list_models(coordinator: Coordinator, *, scored: bool = True) -> list[Served
                 answers=sum(status.answers for status in statuses),
                 fault=next((fault for fault in faults if fault is not None), None),
                 score=scores.get(name),
+                labels=tuple(labels.get(name, ())),
                 value=values.get(name),
                 pending_requests=pending.get(name),
                 trainer=trainer,
@@ -141,6 +144,7 @@ def add_model(
     _check_request_columns(coordinator, model, new_columns=new_columns)
     if not model.shares_replica:
         check_new_model(job, model)
+        check_model_fits(coordinator, model)
 
     def with_model_added(record: ServingRecord) -> ServingRecord:
         shares = {**record.shares, model.name: share}
@@ -237,7 +241,8 @@ def promote(
         check_may_get_traffic(coordinator.job, name, served.followed_model(name))
         trainer = served.trainers.trainer_of(name)
         state = "alive" if trainer is None else trainer.state
-        _check_model_ready(  # 1
+        _check_all_parts_up(coordinator)  # 1
+        _check_model_ready(
             name, _replica_reports(coordinator), served.faults.get(name), max_behind_s, state
         )
         version = served.update_models(with_model_promoted, requested=requested)  # 2, 3
@@ -260,10 +265,14 @@ def promote(
 
 
 def _replica_reports(coordinator: Coordinator) -> list[ModelsReport]:
-    """Return the models of each replica that is up and has sent a recent heartbeat."""
+    return [replica.models for replica in _running_replicas(coordinator)]
+
+
+def _running_replicas(coordinator: Coordinator) -> list[ReplicaHeartbeat]:
+    """Return the heartbeat of each replica that is up and has sent one recently."""
     absent = coordinator.job.fleet.down_reasons()
     return [
-        replica.models
+        replica
         for replica in coordinator.job.members.replica_heartbeats(HEARD_WITHIN_S)
         if f"replica-{replica.replica}" not in absent
     ]
@@ -287,6 +296,17 @@ def _model_lag_s(report: ModelsReport, name: str) -> float | None:
 def _known_lags_s(ready: Iterable[ModelsReport], name: str) -> list[float]:
     lags_s = [_model_lag_s(report, name) for report in ready]
     return [lag_s for lag_s in lags_s if lag_s is not None]
+
+
+def _check_all_parts_up(coordinator: Coordinator) -> None:
+    """Raise SpecError if a part of the models has no replica, which could report whether it has a model."""
+    parts = coordinator.job.plan.serve.parts
+    running = {replica.part.number for replica in _running_replicas(coordinator) if replica.part}
+    if parts > 1 and len(running) < parts:
+        down = min(set(range(1, parts + 1)) - running)
+        raise SpecError(
+            f"no replica of part {down}/{parts} is running; try again once ps-admin status shows one"
+        )
 
 
 def _check_model_ready(
