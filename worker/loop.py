@@ -61,6 +61,9 @@ logger = logging.getLogger(__name__)
 
 # The interval between two reports of the metrics. A report copies them, which is too expensive for every heartbeat.
 STATE_EVERY_S = 0.5
+# With many labels and slices, a copy takes longer than this. The interval then grows in proportion, up to a limit.
+_QUICK_COPY_S = 0.008
+_MOST_STRETCH = 4.0
 # How often an idle worker checks for a stop request. A new desired state wakes it immediately.
 _POLL_S = 0.1
 # The exponential backoff after a shard failure.
@@ -167,7 +170,7 @@ class WorkerLoop:
         self._batches_at_failure = 0
 
         # The time of the latest report of the metrics.
-        self._state_at_s = 0.0
+        self._state_due_s = state_every_s
         # The stream's batch count at that report, and at the latest report of the example count.
         self._reported_batches = -1
         self._counted_batches = -1
@@ -460,7 +463,7 @@ class WorkerLoop:
             self._report_examples(at_once=False)
             return
 
-        if self._clock.monotonic_s() - self._state_at_s >= self._state_every_s:
+        if self._clock.monotonic_s() >= self._state_due_s:
             self._snapshot_state()
         elif stream.batches >= self._counted_batches + _COUNT_EVERY:
             self._counted_batches = stream.batches
@@ -480,12 +483,16 @@ class WorkerLoop:
         if stream is None or stream.batches == self._reported_batches:
             return
 
+        begin_s = self._clock.monotonic_s()
         self._reported_batches = stream.batches
         self._heartbeats.set_progress(stream.ledger.examples, stream.event_ts_us)
         observed = None if self._observer is None else self._observer.snapshot()
         self._heartbeats.set_reported_state(stream.state, stream.offsets_in_metrics, observed)
+
         # The interval begins after the copy. Otherwise a slow copy would be due again after every batch.
-        self._state_at_s = self._clock.monotonic_s()
+        end_s = self._clock.monotonic_s()
+        stretch = min(max((end_s - begin_s) / _QUICK_COPY_S, 1.0), _MOST_STRETCH)
+        self._state_due_s = end_s + stretch * self._state_every_s
 
 
 def _generation(assignment: Assignment | None) -> int | None:

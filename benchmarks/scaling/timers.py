@@ -35,7 +35,7 @@ def hook_timers(recorder: Recorder) -> None:
     @wraps(WorkerLoop)
     def _report_progress(call: Call, worker: WorkerLoop) -> None:
         nonlocal measured_batches
-        worker._state_every_s = math.inf
+        worker._state_due_s = worker._state_every_s = math.inf
         call(worker)
         batches = 0 if worker._stream is None else worker._stream.batches
         if batches < max(_GROWTH * measured_batches, 1):

@@ -44,12 +44,13 @@ def _report_label(metrics: ProgressiveMetrics, first_recent: int) -> LabelMetric
     )
 
     closed = metrics.latest_window()
+    window = None if closed is None else _to_period(closed.metrics, closed.begin_us, closed.end_us)
     total = metrics.totals()
     return LabelMetrics(
         label=metrics.spec.label,
         recent=recent,
         earlier=earlier,
-        window=closed and _to_period(closed.metrics, closed.begin_us, closed.end_us),
+        window=window,
         total=_with_users(_to_period(total), metrics.user_auc()) if total.examples else None,
         slices=tuple(SliceMetrics(*key, slices[key], earlier_slices.get(key)) for key in slices),
     )
@@ -114,7 +115,7 @@ def _summarize(
         for column, groups in sums.groups.items()
         for value, summary in groups.summaries().items()
     }
-    return _with_users(overall, sums.users and sums.users.summary()), slices
+    return _with_users(overall, None if sums.users is None else sums.users.summary()), slices
 
 
 def _to_period(

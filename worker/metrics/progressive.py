@@ -169,9 +169,8 @@ class ProgressiveMetrics:
         users: The IDs of the feature spec.user, if the spec has one.
         """
         # `examples` has only the valid examples. The other arguments keep all, and are indexed with `is_valid`.
-        encoded = self._encode_columns(groups)
         examples, is_valid, invalid = self._select_valid(
-            probabilities, labels, event_ts_us, weights, encoded, users
+            probabilities, labels, event_ts_us, weights, self._encode_columns(groups), users
         )
         logits, targets, event_ts_us, units, encoded, _ = examples
         self.invalid += invalid
@@ -427,8 +426,9 @@ class ProgressiveMetrics:
             return False
         changes = [self._groups[column].forget(ids[column]) for column in ids.keys() & self._groups]
         changes += self.recent.forget(ids), self._recent_at_training.forget(ids)
-        if self._users is not None and self.spec.user_column in ids:
-            changes.append(self._users.forget(ids[self.spec.user_column]))
+        user_column = self.spec.user_column
+        if self._users is not None and user_column and user_column in ids:
+            changes.append(self._users.forget(ids[user_column]))
         return any(changes)
 
     def merge(self, other: ProgressiveMetrics) -> None:

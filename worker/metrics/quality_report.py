@@ -60,7 +60,7 @@ def frozen_check_results(metrics: ProgressiveMetrics) -> dict[str, float] | None
 
 def per_label_quality(metrics: ProgressiveMetrics) -> dict[str, dict[str, Any]]:
     """Return each label's metrics and quality assessment, or an empty dict for a single-label model."""
-    quality = {}
+    quality: dict[str, dict[str, Any]] = {}
     for name, label_metrics in metrics_by_label(metrics).items():
         # Only the first label's metrics count copies of rows, but the copies affect all labels.
         has_copies = has_copied_rows(metrics)

@@ -66,7 +66,7 @@ class PeriodSums:
     def forget(self, ids: Mapping[str, U64]) -> bool:
         """Remove the deleted IDs, which are given by column. Return whether there were any."""
         changes = [self.groups[column].forget(ids[column]) for column in ids.keys() & self.groups]
-        if self.users is not None and self._user_column in ids:
+        if self.users is not None and self._user_column and self._user_column in ids:
             changes.append(self.users.forget(ids[self._user_column]))
         return any(changes)
 

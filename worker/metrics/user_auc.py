@@ -9,13 +9,13 @@ import numpy as np
 
 from trilith.model.fids import is_anonymous
 from trilith.worker.errors import MetricsError
+from trilith.worker.metrics.scored_examples import ScoredExamples
 from trilith.worker.metrics.sums import LOGIT_LIMIT, pack_counts, unpack_counts
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from trilith.base.arrays import F64, I64, U64
-    from trilith.worker.metrics.scored_examples import ScoredExamples
 
 # A cell's key holds the user's hash in its high 48 bits, then the bin of the logit, and the label in its lowest bit.
 _USER_SHIFT = np.uint64(16)
@@ -24,6 +24,8 @@ _ALL_USERS = 1 << 48
 _BINS = 8_192
 # The cells of one user always fit into a sample of this capacity.
 LEAST_CAPACITY = 2 * _BINS
+# Examples are buffered and added this many at a time, because each addition copies the sample.
+_ADDED_TOGETHER = 16_384
 # This is 2^48 divided by the golden ratio. It is odd, so different users have different hashes.
 _MULTIPLIER = np.uint64(0x9E37_79B9_7F4B)
 # A normal variable is within this many standard deviations of its mean with a probability of 95%.
@@ -57,31 +59,26 @@ class UserSample:
         # The cells' keys in ascending order, and their weights in fixed point.
         self._keys: U64 = np.empty(0, np.uint64)
         self._weights: I64 = np.empty(0, np.int64)
-        # The keys and weights that _compact() has yet to sort in.
-        self._pending: list[tuple[U64, I64]] = []
-        self._pending_cells = 0
+        self._pending: list[ScoredExamples] = []
+        self._pending_size = 0
 
     def add(self, examples: ScoredExamples) -> None:
-        """Add those examples of a binary label that have a user."""
-        if examples.users is None:
-            return
-        hashes = _hash_users(examples.users)
-        rows = np.flatnonzero(hashes < self._cutoff)
-        rows = rows[~is_anonymous(examples.users[rows])]
-
-        positions = (examples.logits[rows] + LOGIT_LIMIT) * (_BINS / (2 * LOGIT_LIMIT))
-        bins = np.minimum(positions, _BINS - 1).astype(np.uint64)
-        keys = hashes[rows] << _USER_SHIFT | bins << np.uint64(1) | examples.targets[rows]
-        self._add_cells(keys, examples.explicit_weights()[rows])
+        """Add those examples of a binary label that have a user. Their arrays must not change afterward."""
+        if len(examples.logits):
+            self._pending.append(examples._replace(groups={}))
+            self._pending_size += len(examples.logits)
+        if self._pending_size >= _ADDED_TOGETHER:
+            self._flush()
 
     def merge(self, other: UserSample) -> None:
-        other._compact()
+        other._flush()
         self._cutoff = min(self._cutoff, other._cutoff)
-        self._add_cells(other._keys, other._weights)
+        self._insert_cells(other._keys, other._weights)
+        self._trim()
 
     def forget(self, identities: U64) -> bool:
         """Remove the examples of deleted users, and return whether there were any."""
-        self._compact()
+        self._flush()
         is_kept = ~np.isin(self._keys >> _USER_SHIFT, _hash_users(identities))
         self._keys = self._keys[is_kept]
         self._weights = self._weights[is_kept]
@@ -89,7 +86,7 @@ class UserSample:
 
     def summary(self) -> UserAuc | None:
         """Return the AUC within each user, or None if no sampled user has examples of both classes."""
-        self._compact()
+        self._flush()
         aucs, tie_bounds, weights = _score_users(self._keys, self._weights)
         users = len(aucs)
         if not users:
@@ -110,10 +107,10 @@ class UserSample:
         return UserAuc(auc, tie_bound + _DEVIATIONS * math.sqrt(variance), users)
 
     def to_dict(self) -> dict[str, Any]:
-        self._compact()
+        self._flush()
         return {
             "cutoff": self._cutoff,
-            "keys": self._keys.astype("<u8").tobytes(),
+            "keys": self._keys.astype("<u8", copy=False).tobytes(),
             "weights": pack_counts(self._weights),
         }
 
@@ -125,34 +122,45 @@ class UserSample:
         if len(self._keys) != len(self._weights):
             raise MetricsError("invalid metrics state: the arrays of its users differ in length")
 
-    def _add_cells(self, keys: U64, weights: I64) -> None:
-        self._pending.append((keys, weights))
-        # Counting the call too bounds the list even if no example is sampled.
-        self._pending_cells += len(keys) + 1
-        if self._pending_cells > self._capacity:
-            self._compact()
-
-    def _compact(self) -> None:
-        """Sort in the pending cells, and lower the cutoff until the sample fits."""
+    def _flush(self) -> None:
         if not self._pending:
             return
-        cells = [(self._keys, self._weights), *self._pending]
+        examples = ScoredExamples.concatenate(self._pending)
         self._pending = []
-        self._pending_cells = 0
+        self._pending_size = 0
+        if examples.users is None:
+            return
 
-        keys, weights = map(np.concatenate, zip(*cells, strict=True))
+        hashes = _hash_users(examples.users)
+        rows = np.flatnonzero(hashes < self._cutoff)
+        rows = rows[~is_anonymous(examples.users[rows])]
+        positions = (examples.logits[rows] + LOGIT_LIMIT) * (_BINS / (2 * LOGIT_LIMIT))
+        bins = np.minimum(positions, _BINS - 1).astype(np.uint64)
+        keys = hashes[rows] << _USER_SHIFT | bins << np.uint64(1) | examples.targets[rows]
+        self._insert_cells(keys, examples.explicit_weights()[rows])
+        self._trim()
+
+    def _trim(self) -> None:
+        """Lower the cutoff until the sample fits, and drop the users beyond it."""
+        if len(self._keys) > self._capacity:
+            self._cutoff = min(self._cutoff, int(self._keys[self._capacity] >> _USER_SHIFT))
+        if self._cutoff < _ALL_USERS:
+            end = self._keys.searchsorted(np.uint64(self._cutoff) << _USER_SHIFT)
+            self._keys = self._keys[:end]
+            self._weights = self._weights[:end]
+
+    def _insert_cells(self, keys: U64, weights: I64) -> None:
+        """Add cells in any order. Only these are sorted, because they are usually far fewer than the sample's."""
         order = np.argsort(keys)
-        keys = keys[order]
-        starts = _run_starts(keys)
-        keys = keys[starts]
+        starts = _run_starts(keys[order])
+        keys = keys[order[starts]]
         weights = np.add.reduceat(weights[order], starts)
 
-        hashes = keys >> _USER_SHIFT
-        if len(hashes) > self._capacity:
-            self._cutoff = min(self._cutoff, int(hashes[self._capacity]))
-        is_sampled = hashes < self._cutoff
-        self._keys = keys[is_sampled]
-        self._weights = weights[is_sampled]
+        places = self._keys.searchsorted(keys)
+        is_new = places == self._keys.searchsorted(keys, "right")
+        self._weights[places[~is_new]] += weights[~is_new]
+        self._keys = np.insert(self._keys, places[is_new], keys[is_new])
+        self._weights = np.insert(self._weights, places[is_new], weights[is_new])
 
 
 def _hash_users(users: U64) -> U64:
