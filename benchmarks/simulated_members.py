@@ -13,15 +13,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import cycle
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
+import ray
+from ray.exceptions import RayError
 
 from trilith.base.clock import SystemClock
-from trilith.base.errors import JobBusyError, PsError
+from trilith.base.errors import PsError
 from trilith.base.fingerprint import code_fingerprint
-from trilith.cluster.coordinator.pace import heartbeat_interval_s
+from trilith.cluster.coordinator.pace import heartbeat_interval_s, replica_heartbeat_interval_s
 from trilith.cluster.fleet.ray import slots, watch
+from trilith.cluster.fleet.ray.actors import find_coordinator
 from trilith.cluster.fleet.ray.coordination import ActorCoordination
 from trilith.cluster.fleet.ray.coordinator import CoordinatorActor
 from trilith.ps.messages import Push
@@ -190,10 +194,9 @@ def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
         for number in range(plan.cluster.workers)
     ]
     with ExitStack() as stack:
-        for number in range(plan.serve.replicas):
-            replica = threading.Thread(target=_run_replica, args=(plan, number, stop), daemon=True)
-            replica.start()
-            stack.callback(replica.join, _JOIN_S)
+        replicas = threading.Thread(target=_run_replicas, args=(plan, stop), daemon=True)
+        replicas.start()
+        stack.callback(replicas.join, _JOIN_S)
         for worker in workers:
             stack.enter_context(worker.heartbeats)
             time.sleep(
@@ -212,16 +215,25 @@ def run_workers(plan: Plan, began_s: float, stop: threading.Event) -> None:
                 worker.step(partitions, trains=number < training)
 
 
-def _run_replica(plan: Plan, number: int, stop: threading.Event) -> None:
-    coordination = _PatientCoordination(plan.name, SystemClock(), plan.cluster.hang_timeout_s)
-    heartbeat = _replica(plan, number)
-    beat_s = (
-        REPLICA_BEAT_S * number / plan.serve.replicas
-    )  # real replicas do not start at the same instant
-    while not stop.wait(beat_s):
-        beat_s = REPLICA_BEAT_S
-        with suppress(JobBusyError):
-            beat_s = coordination.replica_heartbeat(heartbeat).beat_s or beat_s
+def _run_replicas(plan: Plan, stop: threading.Event) -> None:
+    """Send the replicas' heartbeats in turn. A thread for each would cost more CPU than the coordinator does."""
+    coordinator = find_coordinator(plan.name, 0)
+    assert coordinator is not None  # noqa: S101  # the job is running
+    count = plan.serve.replicas
+    heartbeats = [_replica(plan, number) for number in range(count)]
+    gap_s = (replica_heartbeat_interval_s(count) or REPLICA_BEAT_S) / count
+
+    responses: dict[int, Any] = {}
+    due_s = time.monotonic()
+    for heartbeat in cycle(heartbeats):
+        due_s += gap_s
+        if stop.wait(max(due_s - time.monotonic(), 0.0)):
+            return
+        # Like a real replica, each has at most one heartbeat in flight.
+        if heartbeat.replica in responses:
+            with suppress(RayError):
+                ray.get(responses[heartbeat.replica], timeout=_JOIN_S)
+        responses[heartbeat.replica] = coordinator.replica_heartbeat.remote(heartbeat, 0)
 
 
 def _identity(number: int) -> WorkerIdentity:
