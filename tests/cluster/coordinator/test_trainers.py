@@ -317,6 +317,7 @@ def test_challenger_needs_its_own_store_and_no_new_required_columns(
         lambda read: {name: SimpleNamespace(required=read[name]) for name in read},
     )
     monkeypatch.setattr(models, "check_new_model", Mock())
+    monkeypatch.setattr(models, "check_model_fits", Mock())
     choice = Mock(
         names=["job", "served"],
         followed_model={"served": SimpleNamespace(features={"served": False})}.get,
