@@ -156,11 +156,18 @@ class UserSample:
         keys = keys[order[starts]]
         weights = np.add.reduceat(weights[order], starts)
 
+        if not len(self._keys):
+            self._keys = keys
+            self._weights = weights
+            return
+
         places = self._keys.searchsorted(keys)
-        is_new = places == self._keys.searchsorted(keys, "right")
-        self._weights[places[~is_new]] += weights[~is_new]
-        self._keys = np.insert(self._keys, places[is_new], keys[is_new])
-        self._weights = np.insert(self._weights, places[is_new], weights[is_new])
+        is_known = self._keys.take(places, mode="clip") == keys
+        self._weights[places[is_known]] += weights[is_known]
+        new = np.flatnonzero(~is_known)
+        if len(new):
+            self._keys = np.insert(self._keys, places[new], keys[new])
+            self._weights = np.insert(self._weights, places[new], weights[new])
 
 
 def _hash_users(users: U64) -> U64:
