@@ -54,8 +54,10 @@ const problemItem = (problem, isInHeading) => {
 export const showHealth = (job) => {
   const [live] = job.models;
   const serving = live && live.name !== job.job ? ` · serving ${live.name}` : "";
+  /* Only shards that have a leader report a version. */
+  const version = job.shards.length ? ` · model version ${whole(job.epoch)}` : "";
   render($("job"), job.job);
-  render($("about"), `${job.state}${serving} · model version ${whole(job.epoch)} · up ${elapsed(job.now_us - job.started_us)}`);
+  render($("about"), `${job.state}${serving}${version} · up ${elapsed(job.now_us - job.started_us)}`);
 
   const worst = job.problems[0]?.level ?? "good";
   document.title = `${TITLE_SIGNS[worst]}${job.job} · Trilith`;

@@ -87,6 +87,14 @@ def test_job_of_tables_alone_shows_its_steps_and_no_workers(browser: Browser) ->
         assert "Quarantined" not in page.locator("#facts").inner_text()
 
 
+def test_job_without_a_leader_shows_no_model_version(browser: Browser) -> None:
+    job, history, incidents = healthy_job()
+    status = replace(job.status, state="failing over", epoch=0, shards=[])
+    job = replace(job, status=status, leaders={})
+    with served((job, history, incidents)) as url, open_page(browser, url) as page:
+        assert "version" not in page.locator("#about", has_text="failing over").inner_text()
+
+
 def test_running_operation_shows_why_it_is_waiting(browser: Browser) -> None:
     job, history, incidents = healthy_job()
     waiting = Operation("reshard to 3", "room for shard 2", job.status.now_us - 40_000_000, True)
