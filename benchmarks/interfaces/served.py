@@ -72,7 +72,7 @@ def time_ab_test(job: ServedJob, challenger: Path, items: list[int]) -> Iterator
 
 
 def _time_requests(job: ServedJob, items: list[int]) -> Iterator[Timing]:
-    context = {"user": 7, "country": "country-1"}
+    context: dict[str, int | str] = {"user": 7, "country": "country-1"}
     candidates = [{"item": item} for item in items]
     with PredictClient(job.grpc, timeout_s=TIMEOUT_S) as client:
         yield Timing("predict", "python", repeated_s(lambda: client.predict(context, candidates)))
