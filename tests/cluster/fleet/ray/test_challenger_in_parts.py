@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 import ray
+from ray.exceptions import RayError
 
 import trilith
 from tests.conditions import DEADLINE_S, until
@@ -17,10 +18,10 @@ from tests.e2e.parted_models import (
     checked_traffic,
 )
 from tests.e2e.served_models import is_ready
-from tests.faults.cluster.machines import kill, pid_of
 from trilith.cluster.admin.client import AdminClient
-from trilith.cluster.fleet.ray.actors import find_coordinator
+from trilith.cluster.fleet.ray.actors import find_actor, find_coordinator
 from trilith.cluster.fleet.ray.launch import launch_job
+from trilith.cluster.fleet.ray.names import member_name
 from trilith.cluster.fleet.ray.shipping import JobText
 from trilith.job.opening.runtime import ProcessCounts
 from trilith.ps.store.resume import ResumeSpec
@@ -39,9 +40,15 @@ def restart_coordinator_and_part(addresses, scores):
         ray.kill(coordinator, no_restart=False)
         assert set(traffic.next(200)) == {"challenger"}
 
-    killed = pid_of("champion", "replica-1")
-    kill(killed)
-    until(lambda: pid_of("champion", "replica-1") != killed)
+    replica = find_actor(member_name("champion", "replica-1"))
+
+    def process_id():
+        with suppress(RayError):
+            return ray.get(replica.hello.remote(), timeout=DEADLINE_S).process
+
+    killed = process_id()
+    ray.kill(replica, no_restart=False)
+    until(lambda: process_id() not in (None, killed))
     with PredictClient(addresses[0], timeout_s=DEADLINE_S) as client:
 
         def responding_model():
