@@ -51,7 +51,7 @@ class Embeddings:
         found: bool[n]. An ID that is not found has the values that training would read: its initial ones, or zeros
             if its feature has `admission`.
         version: The model version. Some rows may already be from the next one.
-        staleness_s: The age in seconds of the oldest shard's weights.
+        staleness_s: The seconds since training last updated the weights, or confirmed that no examples were waiting.
         model: The model that responded.
     """
 

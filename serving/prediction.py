@@ -85,7 +85,7 @@ class Prediction:
         probabilities: float32[n] in request order. With a regression loss, these are expected values.
         loss: The name of the model's loss.
         heads: Predictions by label; `probabilities` is for the first label.
-        staleness_s: The age in seconds of the oldest shard's weights; see also version.newest_event_ts_us.
+        staleness_s: The seconds since training last updated the weights, or confirmed that no examples were waiting.
         unknown_fids: The number of distinct feature IDs without an embedding, by table.
         request_id: The ID to use in feedback, or "" if the server gave none.
         model: The model that responded.

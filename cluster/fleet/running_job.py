@@ -281,6 +281,7 @@ class RunningJob:
             sync_interval_s=seal_interval_s(
                 job.shard_count, job.fleet.replicas, plan.serve.sync_interval_s
             ),
+            backdated_s=job.version_clock.backdated_s(),
             evicts=plan.shards[0].evicts,
             guard_problems=[
                 *(() if self._guard is None else self._guard.problems()),

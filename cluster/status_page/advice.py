@@ -1,6 +1,7 @@
 """Prepare a problem's advice for the page, so that its commands work when they are copied.
 
 Advice marks commands and other code with backticks. A command there is complete, except for its target.
+Errors and names from outside must pass through base.formatting.as_prose() before they become part of advice.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ CAUSES: Mapping[Kind, Sequence[Kind]] = {
     "learning": ("leader", "shard", "source", "joining", "events", "worker", "store"),
     "serving": ("replica", "leader", "shard"),
     "following": ("leader", "shard", "store"),
-    "weights": ("guard", "paused", "leader", "shard", "store", "following", "source", "learning"),
+    "weights": ("guard", "paused", "leader", "shard", "store", "following"),
     "requests": ("replica", "serving"),
     "predictions": ("learning", "weights"),
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from trilith.base.formatting import format_count, summarize_reasons
+from trilith.base.formatting import as_prose, format_count, summarize_reasons
 from trilith.cluster.coordinator.reports import Problem, Unresponsive
 from trilith.cluster.status_page.trainers import is_own_model_live
 from trilith.worker.metrics.progress import CATCHING_UP
@@ -79,7 +79,7 @@ def _drain_problems(job: JobSnapshot) -> Iterator[Problem]:
         if departure.deadline_us is not None and departure.deadline_us > job.status.now_us:
             left_s = (departure.deadline_us - job.status.now_us) / 1e6
             text += f"; the machine ends in {left_s:,.0f} s"
-        yield Problem("warning", text, why, "drain")
+        yield Problem("warning", text, as_prose(why), "drain")
 
 
 def _instance_problem(job: JobSnapshot, name: str, shard: int, why: str) -> Problem:
@@ -139,7 +139,7 @@ def shard_problems(job: JobSnapshot) -> Iterator[Problem]:
 def _describe_standby_fault(job: JobSnapshot, shards: Sequence[int]) -> str:
     """Return why a standby of one of these shards cannot follow its leader, or ""."""
     faults = [job.standby_faults[shard] for shard in shards if shard in job.standby_faults]
-    return f"the standby cannot follow its leader: {faults[0]}" if faults else ""
+    return f"the standby cannot follow its leader: {as_prose(faults[0])}" if faults else ""
 
 
 def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
@@ -160,10 +160,12 @@ def replica_problems(job: JobSnapshot) -> Iterator[Problem]:
     )
 
     if not ready:
-        yield Problem("bad", "No replica is ready, so no requests are served", why, "serving")
+        yield Problem(
+            "bad", "No replica is ready, so no requests are served", as_prose(why), "serving"
+        )
     elif len(ready) + down < wanted:
         missing = format_count(wanted - len(ready) - down, "replica")
-        advice = f"the other replicas are serving; {why}"
+        advice = f"the other replicas are serving; {as_prose(why)}"
         yield Problem("warning", f"{missing} of {wanted} not ready", advice, "serving")
 
     for replica in ready:
@@ -206,13 +208,14 @@ def describe_pinned_versions(status: JobStatus, replicas: Sequence[ReplicaHeartb
 
 
 def _max_staleness_s(job: JobSnapshot, ready: Sequence[ReplicaHeartbeat]) -> float | None:
-    """Return the age in seconds of the stalest replica's weights, or None if no replica is stale."""
+    """Return the worst staleness of the replicas that have missed updates, or None if none has."""
     status = job.status
     # If another model is promoted, the job's own weights are not served.
     if status.phase not in _PUBLISHING_PHASES or not is_own_model_live(status):
         return None
 
-    limit_s = job.sync_interval_s + _STALE_S
+    # Other rules report a pause or stall of training, for which the replicas are not to blame.
+    limit_s = job.backdated_s + job.sync_interval_s + _STALE_S
     stale = [replica for replica in ready if (replica.status.age_s or 0.0) > limit_s]
     if status.phase == "finished":
         # After training ends, old weights are fine if they are the final ones.

@@ -46,6 +46,7 @@ class JobSnapshot:
     outcomes: The number of records that training has read, by outcome.
     is_replaced: Whether the coordinator is restarted if it dies.
     lately: The counts of the last half minute's requests.
+    backdated_s: The part of the replicas' staleness that is due to a pause or stall of training.
     evicts: Whether shards evict rows, so that full shards are intended.
     logged_share: The fraction of requests whose impressions are logged. Actions on the others match no impression.
     is_resumed: Whether the counts include earlier runs.
@@ -69,6 +70,7 @@ class JobSnapshot:
     underperformance: Underperformance | None = None
     loop_problem: LoopProblem | None = None
     sync_interval_s: float = 0.0
+    backdated_s: float = 0.0
     evicts: bool = False
     logged_share: float = 1.0
     is_resumed: bool = False

@@ -46,7 +46,7 @@ def _serving_problems(status: JobStatus, model: ServedModel) -> Iterator[Problem
             "warning",
             f"{status.job} is serving instead of the promoted model {model.name} on "
             f"{ready_replicas - model.ready} of {ready_replicas} replicas",
-            model.fault or f"they are still loading {model.name}",
+            formatting.as_prose(model.fault or f"they are still loading {model.name}"),
             "trainer",
         )
     elif model.fault is not None:

@@ -102,6 +102,11 @@ def shorten(text: str, width: int = LINE_COLUMNS) -> str:
     return line if len(line) <= width else f"{line[: max(width - 3, 0)]}..."[:width]
 
 
+def as_prose(text: str) -> str:
+    """Replace the backticks in text from outside, such as a file's name, so that no part of it is shown as a command."""
+    return text.replace("`", "'")
+
+
 def pack_lines(
     fields: Iterable[str], width: int = LINE_COLUMNS, separator: str = "  "
 ) -> list[str]:

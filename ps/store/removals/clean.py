@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import SpecError
-from trilith.base.formatting import summarize_reasons
+from trilith.base.formatting import as_prose, summarize_reasons
 from trilith.base.redaction import redact_url
 from trilith.ps.store.catalog import CheckpointCatalog
 from trilith.ps.store.formats.worker_fields import read_worker_fields
@@ -136,7 +136,7 @@ def unclean_reason(location: Location, newest: Manifest | None, history: SkipHis
 
 def describe_unreplayable(lost: Sequence[str], remedy: str) -> str:
     return (
-        f"going back to before the skipped records would also lose the training on {summarize_reasons(lost)}, "
+        f"going back to before the skipped records would also lose the training on {as_prose(summarize_reasons(lost))}, "
         f"which the source no longer has; put that data back, or {remedy} to go back anyway"
     )
 

@@ -10,6 +10,7 @@ from numpy.random import default_rng
 from tests.cluster.status_page.synthetic import job_at
 from trilith.base.clock import ManualClock
 from trilith.cluster.coordinator.staleness import VersionClock, job_staleness_s
+from trilith.cluster.coordinator.state.members import HEARD_WITHIN_S
 from trilith.cluster.fleet.running_job import RunningJob
 from trilith.cluster.status_page.health import find_problems
 from trilith.cluster.status_page.history import StatusHistory
@@ -81,3 +82,36 @@ def test_a_job_has_the_staleness_of_its_live_model_on_the_worst_ready_replica():
     assert job_staleness_s([first, promoted]) == 7.0
     assert job_staleness_s([first, down]) == first.status.age_s
     assert job_staleness_s([down]) is None
+
+
+@pytest.mark.parametrize("sync_interval_s", [0.25, 60.0])
+def test_replicas_are_not_blamed_for_a_pause_that_has_ended(make_world, sync_interval_s):
+    world = make_world(lengths={"p": 40}, replicas=1, sync_interval_s=sync_interval_s, pace_s=0.0)
+    world.stream.limit = 10
+    world.start()
+    world.train_to(10)
+    job = RunningJob(world.coordinator, IncidentLog(world.scheduler))
+    job.target.pause("training")
+    world.scheduler.sleep(75.0)
+
+    job.target.resume("training")
+    for _ in range(60):
+        assert find_problems(job.snapshot()) == []
+        world.scheduler.sleep(1.0)
+    assert job.snapshot().status.replicas[0].age_s < sync_interval_s + 2
+
+
+def test_a_version_counts_as_backdated_until_replicas_can_have_reported_the_next():
+    clock = ManualClock(1_000_000)
+    times = VersionClock(clock)
+    times.record(replace(TRAINING, phase="held"))
+    clock.advance_s(30.0)
+    times.next_time_us([0])
+    clock.advance_s(300.0)
+    assert times.backdated_s() == 30
+
+    times.record(TRAINING)
+    times.next_time_us([0])
+    assert times.backdated_s() == 30
+    clock.advance_s(HEARD_WITHIN_S + 1)
+    assert times.backdated_s() == 0

@@ -10,6 +10,8 @@ from numpy.random import default_rng
 from tests.cluster.status_page.synthetic import job_at
 from trilith.base.redaction import redact_url
 from trilith.cluster.status_page.advice import AdvicePart, split_advice
+from trilith.cluster.status_page.health import find_problems
+from trilith.ps.store.removals.clean import describe_unreplayable
 
 JOB = replace(job_at(0.0, default_rng(1)), admin_address="127.0.0.1:8600")
 
@@ -35,3 +37,25 @@ def test_command_targets_the_store_or_else_the_admin_address(store, target):
 @pytest.mark.parametrize("code", ["ps-admin rollback --help", "statistics: auto"])
 def test_other_code_gets_no_target(code):
     assert split_advice(f"`{code}`", JOB) == [AdvicePart(code, is_code=True)]
+
+
+def code_in(advice: str) -> list[str]:
+    return [part.text for part in split_advice(advice, JOB) if part.is_code]
+
+
+@pytest.mark.parametrize("name", ["o`clock.csv", "`ps-admin pause training`.csv"])
+def test_a_file_name_neither_adds_nor_breaks_a_command(name):
+    [command] = code_in(describe_unreplayable([name], "run `ps-admin restore 7`"))
+    assert command.startswith("ps-admin restore 7 -t ")
+
+
+@pytest.mark.parametrize("failed", [1, len(JOB.replicas)])
+def test_an_error_of_a_replica_is_not_shown_as_a_command(failed):
+    error = "cannot read `ps-admin pause training`"
+    replicas = [
+        replace(replica, status=replace(replica.status, ready=False, last_error=error))
+        for replica in JOB.replicas[:failed]
+    ]
+    problems = find_problems(replace(JOB, replicas=[*replicas, *JOB.replicas[failed:]]))
+    [advice] = [problem.advice for problem in problems if "cannot read" in problem.advice]
+    assert code_in(advice) == []
