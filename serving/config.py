@@ -57,8 +57,8 @@ class ImpressionSettings:
         le=1_000_000,
         default=None,
     )
-    # The name of the event time column in the job's historical data. Each impression also stores its time in a column
-    # of this name, so that historical and live records have the same event time column.
+    # The job's event_time.column. Each impression also stores its time in a column of this name, so that training
+    # finds it there, as in historical records.
     time_column: str | None = None
     # Whether the job sets serve.random_share. Each impression then records whether its slate was chosen at random.
     has_random_share: bool = False

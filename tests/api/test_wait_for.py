@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import trilith
+from tests.conditions import until
 from trilith.cluster.coordinator.context import Hold
 from trilith.cluster.errors import RunError
 from trilith.recommend.serving import keeper_thread
@@ -140,11 +141,13 @@ def test_recommendations_include_new_items(keys, monkeypatch):
             assert {item, f"new {item}"} <= set(recommended)
 
 
-def test_a_closed_loop_serves_the_joined_examples():
+@pytest.mark.parametrize("event_time", [None, {"column": "time", "unit": "s"}])
+def test_a_closed_loop_serves_the_joined_examples(event_time):
     job = make_job(
         {"impressions": {"item": "item"}},
         source={"format": "log", "path": "events/examples"},
         join={"labels": {"click": {"window": "2s"}}, "lateness": "100ms", "idle": "100ms"},
+        event_time=event_time,
         store=STORE,
     )
     with job.serve() as loop:
@@ -202,6 +205,17 @@ def test_a_timeout_reports_the_count_and_a_pause_of_training():
 
     with pytest.raises(RunError, match="has stopped"):
         loop.wait_for(ROUND)
+
+
+def test_a_timeout_reports_quarantined_records():
+    with make_job(event_time={"column": "time", "unit": "s"}).serve() as loop:
+        loop.append("clicks", [{**click, "time": 1_700_000_000} for click in clicks(liked=0)])
+        loop.append("clicks", [{"user": 1, "item": 1, "click": "maybe", "time": 1_700_000_000}])
+        loop.wait_for(ROUND)
+        until(lambda: loop.progress.quarantined, "the record is quarantined")
+
+        with pytest.raises(TimeoutError, match=r"200 of 201 examples; .* quarantined: 1 × .*label"):
+            loop.wait_for(ROUND + 1, timeout_s=0.05)
 
 
 def test_the_count_includes_an_earlier_run():

@@ -10,6 +10,7 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from trilith.base.errors import JobBusyError, SpecError
+from trilith.base.formatting import summarize_reason_counts
 from trilith.cluster.coordinator.checkpointing.barrier import paused_workers, poll_leaders
 from trilith.cluster.errors import RunError
 from trilith.ps.shard.layer_sync import Layers
@@ -98,7 +99,7 @@ class ServedExamplesWait:
         job = self._job
         operations = self._coordinator.operations
         # During the pause, all shards have the same examples, and the workers have reported their metrics.
-        # A user's own loop may be the caller, and could then never pause.
+        # A user's own loop is not paused, because it may be the caller, which would then wait for itself.
         pause = paused_workers(job, _OPERATION, self._time_left_s())
         try:
             with (
@@ -152,6 +153,12 @@ class ServedExamplesWait:
         text = f"timed out after training on {self._trained:,} of {self._examples:,} examples"
         if self._coordinator.holds.is_training_paused:
             return f"{text}, because training is paused; run ps-admin resume training"
+
+        state = self._job.members.merged_state()
+        if state is not None and (reasons := state.quarantine.reasons):
+            return (
+                f"{text}; these records were quarantined: {summarize_reason_counts(reasons, '; ')}"
+            )
         return text
 
     def _time_left_s(self) -> float:

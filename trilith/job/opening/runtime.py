@@ -241,7 +241,7 @@ def _check_split_columns(job: LoadedJob) -> None:
 
 
 def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
-    """Resolve `serve.impressions`. A job with historical data also logs each impression's time in event_time.column."""
+    """Resolve `serve.impressions`. A closed loop on the event log also logs each impression's time in event_time.column."""
     section = job.settings.serve.impressions
     time = job.settings.event_time
     if section is None:
@@ -256,7 +256,7 @@ def impression_settings(job: LoadedJob) -> ImpressionSettings | None:
     )
 
     join = job.settings.join
-    if time is None or job.settings.stages is None or join is None or join.kafka:
+    if time is None or join is None or join.kafka:
         return section
     return replace(section, time_column=time.column)
 
