@@ -355,6 +355,7 @@ class Ledger:
             batch = replace(batch, event_ts_us=records.event_ts_us)
         if learned.labels is not None:
             self._record_impressions(batch, learned.labels, predictions.unshrunk)
+            self._send_further_labels_to_guard(prepared)
         if self.validating:
             self._score_batch(prepared, learned, batch, labels, predictions, groups)
 
@@ -519,6 +520,15 @@ class Ledger:
         if self._observer is not None and self.validating:
             shown = replace(select_rows(batch, rows), labels=clicks[rows])
             self._observer.observe(shown, predictions[rows], gradients=None)
+
+    def _send_further_labels_to_guard(self, prepared: PreparedBatch) -> None:
+        """Pass a feed's labels after the click to the guard. They may be in records that are not examples."""
+        if self._observer is None or not self.validating or prepared.seen is None:
+            return
+        records = prepared.seen.batch
+        if records.impressions is not None and records.impressions.label_count:
+            is_original = ~records.is_kind(Kind.READ)
+            self._observer.record_further_labels(records.impressions.labels[is_original])
 
     def _send_events_to_guard(self, batch: Batch, weights: F32) -> None:
         """Pass the features of a recommender's events to the guard, without catalog updates or labels."""

@@ -234,7 +234,7 @@ class Guard:
         if is_first_live:
             if evaluation is None:
                 return ()  # the live traffic has not begun, apart from a few trial requests
-            self._baseline.forget_recent()
+            self._baseline.forget_recent(evaluation.metrics)
             self._rates.forget_recent()
 
         self._windows += 1

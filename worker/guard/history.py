@@ -100,8 +100,11 @@ class GuardBaseline:
         self._overdispersion.add_window_count(examples, self.examples.recent[:, 0])
         self.examples.add_window(begin_us, np.array([examples]))
 
-    def forget_recent(self) -> None:
-        """Reset the recent baseline and its noise estimate. The baselines for each hour of the day are kept."""
+    def forget_recent(self, now: WindowMetrics) -> None:
+        """Reset the recent baseline and its noise estimate. The baselines for each hour of the day are kept.
+
+        now: The metrics of the window from which the baseline restarts.
+        """
         self.metrics.forget_recent()
         self.examples.forget_recent()
         self._overdispersion = Overdispersion()
@@ -109,6 +112,9 @@ class GuardBaseline:
         # `of_counts` marks the metrics of the model's statistics and pair counts. These features are computed from
         # earlier records, and drift while new traffic replaces those records. So their metrics warm up again.
         self.ages_s[self._metric_set.of_counts] = 0.0
+        # So do the metrics that this window lacks, such as those of a rare or delayed label. Otherwise their first
+        # values would be compared with the old baseline alone, and an alarm would keep it from adapting.
+        self.ages_s[np.isnan(now.values)] = 0.0
 
     def _robust_deviation(self) -> F64:
         recent = self._metric_set.to_test_scale(self.metrics.recent)

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from trilith.worker.guard.observation import LabelTotals, ScoreTotals
+from trilith.worker.guard.observation import ScoreTotals
 
 if TYPE_CHECKING:
     from trilith.base.arrays import F64
-    from trilith.worker.guard.observation import Observation, ObservedLabel
+    from trilith.worker.guard.observation import LabelTotals, Observation, ObservedLabel
 
 # With fewer labels of either class, a window's loss is too noisy.
 _LEAST_LABELS = 5.0
@@ -55,7 +55,7 @@ def label_kinds(label: ObservedLabel) -> tuple[str, ...]:
 
 def measure_label(seen: Observation, head: int, label: ObservedLabel) -> list[Estimate]:
     """Return the metrics of the label with index `head` in one window."""
-    totals = LabelTotals(*seen.labels[head].tolist())
+    totals = seen.label_totals(head, label)
     scores = ScoreTotals(*seen.scores[head].tolist())
     served = ScoreTotals(*seen.served[head].tolist())
 
@@ -68,7 +68,8 @@ def measure_label(seen: Observation, head: int, label: ObservedLabel) -> list[Es
 
     has_labels = totals.sample >= _LEAST_LABELED
     rate = estimate_share(totals.positives, totals.sample) if has_labels else Estimate()
-    labeled = estimate_share(totals.sample, seen.sampled_count)
+    # The number of further labels follows the traffic of an earlier time, so it is no share of this window's examples.
+    labeled = Estimate() if label.is_further else estimate_share(totals.sample, seen.sampled_count)
     size = Estimate()
     if label.of_numbers and totals.positives >= _LEAST_LABELED:
         size = estimate_mean(totals.positives, totals.log_sizes, totals.log_sizes_squared)

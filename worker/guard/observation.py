@@ -24,11 +24,14 @@ class ObservedLabel(NamedTuple):
 
     name: Empty if the model has a single label.
     order_metric: The metric that replaces the loss and calibration if the model optimizes only an order.
+    is_further: Whether it is one of a feed's labels after the click. These come last. They may arrive in records of
+        their own, long after their impressions, and have no predictions.
     """
 
     name: str = ""
     of_numbers: bool = False
     order_metric: str | None = None
+    is_further: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,10 +54,15 @@ class ObservedColumns:
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
         """Return the columns to monitor for a model's features and labels."""
         order_metric = "rank correlation" if metrics.has_labels else "hit rate"
-        heads = metrics.heads or (("", metrics.of_numbers),)
-        labels = tuple(
+        first_name = metrics.label if metrics.further_labels else ""
+        heads = metrics.heads or ((first_name, metrics.of_numbers),)
+        predicted = (
             ObservedLabel(name, of_numbers, order_metric if head in metrics.ranked else None)
             for head, (name, of_numbers) in enumerate(heads)
+        )
+        further = (
+            ObservedLabel(name, of_numbers, is_further=True)
+            for name, of_numbers in metrics.further_labels
         )
         inputs = (
             tuple(span.start for span in layout.dense_slices.values()) if layout.vectors else None
@@ -62,7 +70,7 @@ class ObservedColumns:
         return cls(
             ids=tuple(field.name for field in layout.fields),
             numbers=tuple(layout.dense_slices),
-            labels=labels,
+            labels=(*predicted, *further),
             inputs=inputs,
             counted=layout.counted + layout.paired,
             unchecked=() if metrics.loop is None else metrics.loop.unlogged,
@@ -135,7 +143,7 @@ class Observation:
     values: [columns, BUCKETS, 2], example counts by value bucket and first label.
     unseen: [ID columns, 2], the number of IDs looked up and the number that were new.
     moments: [numeric columns, 3], the count, and the sums of asinh(value) and of its square.
-    labels: [labels, fields of LabelTotals].
+    labels: [labels, fields of LabelTotals]. A feed's further labels are summed in full. Use label_totals().
     scores, served: [labels, fields of ScoreTotals], for the predictions at training time and those that were served.
     hits: The number of sampled recommendations that had the event's item, and the number of all.
     """
@@ -184,6 +192,12 @@ class Observation:
     def sampled_count(self) -> float:
         """The number of sampled examples."""
         return float(self.sums[SAMPLE_COUNT])
+
+    def label_totals(self, head: int, label: ObservedLabel) -> LabelTotals:
+        """Return a label's sums, scaled to the sample's size if needed, so that one estimate of noise fits all labels."""
+        sampled_share = self.sampled_count / max(self.example_count, 1.0)
+        scale = sampled_share if label.is_further else 1.0
+        return LabelTotals(*(scale * self.labels[head]).tolist())
 
     def copy(self) -> Observation:
         return Observation(*map(np.copy, self._arrays()))

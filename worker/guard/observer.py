@@ -138,6 +138,19 @@ class StreamObserver:
             hits = int(np.count_nonzero(sample.top == sample.wanted[:, None]))
             self._get_or_create_window(number).hits[:] += hits, len(sample.rows)
 
+    def record_further_labels(self, labels: F32) -> None:
+        """Add a feed's labels after the click to the current window. They are [records, labels], and NaN if absent."""
+        number = self._clock_us // self._window_us
+        if number not in self._windows or np.isnan(labels).all():
+            return
+
+        seen = self._get_or_create_window(number)
+        first_head = len(self._columns.labels) - labels.shape[1]
+        no_weights = np.zeros(len(labels))
+        for head, values in enumerate(labels.T.astype(np.float64), start=first_head):
+            of_numbers = self._columns.labels[head].of_numbers
+            seen.labels[head] += sum_labels(values, no_weights, of_numbers=of_numbers)
+
     def observe(
         self,
         batch: Batch,
@@ -286,8 +299,8 @@ class StreamObserver:
     ) -> None:
         """Add sampled examples to a window's sums of each label. _Sample describes the arguments."""
         seen.sums[SAMPLE_COUNT] += len(labels)
-        for head, (_, of_numbers, _) in enumerate(self._columns.labels):
-            values = labels[:, head]
+        for head, values in enumerate(labels.T):
+            of_numbers = self._columns.labels[head].of_numbers
             seen.labels[head] += sum_labels(values, weights, of_numbers=of_numbers)
             seen.scores[head] += sum_scores(values, predictions[:, head], of_numbers=of_numbers)
             seen.served[head] += sum_scores(values, served[:, head], of_numbers=of_numbers)
@@ -360,12 +373,13 @@ def _sample_batch(
     jitter = np.arange(len(starts)) * _GOLDEN_RATIO % 1.0 * np.minimum(stride, batch.size - starts)
     rows = starts + jitter.astype(np.int64)
 
+    heads = predictions.size // batch.size
+
     def sample_labels(values: F32 | None, *, are_predictions: bool = True) -> F32:
-        """Return the sampled rows of [size] or [size, labels] values, with a column for every label."""
-        sampled = np.full((len(rows), len(columns.labels)), np.nan, np.float32)
+        """Return the sampled rows of [size] or [size, labels] values as [rows, labels]. None gives NaN."""
+        sampled = np.full((len(rows), heads), np.nan, np.float32)
         if values is None:
             return sampled
-        # A feed's batches have only its first label.
         for head, column in enumerate(values.reshape(batch.size, -1).T):
             # For a ranked label, only the order within each slate is meaningful.
             if are_predictions and columns.labels[head].order_metric and slates is not None:

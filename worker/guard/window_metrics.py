@@ -22,7 +22,7 @@ from trilith.worker.guard.label_checks import (
     label_kinds,
     measure_label,
 )
-from trilith.worker.guard.observation import MISSING, LabelTotals, ObservedColumns, WindowTotals
+from trilith.worker.guard.observation import MISSING, ObservedColumns, WindowTotals
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -160,7 +160,7 @@ class MetricSet:
         for head, label in enumerate(self.columns.labels):
             measured = measure_label(seen, head, label)
             estimates += measured
-            label_coverage += [LabelTotals(*seen.labels[head]).sample / sample] * len(measured)
+            label_coverage += [seen.label_totals(head, label).sample / sample] * len(measured)
         estimates += self._stream_metrics(seen, references)
         stream, stream_noise = np.array(estimates).T
 
@@ -222,9 +222,10 @@ class MetricSet:
     def _stream_metrics(self, seen: Observation, references: F64) -> list[Estimate]:
         """Return the first label's association with the features, the gradient norm and the share of invalid records."""
         sums = WindowTotals(*seen.sums.tolist())
+        first_label = self.columns.labels[0]
         association = Estimate()
-        if sums.sample and not self.columns.labels[0].of_numbers:
-            rate = LabelTotals(*seen.labels[0]).positives / sums.sample
+        if sums.sample and not first_label.of_numbers:
+            rate = seen.label_totals(0, first_label).positives / sums.sample
             # Only a negative correlation is anomalous, so all positive ones count as 0. The same holds for the ranking.
             correlation = min(_label_correlation(seen, rate, references), 0.0)
             association = Estimate(correlation, sums.sample**-0.5)

@@ -10,7 +10,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
 # These settings do not change the saved sums, so they are not saved. Code that needs them reads the job's own spec.
-_UNSAVED = ("expects_repeats", "ranks_by_value", "takes_initial_bias", "checks_frozen", "unordered")
+_UNSAVED = (
+    "expects_repeats",
+    "ranks_by_value",
+    "takes_initial_bias",
+    "checks_frozen",
+    "unordered",
+    "further_labels",
+)
 _ENDLESS_US = (1 << 63) - 1
 
 
@@ -171,6 +178,8 @@ class MetricsSpec(MetricsSection):
     of_numbers: bool = False
     # For a multi-task model, each label's name and whether it is numeric. Empty for a single label.
     heads: tuple[tuple[str, bool], ...] = ()
+    # The same for a feed's labels after the click. Their predictions are not scored, but the guard checks their values.
+    further_labels: tuple[tuple[str, bool], ...] = ()
     # The cutoff of the top-k metrics (worker.metrics.retrieval), or None if the job does not recommend.
     top_k: int | None = None
     # Whether the model predicts labels. A recommender or retrieval loss does not, so it has only top-k metrics.

@@ -47,7 +47,13 @@ def warmed_up(monkeypatch):
         observer = StreamObserver(columns, SETTINGS, count(0.0, 60.0).__next__)
         numbers = count(1)
 
-        def window(predictions=GOOD, labels=LABELS, *, restarts=False):
+        def for_each_label(values):
+            return values if len(columns.labels) == 1 else with_fourth(values, values)
+
+        normal_predictions = for_each_label(GOOD)
+        normal_labels = for_each_label(LABELS)
+
+        def window(predictions=normal_predictions, labels=normal_labels, *, restarts=False):
             """restarts: Whether a new guard takes over first, with only the state in the store."""
             nonlocal guard
             if restarts:
@@ -85,6 +91,17 @@ def world(make_world):
 def promote(world, verdict):
     world.target.promote(NAME, max_behind_s=1e9)
     judge(world, verdict)
+
+
+def use_four_labels(world):
+    plan = world.coordinator.plan
+    heads = tuple((name, False) for name in ("click", "like", "follow", "share"))
+    train = replace(plan.train, metrics=replace(plan.train.metrics, heads=heads))
+    world.coordinator.plan = replace(plan, train=train)
+
+
+def with_fourth(first_three, fourth):
+    return np.column_stack([first_three] * 3 + [fourth])
 
 
 def judge(world, verdict):
@@ -132,6 +149,16 @@ def test_bad_data_still_raises_an_alarm_after_a_promotion(world, warmed_up):
     window = warmed_up(world, PublishingGuard(world.coordinator, SETTINGS))
     promote(world, GuardVerdict())
     assert "positive labels" in window(labels=1 - LABELS).reasons[0]
+
+
+def test_after_a_promotion_the_fourth_label_is_checked_but_not_its_replaced_model(world, warmed_up):
+    use_four_labels(world)
+    window = warmed_up(world, PublishingGuard(world.coordinator, SETTINGS))
+    promote(world, GuardVerdict())
+    assert window(with_fourth(GOOD, BAD)) is None
+
+    reasons = window(labels=with_fourth(LABELS, 0 * LABELS)).reasons
+    assert [reason.partition(": 0")[0] for reason in reasons] == ["label share: positive labels"]
 
 
 def test_without_a_verdict_the_job_warns_once_and_judges_its_own_model(world, warmed_up):
@@ -230,6 +257,25 @@ def test_a_trainer_keeps_its_alarm_until_it_has_rolled_back(trainer, warmed_up, 
     assert read_verdict(trainer.cluster.store) == alarm
     assert window(restarts=restarts) is None
     assert read_verdict(trainer.cluster.store) == GuardVerdict()
+
+
+@pytest.mark.parametrize(
+    ("anomaly", "skips"),
+    [
+        ({"labels": with_fourth(LABELS, 0 * LABELS)}, {"p": ((10, 30),)}),
+        ({"labels": with_fourth(LABELS, np.nan * LABELS)}, {}),
+        ({"predictions": with_fourth(GOOD, BAD)}, {}),
+    ],
+)
+def test_a_challenger_reports_its_fourth_label_and_removes_only_bad_records(
+    trainer, warmed_up, anomaly, skips
+):
+    use_four_labels(trainer)
+    window, alarm = train_on_an_anomaly(trainer, warmed_up, **anomaly)
+    assert {reason.partition(":")[0] for reason in alarm.reasons} == {"label share"}
+
+    window(restarts=True)
+    assert trainer.newest().skips == skips
 
 
 @pytest.mark.parametrize("is_live", [False, True])

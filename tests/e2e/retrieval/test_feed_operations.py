@@ -53,8 +53,8 @@ class Shop(Site):
     def catalog(items, at_s):
         return [{"item": item, "author": item % 7, "event_ts_us": at_s * 10**6} for item in items]
 
-    def show(self, *, is_bad=False, new_items=()):
-        """Send a window of impressions, and wait until it is saved. A bad one has inverted labels."""
+    def show(self, *, is_bad=False, new_items=(), save_rate=None):
+        """Send a window of impressions, and wait until it is saved. A bad one has inverted clicks."""
         begin_s = BEGIN_S + self.windows * WINDOW_S
         records = self.catalog(new_items, begin_s)
         for user in range(USERS):
@@ -62,6 +62,8 @@ class Shop(Site):
             for at, item in enumerate(self.random.choice(200, 8, replace=False).tolist()):
                 is_clicked = self.random.random() < (0.5 if item % 10 == 0 else 0.05)
                 shown = {"user": user, "device": user % 2, "item": item, "position": at}
+                if save_rate is not None:
+                    shown["save"] = int(self.random.random() < save_rate)
                 records.append(shown | {"click": int(is_clicked != is_bad), "event_ts_us": at_us})
         records[-1]["event_ts_us"] = last_us = at_us + 1
         self.post(EVENTS, records)
@@ -93,7 +95,8 @@ class Shop(Site):
 
 @contextmanager
 def shop_of(folder, **sections):
-    (folder / "job.yaml").write_text(yaml.safe_dump(JOB | sections))
+    job = {key: value for key, value in (JOB | sections).items() if value is not None}
+    (folder / "job.yaml").write_text(yaml.safe_dump(job))
     with serving(resolve_plan(load_job(folder / "job.yaml"), follow=True)) as run:
         yield Shop(run)
 
@@ -116,6 +119,21 @@ def test_a_rollback_restores_the_slates_and_resharding_keeps_them(tmp_path):
         shop.show()
         assert shop.published()[0][0] == 220
         assert shop.slate("new", 40, request_id="r")["reasons"][-1] == "new"
+
+
+def test_the_guard_checks_a_label_after_the_click(tmp_path):
+    guard = {"window": f"{WINDOW_S}s", "warm_up": f"{12 * WINDOW_S}s"}
+    labels = [{"column": "click"}, {"column": "save"}]
+    with shop_of(tmp_path, guard=guard, label=None, labels=labels) as shop:
+        for _ in range(16):
+            shop.show(save_rate=0.2)
+        until(lambda: guard_of(shop.run).state == "watching", "the guard has a baseline")
+
+        for _ in range(2):
+            shop.show(save_rate=0.0)
+        until(lambda: guard_of(shop.run).state == "holding", "the guard raises an alarm")
+        [reason] = guard_of(shop.run).reasons
+        assert reason.startswith("label save: positive labels: 0.")
 
 
 def test_replicas_serve_the_last_good_slates_during_an_alarm(tmp_path):

@@ -23,6 +23,7 @@ from trilith.job import load_job
 from trilith.job.planner import resolve_plan
 from trilith.model.assembly.assemble import concat_batches
 from trilith.recommend.training import feed_scorer
+from trilith.worker.guard.observer import StreamObserver
 
 pytestmark = pytest.mark.system
 
@@ -182,6 +183,10 @@ def test_a_model_with_candidates_trains_on_what_it_served(tmp_path, monkeypatch)
         return compute_step(model, inputs)
 
     monkeypatch.setattr(feed_scorer, "compute_checked_step", record_batch)
+    guarded = []
+    monkeypatch.setattr(
+        StreamObserver, "record_further_labels", lambda _, labels: guarded.extend(labels.flat)
+    )
     with served(job, changes) as (site, page):
         site.wait_for_items(len(ITEMS))
         site.post(EVENTS, [{"user": "ada", "age": 30}, {"user": "ada", "item": "i1"}])
@@ -198,6 +203,9 @@ def test_a_model_with_candidates_trains_on_what_it_served(tmp_path, monkeypatch)
             )
         close_windows([site], page, 1)
         until(lambda: sum(batch.size for batch in trained) == 5, "both labels have trained")
+        # The guard gets the purchase once, from the joiner's record of its final value.
+        until(lambda: np.isfinite(guarded).any(), "the guard has the purchase")
+    assert [label for label in guarded if not np.isnan(label)] == [1]
     batch = concat_batches(trained)
     assert sorted(np.nan_to_num(batch.labels, nan=-1).tolist()) == [
         [-1, 1],

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.worker.guard.labeled_stream import DAY, SETTINGS, LabeledStream, false_alarms
+from tests.worker.guard.labeled_stream import DAY, SETTINGS, WINDOW_S, LabeledStream, false_alarms
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.window_metrics import OF_MODEL
@@ -90,6 +90,25 @@ def test_ignored_and_accepted_kinds_cover_every_label():
         stream, guard = warmed_up("share")
         silence(guard)
         assert not stream.close_window(guard, scaled("predictions", 0.1))
+
+
+def test_a_label_that_starts_late_after_a_backfill_warms_up_again():
+    """The history has five times the live stream's rate of shares, and the first live shares arrive after a day."""
+    stream = LabeledStream(["click", "report", "minutes", "share"], seed=4, examples=4_000)
+    history = DAY + 12
+    guard = Guard(stream.columns, SETTINGS, until_us=round((history + 1) * WINDOW_S * 1e6))
+
+    def add_shares(examples):
+        examples.labels[::3, 3] = 1
+
+    for windows, change in ((history, add_shares), (DAY, scaled("labels", np.nan))):
+        for _ in range(windows):
+            assert not stream.close_window(guard, change)
+    for _ in range(DAY):
+        assert not stream.close_window(guard)
+
+    alarms = stream.close_window(guard, scaled("labels", 0))
+    assert "label of share" in {alarm.figure for alarm in alarms}
 
 
 @pytest.mark.parametrize("examples", [300, 2_000])

@@ -196,7 +196,13 @@ class Feed(NextItem):
         return replace(super().presets, slate_column=REQUEST)
 
     def metrics(self, spec: MetricsSpec, *, is_timed: bool) -> MetricsSpec:
-        return replace(super().metrics(spec, is_timed=is_timed), has_labels=True)
+        heads = model_heads(self.job)
+        return replace(
+            super().metrics(spec, is_timed=is_timed),
+            has_labels=True,
+            label=heads[0].name if heads else spec.label,
+            further_labels=tuple((head.name, head.loss.of_numbers) for head in heads[1:]),
+        )
 
     def base_rate_warning(self, general: Underperformance) -> Underperformance:
         return general._replace(
