@@ -465,7 +465,8 @@ class Guard:
             first = int(state["first"])
             learned = int(state["learned"])
             live = int(state.get("live", _SETTLING_WINDOWS))
-            accepted = frozenset(map(self._metric_set.current_name, state.get("accepted", ())))
+            first_label = dict(state["history"]).get("first_label")
+            accepted = self._metric_set.current_names(state.get("accepted", ()), first_label)
             served_from = int(state.get("served_from", 0))
             overruled_us = int(state.get("overruled_us", 0))
             incident = _saved_incident(state)
@@ -477,7 +478,7 @@ class Guard:
         self._windows = windows
         self._first_window = first
         self._last_learned_window = learned
-        self.accepted = accepted
+        self.accepted = frozenset(accepted)
         self.served_from = served_from
         self.overruled_us = overruled_us
         self.incident = incident

@@ -171,6 +171,7 @@ class GuardBaseline:
         """Return the state for load(). It has the metrics under "figures", and the overdispersion under "clumps"."""
         return {
             "names": list(self._metric_set.names),
+            "first_label": self._metric_set.columns.first_label,
             "figures": self.metrics.to_dict(),
             "examples": self.examples.to_dict(),
             "clumps": pack_floats(self._overdispersion.state),
@@ -183,7 +184,10 @@ class GuardBaseline:
 
         The metrics that the state lacks, such as those of a new label, begin their warm-up.
         """
-        saved = self._metric_set.saved_positions([str(name) for name in state["names"]])
+        names = self._metric_set.current_names(
+            [*map(str, state["names"])], state.get("first_label")
+        )
+        saved = self._metric_set.saved_positions(names)
         if saved is None:
             raise GuardError("the anomaly guard's saved baseline is for different columns")
 

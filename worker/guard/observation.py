@@ -41,6 +41,7 @@ class ObservedColumns:
     inputs: Each numeric column's first index among the dense inputs, or None without vector features.
     counted: How many of the last numeric columns are statistics or pair counts.
     unchecked: The columns that raise no alarm, because their presence depends on which model serves.
+    first_label: The name of the first label, even if it is the only one.
     """
 
     ids: tuple[str, ...]
@@ -49,6 +50,7 @@ class ObservedColumns:
     inputs: tuple[int, ...] | None = None
     counted: int = 0
     unchecked: tuple[str, ...] = ()
+    first_label: str = ""
 
     @classmethod
     def from_layout(cls, layout: FeatureLayout, metrics: MetricsSpec) -> Self:
@@ -74,6 +76,7 @@ class ObservedColumns:
             inputs=inputs,
             counted=layout.counted + layout.paired,
             unchecked=() if metrics.loop is None else metrics.loop.unlogged,
+            first_label=metrics.label,
         )
 
     @property

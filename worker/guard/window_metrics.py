@@ -127,10 +127,15 @@ class MetricSet:
         """Return the names of the metrics of these kinds, for all labels and columns."""
         return frozenset(name for name in self.names if kind_of(name) in kinds)
 
-    def current_name(self, saved: str) -> str:
-        """Return the name of a saved metric. One that was saved without a label belongs to the first label."""
-        of_first_label = _metric_name(saved, self.columns.labels[0].name)
-        return of_first_label if of_first_label in self.names else saved
+    def current_names(self, saved: Sequence[str], first_label: str | None) -> list[str]:
+        """Return the current names of saved metrics. Those that name no label belong to the first label of their time.
+
+        first_label: The name of that label. If it was not saved, the label is assumed to be the first one still.
+        """
+        label = first_label or self.columns.labels[0].name
+        known = set(self.names)
+        labeled = {name: _metric_name(name, label) for name in saved}
+        return [labeled[name] if labeled[name] in known else name for name in saved]
 
     def saved_positions(self, saved: Sequence[str]) -> I64 | None:
         """Return the position of each saved metric, or -1 if it is gone. Return None if the columns have changed."""
@@ -141,7 +146,7 @@ class MetricSet:
         if of_columns(saved) != of_columns(self.names):
             return None
         places = {name: place for place, name in enumerate(self.names)}
-        return np.array([places.get(self.current_name(name), -1) for name in saved], np.int64)
+        return np.array([places.get(name, -1) for name in saved], np.int64)
 
     def compute(self, seen: Observation, references: F64) -> WindowMetrics:
         """Compute the monitored metrics from the summary (`seen`) of one window of training data.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 
 from tests.worker.guard.labeled_stream import DAY, SETTINGS, WINDOW_S, LabeledStream, false_alarms
 from trilith.worker.guard.guard import Guard, encode_guard, restore_guard
+from trilith.worker.guard.observation import ObservedLabel
 from trilith.worker.guard.settings import GuardSection
 from trilith.worker.guard.window_metrics import OF_MODEL
 
@@ -109,6 +111,22 @@ def test_a_label_that_starts_late_after_a_backfill_warms_up_again():
 
     alarms = stream.close_window(guard, scaled("labels", 0))
     assert "label of share" in {alarm.figure for alarm in alarms}
+
+
+def test_a_single_label_keeps_its_baseline_if_a_new_label_is_put_before_it():
+    single = LabeledStream(["click"], seed=5, examples=4_000)
+    guard = Guard(replace(single.columns, labels=(ObservedLabel(),), first_label="click"), SETTINGS)
+    for _ in range(DAY + 12):
+        assert not single.close_window(guard)
+
+    stream = LabeledStream(["report", "click"], seed=5, examples=4_000)
+    stream.window = single.window
+    restarted = Guard(stream.columns, SETTINGS)
+    restore_guard(restarted, encode_guard(guard))
+    assert not stream.close_window(restarted)
+
+    alarms = stream.close_window(restarted, scaled("labels", 0, head=1))
+    assert "label of click" in {alarm.figure for alarm in alarms}
 
 
 @pytest.mark.parametrize("examples", [300, 2_000])
