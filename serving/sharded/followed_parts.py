@@ -56,11 +56,13 @@ class FollowedParts(OtherParts):
             raise
 
     def call_when_reachable(self, then: Callable[[], object]) -> bool:
-        if not super().call_when_reachable(then):
-            return False
-        self.fault = None
-        self._on_change()
-        return True
+        def resume() -> None:
+            # The fault ends first, because `then` may retire the model that this one replaces.
+            self.fault = None
+            self._on_change()
+            then()
+
+        return super().call_when_reachable(resume)
 
     def lend_replica(self, request: pb.ReadRowsRequest) -> Replica | None:
         """Return the replica that answers a peer's request for this model, or None if its rows must not be used."""

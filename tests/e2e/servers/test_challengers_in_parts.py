@@ -32,7 +32,7 @@ from trilith.serving import model_set
 from trilith.serving.client import PredictClient
 from trilith.serving.client.service_client import RetrySettings
 from trilith.serving.model_set import ModelSet
-from trilith.serving.sharded import part_exchange
+from trilith.serving.sharded import other_parts, part_exchange
 
 pytestmark = pytest.mark.system
 
@@ -257,6 +257,40 @@ def test_a_replaced_store_is_served_whole_although_the_parts_switch_at_different
             assert set(late.next(20)) == {"challenger old"}
             warming_up.set()
             late.wait_for("challenger new")
+
+
+def test_a_promoted_model_keeps_its_traffic_while_its_new_store_waits_for_a_slow_part(
+    champion, challenger, monkeypatch
+):
+    champion.train(1)
+    challenger.train(2)
+    monkeypatch.setattr(other_parts, "_SILENT_TRIES", 0)
+    with serving_parts(champion) as run:
+        add(run, challenger)
+        promote(run, "challenger")
+        first = run.fleet.replica_processes[0]
+        old = first._models._followed["challenger"]
+        live_models = set()
+        serve = first.server.serve
+
+        def record_and_serve(others, split):
+            live_models.add(split.live)
+            serve(others, split)
+
+        def successor():
+            state = first._models._followed["challenger"]
+            return None if state is old else state
+
+        monkeypatch.setattr(first.server, "serve", record_and_serve)
+        renewing = delay(monkeypatch, ServedModelSet, "_renew")
+        loading = delay(monkeypatch, ModelSet, "_follow_model", is_second_part)
+        shutil.rmtree(challenger.store)
+        challenger.train(3)
+        renewing.set()
+        until(lambda: successor() and successor().parts_fault, "the first part waits")
+        loading.set()
+        until(lambda: successor().answers and first._models.report().live == "challenger")
+        assert live_models == {"challenger"}
 
 
 def test_a_restarted_part_does_not_mix_a_replaced_store_with_the_old_one(
