@@ -131,6 +131,11 @@ class ModelSet:
         self._awaited_until_s: float | None = None
 
     @property
+    def applied_version(self) -> int:
+        """The version of the last desired models that the set has applied, or 0."""
+        return self._desired_models.version
+
+    @property
     def is_loading_external_model(self) -> bool:
         """Whether the main model comes from another job and is still in its initial load, without errors."""
         with self._lock:

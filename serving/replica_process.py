@@ -566,8 +566,9 @@ class ReplicaProcess:
         wanted = desired.models or self._desired_models
         held = None if desired.publishing else desired.other_checkpoints
         if models is not None and wanted is not None:
-            has_changed = desired.models is not None or wanted.held != held
-            if has_changed:
+            # The coordinator repeats the models until every serving process has confirmed them.
+            has_new_models = desired.models is not None and wanted.version != models.applied_version
+            if has_new_models or self._desired_models is None or self._desired_models.held != held:
                 self._desired_models = replace(wanted, held=held, deletions=self._deletions)
                 models.set_desired_models(self._desired_models)
 

@@ -76,6 +76,8 @@ _SLOW_S = 0.05
 START_S = 300.0
 # Another model may also have to load its item catalog, for which a process allows ten minutes.
 _PREPARE_S = START_S + 600.0
+# A model is given up once the processes have exited this often each during its warm-up. One exit may be a coincidence.
+_MOST_EXITS = 2
 # How long a heartbeat or a scrape waits for the processes' current state before it uses the previous one.
 _POLL_S = 0.5
 # Each process sends metrics this often.
@@ -97,12 +99,14 @@ class ProcessSlot:
 
     has_begun: A process has started at least once.
     has_finished: The last one finished all its requests.
+    exits: The number of processes that have exited.
     """
 
     number: int
     process: ServingProcess | None = None
     has_begun: bool = False
     has_finished: bool = False
+    exits: int = 0
 
 
 class MultiprocessServer:
@@ -111,7 +115,7 @@ class MultiprocessServer:
     Several processes listen once they have a model, and outlive this process. With config.in_child, the sole process
     also listens before that, and exits with this process. Start and stop the server from a single thread.
 
-    on_change: Called when a process becomes ready, falls silent or recovers.
+    on_change: Called when a process becomes ready, starts to listen, falls silent or recovers.
     on_model_fault: Called with a served model and the error, if a replacement process cannot warm that model up.
     """
 
@@ -209,17 +213,13 @@ class MultiprocessServer:
     def serving_count(self) -> int:
         """The number of processes that are ready, and that listen if the server has started."""
         with self._changed:
-            should_listen = self._orders.should_listen
-            return sum(
-                process.is_serving and (process.report.is_listening or not should_listen)
-                for process in self._running()
-            )
+            return len(self._serving())
 
     @property
     def is_responsive(self) -> bool:
-        """Whether a process is ready, and neither stopped nor hung."""
+        """Whether a process counts in `serving_count`, and is neither stopped nor hung."""
         with self._changed:
-            return any(process.is_serving and not process.is_silent for process in self._running())
+            return any(not process.is_silent for process in self._serving())
 
     @property
     def silent_pids(self) -> tuple[int, ...]:
@@ -325,9 +325,16 @@ class MultiprocessServer:
 
         The model's rows must be in shared memory.
         """
+        exit_limit = self._exit_count() + _MOST_EXITS * len(self._instances)
         model = self._models.add(predictor, own)
 
         def fault() -> str | None:
+            # Otherwise a model that crashes each replacement too would keep all other models from being served.
+            if self._exit_count() >= exit_limit:
+                return (
+                    "the serving processes exited repeatedly during its warm-up; check their log and "
+                    "their memory, then remove the model and add it again"
+                )
             faults = (process.report.faults.get(model.key) for process in self._running())
             return next(filter(None, faults), None)
 
@@ -399,6 +406,18 @@ class MultiprocessServer:
     def _running(self) -> list[ServingProcess]:
         """Return the running processes. The caller holds the lock of `_changed`."""
         return [slot.process for slot in self._instances if slot.process]
+
+    def _exit_count(self) -> int:
+        return sum(slot.exits for slot in self._instances)
+
+    def _serving(self) -> list[ServingProcess]:
+        """Return the processes of `serving_count`. The caller holds the lock of `_changed`."""
+        should_listen = self._orders.should_listen
+        return [
+            process
+            for process in self._running()
+            if process.is_serving and (process.report.is_listening or not should_listen)
+        ]
 
     def _are_all_serving(self) -> bool:
         return self.serving_count == len(self._instances)
@@ -508,6 +527,7 @@ class MultiprocessServer:
         finally:
             with self._changed:
                 slot.process = None
+                slot.exits += 1
                 self._changed.notify_all()
             self._merged.retire_process(slot.number)
             channel.shutdown()
@@ -557,7 +577,7 @@ class MultiprocessServer:
 
         for model in failed:
             self.on_model_fault(model, report.faults[model.key])
-        if became_ready:
+        if became_ready or began_listening:
             self.on_change()
 
     def _kill_hung_processes(self) -> None:

@@ -14,10 +14,14 @@ from tests.serving.learning import make_specs
 from tests.serving.multiprocess.connections import connect_to_each
 from tests.serving.replica_processes import FakeCoordinator, make_process, wait_for
 from tests.serving.world import CONTEXT, MODEL, SPEC, TWO, make_model
+from trilith.base.clock import SystemClock
 from trilith.ps.deletions import Deletions
 from trilith.ps.withdrawals import WithdrawalChange, Withdrawals
 from trilith.serving.config import ServingConfig
+from trilith.serving.multiprocess.child_handle import ServingProcess
 from trilith.serving.multiprocess.confirmations import Confirmations
+from trilith.serving.multiprocess.process_messages import ProcessReport
+from trilith.serving.multiprocess.process_pool import MultiprocessServer
 from trilith.serving.server.served_models import FollowedModel, ServedModels
 
 DELETIONS = Deletions(version=1).with_ids({"user_id": np.array([3], np.uint64)})
@@ -51,6 +55,11 @@ class Pool:
     def route(self, version, live, shares, make=make_model):
         model = FollowedModel("new", self._leaders.location.url, SPEC, make, tuple(make_specs(2)))
         self.instruct(models=ServedModels(version, live, shares, (model,)))
+
+    def wait_for_heartbeats(self, count):
+        heartbeats = self._coordinator.heartbeats
+        wanted = len(heartbeats) + count
+        until(lambda: len(heartbeats) >= wanted)
 
     def wait_for_challenger(self):
         until(lambda: self.challenger and self.challenger.ready, "the challenger is ready")
@@ -145,6 +154,53 @@ def test_a_model_that_fails_in_one_process_gets_no_requests_in_any(pool, tmp_pat
     assert not pool.challenger.ready
     with connect_to_each(pool.server) as connections:
         assert [each.shares() for each in connections.values()] == [{MODEL: 1.0}] * 2
+
+
+def make_model_or_crash(parent_pid):
+    """End a serving process, as a crash in a library or a lack of memory would."""
+    if os.getpid() != parent_pid:
+        os._exit(1)
+    return make_model()
+
+
+@pytest.mark.system
+def test_a_model_that_crashes_the_processes_is_given_up(pool):
+    pool.route(1, MODEL, {"new": 0.5}, partial(make_model_or_crash, os.getpid()))
+
+    until(lambda: pool.challenger and pool.challenger.fault, "the fault is reported")
+    assert "serving processes exited" in pool.challenger.fault
+    until(lambda: pool.server.wait_current(1.0), "the processes have recovered")
+    with connect_to_each(pool.server) as connections:
+        assert [each.shares() for each in connections.values()] == [{MODEL: 1.0}] * 2
+
+
+@pytest.mark.system
+def test_models_that_await_their_confirmation_are_not_applied_again(pool, monkeypatch):
+    """Each application requests a heartbeat, whose reply repeats the models, so the heartbeats would never pause."""
+    pool.route(1, MODEL, {"new": 0.5})
+    pool.wait_for_challenger()
+    stopped = pool.server.pids[0]
+    with suspended(stopped):
+        pool.route(2, "new", {})
+        until(lambda: pool.process._models.report().live == "new")
+        repeated = []
+        monkeypatch.setattr(pool.process._models, "set_desired_models", repeated.append)
+        pool.wait_for_heartbeats(3)
+        assert pool.heartbeat.models.version == 1
+        assert not repeated
+
+
+def test_a_process_is_not_responsive_before_it_listens(leaders):
+    pool = Pool(leaders)
+    server = MultiprocessServer(pool.process._predictor, SystemClock(), ServingConfig(processes=2))
+    process = server._instances[0].process = ServingProcess(0, channel=None)
+    server._orders = replace(server._orders, should_listen=True)
+    responsive = []
+    server.on_change = lambda: responsive.append(server.is_responsive)
+
+    server._on_report(process, ProcessReport(is_ready=True))
+    server._on_report(process, ProcessReport(is_ready=True, is_listening=True))
+    assert responsive == [False, True]
 
 
 def test_a_state_is_confirmed_by_a_late_reply_to_its_poll():
