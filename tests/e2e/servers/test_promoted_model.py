@@ -177,12 +177,15 @@ def recommended(port):
         return set(client.recommend({"device": 1}, 30).items)
 
 
-def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(tmp_path, start):
+@pytest.mark.parametrize("processes", [None, 2])
+def test_the_promoted_job_takes_over_with_the_withdrawals_of_the_old_one(
+    tmp_path, start, processes
+):
     """These are the steps of docs/guides/ab-testing.md#retire-the-old-job."""
     port = free_port()
     trained_us = append(tmp_path, range(1))
-    old = job(tmp_path, "old", ["item"])
-    new = job(tmp_path, "new", ["item", "device"], port)
+    old = job(tmp_path, "old", ["item"], processes=processes)
+    new = job(tmp_path, "new", ["item", "device"], port, processes)
     trainer = start("train", tmp_path / "new.yaml", "--plain", "--no-report")
     wait_for_checkpoint(tmp_path / "new", trained_us)
 

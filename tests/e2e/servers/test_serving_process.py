@@ -212,6 +212,16 @@ def severe_kinds(admin):
     return {problem.kind for problem in admin.status().problems if problem.level == "bad"}
 
 
+def listening_descendants(process, port):
+    listening = []
+    for member in psutil.Process(process.pid).children(recursive=True):
+        with suppress(psutil.NoSuchProcess):  # a compiler, for example, may exit at any time
+            sockets = member.net_connections()
+            if any(each.laddr.port == port and each.status == "LISTEN" for each in sockets):
+                listening.append(member)
+    return listening
+
+
 @pytest.mark.parametrize("processes", [None, 2])
 def test_a_stopped_serving_process_makes_the_job_unhealthy_until_it_continues(
     start, tmp_path, processes
@@ -220,19 +230,24 @@ def test_a_stopped_serving_process_makes_the_job_unhealthy_until_it_continues(
     serve = {"listen": f"127.0.0.1:{port}", "processes": processes}
     process, admin, target = served(start, write_job(tmp_path, serve=serve))
     assert model_at(target) == "small"
-    family = psutil.Process(process.pid).children(recursive=True)
-    child = next(
-        member
-        for member in reversed(family)
-        if any(c.laddr.port == port and c.status == "LISTEN" for c in member.net_connections())
-    )
+    stopped = []
+
+    def is_stop_reported():
+        # One of several processes is replaced two seconds after its stop is noticed, which a slow poll can miss.
+        if not any(is_running(child.pid) for child in stopped):
+            for child in listening_descendants(process, port)[:1]:
+                child.suspend()
+                stopped.append(child)
+        texts = [problem.text for problem in admin.status().problems if problem.level == "bad"]
+        return any(f"Serving process {child.pid} " in text for child in stopped for text in texts)
+
     with admin:
-        child.suspend()
         try:
-            until(lambda: "replica" in severe_kinds(admin), "the stop is reported")
+            until(is_stop_reported, "the stop is reported")
         finally:
-            with suppress(psutil.NoSuchProcess):  # it may have been replaced
-                child.resume()
+            for child in stopped:
+                with suppress(psutil.NoSuchProcess):  # it may have been replaced
+                    child.resume()
         until(lambda: not severe_kinds(admin), "the job recovers")
 
 
